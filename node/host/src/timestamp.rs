@@ -1,8 +1,11 @@
 //! Formats timestamps as `YYYY-MM-DDTHH:MM:SSZ` for responses, and parses ISO 8601 timestamps in requests.
 
-use glimpse_registry::image::Timestamp;
+use std::time::Duration;
 
-const SECONDS_PER_DAY: u64 = 86_400;
+use glimpse_registry::image::Timestamp;
+use jiff::{civil::DateTime, tz::Offset};
+
+const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// Formats a timestamp as a string, in the same format as [`write()`].
 pub fn text(time: Timestamp) -> String {
@@ -14,70 +17,31 @@ pub fn text(time: Timestamp) -> String {
 /// Appends a timestamp in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
 pub fn write(out: &mut Vec<u8>, time: Timestamp) {
     let seconds = time.0 / 1_000_000;
-    let (year, month, day) = civil_from_days(seconds / SECONDS_PER_DAY);
-    let rest = seconds % SECONDS_PER_DAY;
+    let time = match jiff::Timestamp::from_second(seconds.cast_signed()) {
+        Ok(instant) => Offset::UTC.to_datetime(instant),
+        // jiff's timestamps end a day before the year 9999 does. Its slower civil arithmetic reaches the end.
+        Err(_) => UNIX_EPOCH.saturating_add(Duration::from_secs(seconds)),
+    };
+    // Avoid `std::fmt`, because a list formats two times for each image.
     let mut text = *b"0000-00-00T00:00:00Z";
-    let [
-        y0,
-        y1,
-        y2,
-        y3,
-        _,
-        m0,
-        m1,
-        _,
-        d0,
-        d1,
-        _,
-        h0,
-        h1,
-        _,
-        i0,
-        i1,
-        _,
-        s0,
-        s1,
-        _,
-    ] = &mut text;
-    let digit = |place: &mut u8, value: u64| *place = b'0' + (value % 10) as u8;
-    digit(y0, year / 1000);
-    digit(y1, year / 100);
-    digit(y2, year / 10);
-    digit(y3, year);
-    digit(m0, month / 10);
-    digit(m1, month);
-    digit(d0, day / 10);
-    digit(d1, day);
-    digit(h0, rest / 36_000);
-    digit(h1, rest / 3600);
-    digit(i0, rest / 60 % 60 / 10);
-    digit(i1, rest / 60 % 60);
-    digit(s0, rest % 60 / 10);
-    digit(s1, rest % 60);
+    for (offset, value) in [
+        (0, (time.year() / 100) as u8),
+        (2, (time.year() % 100) as u8),
+        (5, time.month().cast_unsigned()),
+        (8, time.day().cast_unsigned()),
+        (11, time.hour().cast_unsigned()),
+        (14, time.minute().cast_unsigned()),
+        (17, time.second().cast_unsigned()),
+    ] {
+        text[offset] += value / 10;
+        text[offset + 1] += value % 10;
+    }
     out.extend_from_slice(&text);
 }
 
-/// Converts days since 1970-01-01 to a proleptic Gregorian year, month and day. It counts years from March, so that the
-/// leap day comes last.
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let of_era = shifted % 146_097;
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 {
-        month_from_march + 3
-    } else {
-        month_from_march - 9
-    };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
-    (year, month, day)
-}
-
 /// Parses an ISO 8601 time into microseconds since the Unix epoch. Examples are `2026-01-31`, `20260131T235959Z` and
-/// `2026-01-31T23:59:59.5+02:00`. A time without a zone is in UTC.
+/// `2026-01-31T23:59:59.5+02:00`. A time without a zone is in UTC. The syntax is Glance's, which jiff's parser does not
+/// accept in full.
 pub fn parse(text: &str) -> Option<i128> {
     let mut rest = Cursor(text.as_bytes());
     let year = rest.digits(4, 4)?;
@@ -109,43 +73,15 @@ pub fn parse(text: &str) -> Option<i128> {
         }
         offset_minutes = rest.zone()?;
     }
-    if !rest.is_empty() {
+    if !rest.is_empty() || year == 0 {
         return None;
     }
-    let valid = (1..=12).contains(&month)
-        && (1..=days_in_month(year, month)).contains(&day)
-        && year >= 1
-        && hour < 24
-        && minute < 60
-        && second < 60;
-    valid.then(|| {
-        let days = days_since_epoch(year, month, day);
-        let seconds = days * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
-        i128::from(seconds) * 1_000_000 + i128::from(micros)
-    })
-}
-
-fn is_leap_year(year: i64) -> bool {
-    (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
-}
-
-fn days_in_month(year: i64, month: i64) -> i64 {
-    match month {
-        2 if is_leap_year(year) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// Returns the number of days from 1970-01-01 to the date, negative for earlier dates.
-fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let month_from_march = (month + 9) % 12;
-    let of_year = (153 * month_from_march + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
+    // These fields have at most two digits.
+    let [month, day, hour, minute, second] =
+        [month, day, hour, minute, second].map(|field| field as i8);
+    let local = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;
+    let seconds = local.duration_since(UNIX_EPOCH).as_secs() - i64::from(offset_minutes) * 60;
+    Some(i128::from(seconds) * 1_000_000 + i128::from(micros))
 }
 
 /// The remaining input of the timestamp parser.
@@ -161,48 +97,42 @@ impl Cursor<'_> {
     }
 
     fn take(&mut self, byte: u8) -> bool {
-        match self.0.split_first() {
-            Some((first, rest)) if *first == byte => {
-                self.0 = rest;
-                true
-            }
-            _ => false,
-        }
+        let rest = self.0.strip_prefix(&[byte]);
+        self.0 = rest.unwrap_or(self.0);
+        rest.is_some()
     }
 
-    /// Parses a decimal number of `least` to `most` digits.
-    fn digits(&mut self, least: usize, most: usize) -> Option<i64> {
-        let mut value = 0;
-        let mut count = 0;
-        while count < most {
-            match self.0.split_first() {
-                Some((digit @ b'0'..=b'9', rest)) => {
-                    value = value * 10 + i64::from(digit - b'0');
-                    self.0 = rest;
-                    count += 1;
-                }
-                _ => break,
-            }
+    fn digit(&mut self) -> Option<u8> {
+        let digit = self.peek().filter(u8::is_ascii_digit)?;
+        self.take(digit);
+        Some(digit - b'0')
+    }
+
+    /// Parses a decimal number of `min` to `max` digits, where `max` is at most 4.
+    fn digits(&mut self, min: usize, max: usize) -> Option<i16> {
+        let (mut value, mut count) = (0, 0);
+        while count < max
+            && let Some(digit) = self.digit()
+        {
+            value = value * 10 + i16::from(digit);
+            count += 1;
         }
-        (count >= least).then_some(value)
+        (count >= min).then_some(value)
     }
 
     /// Parses the digits after a decimal point as microseconds, dropping any finer precision.
     fn fraction(&mut self) -> Option<i64> {
-        let mut value = 0;
         let mut unit = 100_000;
-        let mut any = false;
-        while let Some((digit @ b'0'..=b'9', rest)) = self.0.split_first() {
-            value += i64::from(digit - b'0') * unit;
+        let mut value = i64::from(self.digit()?) * unit;
+        while let Some(digit) = self.digit() {
             unit /= 10;
-            any = true;
-            self.0 = rest;
+            value += i64::from(digit) * unit;
         }
-        any.then_some(value)
+        Some(value)
     }
 
     /// Parses a zone (`Z`, `+HH:MM`, `-HHMM`, `+HH` or nothing) into minutes east of UTC.
-    fn zone(&mut self) -> Option<i64> {
+    fn zone(&mut self) -> Option<i16> {
         if self.is_empty() || self.take(b'Z') {
             return Some(0);
         }
@@ -244,6 +174,11 @@ mod tests {
         assert_eq!(format_micros(1_709_164_800_000_000), "2024-02-29T00:00:00Z");
         assert_eq!(format_micros(4_107_542_399_000_000), "2100-02-28T23:59:59Z");
         assert_eq!(format_micros(4_107_542_400_000_000), "2100-03-01T00:00:00Z");
+        assert_eq!(
+            format_micros(253_402_214_400_000_000),
+            "9999-12-31T00:00:00Z"
+        );
+        assert_eq!(format_micros(u64::MAX), "9999-12-31T23:59:59Z");
     }
 
     #[test]
@@ -272,7 +207,9 @@ mod tests {
             "",
             "now",
             "202602",
+            "0000-01-01",
             "2026-13-01",
+            "2026-02-01T00:00:60",
             "2026-02-30",
             "2026-02-01T",
             "2026-02-01T24:00:00",

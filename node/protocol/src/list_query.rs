@@ -10,7 +10,7 @@ use glimpse_registry::{
     },
     status::Status,
 };
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// The reason a query string is rejected with 400.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -245,24 +245,13 @@ pub fn encode(out: &mut Vec<u8>, text: &str) {
 
 /// Decodes a query string into name-value pairs, in order.
 pub fn decode(query: &str) -> Result<Vec<(String, String)>, BadQuery> {
-    let text = |raw: &str| {
-        let spaced: Vec<u8> = raw
-            .bytes()
-            .map(|byte| if byte == b'+' { b' ' } else { byte })
-            .collect();
-        percent_decode(&spaced)
-            .decode_utf8()
-            .map(std::borrow::Cow::into_owned)
-            .map_err(|_| BadQuery::Encoding)
-    };
-    query
-        .split('&')
-        .filter(|pair| !pair.is_empty())
-        .map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((text(name)?, text(value)?))
-        })
-        .collect()
+    // form_urlencoded would replace bytes that are not UTF-8 instead of rejecting them.
+    if percent_decode_str(query).decode_utf8().is_err() {
+        return Err(BadQuery::Encoding);
+    }
+    Ok(form_urlencoded::parse(query.as_bytes())
+        .into_owned()
+        .collect())
 }
 
 fn unknown(name: &'static str, value: &str) -> BadQuery {

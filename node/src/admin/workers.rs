@@ -122,6 +122,7 @@ fn apply_settings_query(
         ("dry_run", worker.can_dry_run),
     ];
     let heeded = Vec::from_iter(keys.iter().filter(|(_, is)| *is).map(|(key, _)| *key));
+    // This is not form encoding: `glimpse worker set` also escapes the `=`, and `+` is not a space.
     for pair in query.split('&') {
         let pair = percent_decode_str(pair).decode_utf8_lossy();
         let (key, value) = pair

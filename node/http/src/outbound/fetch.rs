@@ -3,6 +3,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use glimpse_host::min_rate::MinRateMeter;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -15,8 +16,11 @@ use super::{
     retry_delays::retry_after,
 };
 
-/// Delay before the first attempt to resume. It doubles with each further attempt.
-const INITIAL_RESUME_DELAY: Duration = Duration::from_millis(200);
+/// The delays between attempts, which double each time.
+const RETRY_DELAYS: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(200))
+    .with_max_delay(Duration::from_millis(51_200))
+    .without_max_times();
 /// The minimum number of new bytes that resets an import's count of resumes.
 const MIN_PROGRESS_BYTES: u64 = 16 << 10;
 
@@ -41,16 +45,15 @@ impl FetchSource {
     /// Sends the first request of a fetch. An import retries it a limited number of times while the server responds
     /// with `Retry-After`.
     async fn begin(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
-        let mut retries = 0;
+        let max_retries = self.outbound.config().resumes as usize;
+        let mut delays = RETRY_DELAYS.with_max_times(max_retries).build();
         loop {
             let response = self.send(headers.clone(), deadline).await?;
-            let may_retry = retries < self.outbound.config().resumes;
-            let Some(wait) = self.requested_wait(&response).filter(|_| may_retry) else {
+            let Some((wait, delay)) = self.requested_wait(&response).zip(delays.next()) else {
                 return Ok(response);
             };
             drop(response);
-            pause(wait.max(backoff(retries)), deadline).await;
-            retries += 1;
+            pause(wait.max(delay), deadline).await;
         }
     }
 
@@ -311,7 +314,8 @@ impl Fetch {
 }
 
 fn backoff(attempts: u32) -> Duration {
-    INITIAL_RESUME_DELAY * 2u32.saturating_pow(attempts.min(8))
+    let delay = RETRY_DELAYS.build().nth(attempts as usize);
+    delay.unwrap_or_default()
 }
 
 /// Waits for `time`, but not beyond the deadline.

@@ -1,12 +1,9 @@
 //! Remembers the sources that have asked for a delay before the next request (`Retry-After`, RFC 9110 10.2.3).
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use http::header;
-use parking_lot::Mutex;
+use moka::{policy::EvictionPolicy, sync::Cache};
 use reqwest::{Response, Url};
 use tokio::time::Instant;
 
@@ -14,32 +11,32 @@ use crate::fields;
 
 /// Maximum number of delays that are remembered. It is not configurable, because a forgotten delay only causes one
 /// early request.
-const MAX_ENTRIES: usize = 64;
+const MAX_ENTRIES: u64 = 64;
 
-/// The requested delays by URL, oldest first. They are not keyed by host, because the response for one user's object
+/// The end of the requested delay, by URL. Delays are not keyed by host, because the response for one user's object
 /// must not delay other users' objects.
-#[derive(Default)]
-pub(super) struct RetryAfterTable(Mutex<VecDeque<(Url, Instant)>>);
+pub(super) struct RetryAfterTable(Cache<Url, Instant>);
+
+impl Default for RetryAfterTable {
+    fn default() -> Self {
+        // The default policy could refuse a new entry in favor of delays that have ended.
+        let cache = Cache::builder().eviction_policy(EvictionPolicy::lru());
+        Self(cache.max_capacity(MAX_ENTRIES).build())
+    }
+}
 
 impl RetryAfterTable {
-    /// Records the delay that a response asks for with `Retry-After`, capped at `longest`.
-    pub(super) fn record(&self, url: &Url, answer: &Response, longest: Duration) {
-        let Some(asked) = retry_after(answer) else {
-            return;
-        };
-        let (now, mut pauses) = (Instant::now(), self.0.lock());
-        pauses.retain(|(of, end)| of != url && *end > now);
-        if pauses.len() == MAX_ENTRIES {
-            pauses.pop_front();
+    /// Records the delay that a response asks for with `Retry-After`, capped at `max_delay`.
+    pub(super) fn record(&self, url: &Url, response: &Response, max_delay: Duration) {
+        if let Some(delay) = retry_after(response) {
+            let end = Instant::now() + delay.min(max_delay);
+            self.0.insert(url.clone(), end);
         }
-        pauses.push_back((url.clone(), now + asked.min(longest)));
     }
 
     /// Returns the time at which `url` may be requested again, or `None` if it may be requested now.
     pub(super) fn retry_at(&self, url: &Url) -> Option<Instant> {
-        let pauses = self.0.lock();
-        let (_, end) = pauses.iter().find(|(of, _)| of == url)?;
-        (*end > Instant::now()).then_some(*end)
+        self.0.get(url).filter(|end| *end > Instant::now())
     }
 }
 
@@ -57,11 +54,8 @@ pub(super) fn retry_after(response: &Response) -> Option<Duration> {
     };
     // Compare with the server's own clock if the response has a `Date`.
     let now = date(header::DATE).unwrap_or_else(SystemTime::now);
-    Some(
-        date(header::RETRY_AFTER)?
-            .duration_since(now)
-            .unwrap_or_default(),
-    )
+    let delay = date(header::RETRY_AFTER)?.duration_since(now);
+    Some(delay.unwrap_or_default())
 }
 
 #[cfg(test)]
