@@ -89,9 +89,9 @@ impl ChunkUse {
             Some(Whereabouts::Memory) => "memory",
             Some(_) => "disk",
         };
-        let ways = &mut *self.origins.lock();
-        ways.hit_count += 1;
-        ways.hits.add(chunk, way, None);
+        let origins = &mut *self.origins.lock();
+        origins.hit_count += 1;
+        origins.hits.add(chunk, way, None);
     }
 
     /// Records that `chunks` are served directly from a trusted store, bypassing the cache.
@@ -132,8 +132,8 @@ impl ChunkUse {
 
     /// Returns whether the download was served without reading from a store.
     pub fn is_hit(&self) -> bool {
-        // A cached chunk that only had to be verified still counts as a hit.
-        self.worst.load(Ordering::Relaxed) <= Cause::Check as u8 + 1
+        // A cached chunk that only had to be verified still counts as a hit, but one that never arrived does not.
+        matches!(name(self.worst.load(Ordering::Relaxed)), "hit" | "check")
     }
 
     /// Returns the worst outcome (one of `CAUSES`) and the number of misses, or `None` if no chunk was requested.
@@ -158,14 +158,14 @@ impl ChunkUse {
 
     /// Returns the recorded runs in chunk order, with adjacent equal runs merged.
     pub fn runs(&self) -> Vec<ChunkRun> {
-        let ways = self.origins.lock();
-        let mut runs = [&ways.hits.0[..], &ways.misses.0].concat();
+        let origins = self.origins.lock();
+        let mut runs = [&origins.hits.0[..], &origins.misses.0].concat();
         runs.sort_unstable_by_key(|run| run.first);
         runs.dedup_by(|next, run| {
-            let goes_on =
+            let is_adjacent =
                 (run.first + run.count, run.way, &run.from) == (next.first, next.way, &next.from);
-            run.count += if goes_on { next.count } else { 0 };
-            goes_on
+            run.count += if is_adjacent { next.count } else { 0 };
+            is_adjacent
         });
         runs
     }
@@ -231,14 +231,26 @@ mod tests {
         all.record_hit(3, Some(Whereabouts::Memory));
         all.record_hit(4, Some(Whereabouts::Disk));
         let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.way)).collect();
-        let told = [
+        let expected = [
             (0, "zero"),
             (1, "memory"),
             (2, "absent"),
             (3, "memory"),
             (4, "disk"),
         ];
-        assert_eq!((runs.as_slice(), all.held()), (&told[..], 4));
+        assert_eq!((runs.as_slice(), all.held()), (&expected[..], 4));
+    }
+
+    #[test]
+    fn a_download_that_ends_before_its_missing_chunk_arrives_is_not_a_hit() {
+        let download = ChunkUse::default();
+        download.record_hit(0, Some(Whereabouts::Memory));
+        assert!(download.is_hit());
+        download.record_miss();
+        assert!(!download.is_hit());
+        download.record_miss_cause(1, Cause::Check, None);
+        assert!(download.is_hit());
+        assert!(!used(&[0]).is_hit());
     }
 
     #[test]
