@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use glimpse_protocol::{image_format::ImageFormatConfig, properties::UUID_PATTERN};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 mod metadefs;
 pub(crate) mod schema_check;
@@ -20,7 +20,9 @@ impl Schemas {
         let member = schema("member", member_properties());
         let task = schema("task", task_properties());
         let mut stub = task_properties();
-        stub.retain(|name, _| !matches!(name.as_str(), "input" | "result" | "message"));
+        if let Value::Object(fields) = &mut stub {
+            fields.retain(|name, _| !matches!(name.as_str(), "input" | "result" | "message"));
+        }
         let mut documents = vec![
             ("images", collection("images", image.clone())),
             ("image", image),
@@ -30,12 +32,9 @@ impl Schemas {
             ("task", task),
         ];
         documents.extend(metadefs::documents());
-        Self(
-            documents
-                .into_iter()
-                .map(|(name, document)| (name, Bytes::from(document.to_string())))
-                .collect(),
-        )
+        let encode =
+            |(name, document): (&'static str, Value)| (name, Bytes::from(document.to_string()));
+        Self(documents.into_iter().map(encode).collect())
     }
 
     /// Iterates over the documents and their names.
@@ -45,15 +44,13 @@ impl Schemas {
 
     /// Returns the document with the given name.
     pub(crate) fn get(&self, name: &str) -> Option<Bytes> {
-        self.0
-            .iter()
-            .find(|(known, _)| *known == name)
-            .map(|(_, document)| document.clone())
+        let (_, document) = self.0.iter().find(|(known, _)| *known == name)?;
+        Some(document.clone())
     }
 }
 
 /// Builds a schema with only a name and properties.
-fn schema(name: &str, properties: Map<String, Value>) -> Value {
+fn schema(name: &str, properties: Value) -> Value {
     json!({"name": name, "properties": properties})
 }
 
@@ -87,35 +84,30 @@ fn short_collection(name: &str, item: Value) -> Value {
     })
 }
 
-/// Unwraps a JSON object literal into its map.
-fn object(value: Value) -> Map<String, Value> {
-    match value {
-        Value::Object(members) => members,
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
-            Map::new()
-        }
-    }
+fn field(kind: &str, description: &str) -> Value {
+    json!({"type": kind, "description": description})
+}
+
+fn read_only_text(description: &str) -> Value {
+    json!({"type": "string", "readOnly": true, "description": description})
+}
+
+fn identifier(description: &str) -> Value {
+    json!({"type": "string", "description": description, "pattern": UUID_PATTERN})
 }
 
 fn image(formats: &ImageFormatConfig) -> Value {
-    let mut properties = object(image_properties());
-    for (name, list, description) in [
-        (
-            "container_format",
-            &formats.container_formats,
-            "Format of the container",
-        ),
-        ("disk_format", &formats.disk_formats, "Format of the disk"),
-    ] {
-        let values: Vec<Value> = std::iter::once(Value::Null)
-            .chain(list.iter().map(|format| format.as_str().into()))
-            .collect();
-        properties.insert(
-            name.to_owned(),
-            json!({"type": ["null", "string"], "description": description, "enum": values}),
-        );
+    let format = |names: &[String], description: &str| {
+        let mut values = vec![Value::Null];
+        values.extend(names.iter().map(|name| Value::from(name.as_str())));
+        json!({"type": ["null", "string"], "description": description, "enum": values})
+    };
+    let mut properties = image_properties();
+    properties["container_format"] = format(&formats.container_formats, "Format of the container");
+    properties["disk_format"] = format(&formats.disk_formats, "Format of the disk");
+    if let Value::Object(fields) = &mut properties {
+        fields.extend(formats.properties.definitions().clone());
     }
-    properties.extend(formats.properties.definitions().clone());
     let mut image = json!({
         "name": "image",
         "properties": properties,
@@ -127,19 +119,15 @@ fn image(formats: &ImageFormatConfig) -> Value {
         ],
     });
     let required = formats.properties.required();
-    if let (false, Some(members)) = (required.is_empty(), image.as_object_mut()) {
-        members.insert("required".to_owned(), required.into());
+    if !required.is_empty() {
+        image["required"] = required.into();
     }
     image
 }
 
 fn image_properties() -> Value {
     json!({
-        "id": {
-            "type": "string",
-            "description": "An identifier for the image",
-            "pattern": UUID_PATTERN,
-        },
+        "id": identifier("An identifier for the image"),
         "name": {
             "type": ["null", "string"],
             "description": "Descriptive name for the image",
@@ -159,14 +147,8 @@ fn image_properties() -> Value {
             "description": "Scope of image accessibility",
             "enum": ["community", "public", "private", "shared"],
         },
-        "protected": {
-            "type": "boolean",
-            "description": "If true, image will not be deletable.",
-        },
-        "os_hidden": {
-            "type": "boolean",
-            "description": "If true, image will not appear in default image list response.",
-        },
+        "protected": field("boolean", "If true, image will not be deletable."),
+        "os_hidden": field("boolean", "If true, image will not appear in default image list response."),
         "checksum": {
             "type": ["null", "string"],
             "readOnly": true,
@@ -201,36 +183,18 @@ fn image_properties() -> Value {
             "readOnly": true,
             "description": "Virtual size of image in bytes",
         },
-        "created_at": {
-            "type": "string",
-            "readOnly": true,
-            "description": "Date and time of image registration",
-        },
-        "updated_at": {
-            "type": "string",
-            "readOnly": true,
-            "description": "Date and time of the last image modification",
-        },
+        "created_at": read_only_text("Date and time of image registration"),
+        "updated_at": read_only_text("Date and time of the last image modification"),
         "tags": {
             "type": "array",
             "description": "List of strings related to the image",
             "items": {"type": "string", "maxLength": 255},
         },
-        "direct_url": {
-            "type": "string",
-            "readOnly": true,
-            "description": "URL to access the image file kept in external store",
-        },
-        "min_ram": {
-            "type": "integer",
-            "description": "Amount of ram (in MB) required to boot image.",
-        },
-        "min_disk": {
-            "type": "integer",
-            "description": "Amount of disk space (in GB) required to boot image.",
-        },
-        "self": {"type": "string", "readOnly": true, "description": "An image self url"},
-        "file": {"type": "string", "readOnly": true, "description": "An image file url"},
+        "direct_url": read_only_text("URL to access the image file kept in external store"),
+        "min_ram": field("integer", "Amount of ram (in MB) required to boot image."),
+        "min_disk": field("integer", "Amount of disk space (in GB) required to boot image."),
+        "self": read_only_text("An image self url"),
+        "file": read_only_text("An image file url"),
         "stores": {
             "type": "string",
             "readOnly": true,
@@ -238,7 +202,7 @@ fn image_properties() -> Value {
                             has enabled multiple stores.  May be a comma-separated list of store \
                             identifiers.",
         },
-        "schema": {"type": "string", "readOnly": true, "description": "An image schema url"},
+        "schema": read_only_text("An image schema url"),
         "locations": locations(),
     })
 }
@@ -272,41 +236,24 @@ fn locations() -> Value {
     })
 }
 
-fn member_properties() -> Map<String, Value> {
-    object(json!({
-        "member_id": {
-            "type": "string",
-            "description": "An identifier for the image member (tenantId)",
-        },
-        "image_id": {
-            "type": "string",
-            "description": "An identifier for the image",
-            "pattern": UUID_PATTERN,
-        },
-        "created_at": {
-            "type": "string",
-            "description": "Date and time of image member creation",
-        },
-        "updated_at": {
-            "type": "string",
-            "description": "Date and time of last modification of image member",
-        },
+fn member_properties() -> Value {
+    json!({
+        "member_id": field("string", "An identifier for the image member (tenantId)"),
+        "image_id": identifier("An identifier for the image"),
+        "created_at": field("string", "Date and time of image member creation"),
+        "updated_at": field("string", "Date and time of last modification of image member"),
         "status": {
             "type": "string",
             "description": "The status of this image member",
             "enum": ["pending", "accepted", "rejected"],
         },
         "schema": {"readOnly": true, "type": "string"},
-    }))
+    })
 }
 
-fn task_properties() -> Map<String, Value> {
-    object(json!({
-        "id": {
-            "description": "An identifier for the task",
-            "pattern": UUID_PATTERN,
-            "type": "string",
-        },
+fn task_properties() -> Value {
+    json!({
+        "id": identifier("An identifier for the task"),
         "type": {
             "description": "The type of task represented by this content",
             "enum": ["import", "api_image_import", "location_import"],
@@ -325,30 +272,24 @@ fn task_properties() -> Map<String, Value> {
             "description": "The result of current task, JSON blob",
             "type": ["null", "object"],
         },
-        "owner": {"description": "An identifier for the owner of this task", "type": "string"},
+        "owner": field("string", "An identifier for the owner of this task"),
         "message": {
             "description": "Human-readable informative message only included when appropriate \
                             (usually on failure)",
             "type": "string",
         },
-        "image_id": {"description": "Image associated with the task", "type": "string"},
-        "request_id": {"description": "Human-readable informative request-id", "type": "string"},
-        "user_id": {"description": "User associated with the task", "type": "string"},
+        "image_id": field("string", "Image associated with the task"),
+        "request_id": field("string", "Human-readable informative request-id"),
+        "user_id": field("string", "User associated with the task"),
         "expires_at": {
             "description": "Datetime when this resource would be subject to removal",
             "type": ["null", "string"],
         },
-        "created_at": {
-            "description": "Datetime when this resource was created",
-            "type": "string",
-        },
-        "updated_at": {
-            "description": "Datetime when this resource was updated",
-            "type": "string",
-        },
+        "created_at": field("string", "Datetime when this resource was created"),
+        "updated_at": field("string", "Datetime when this resource was updated"),
         "self": {"readOnly": true, "type": "string"},
         "schema": {"readOnly": true, "type": "string"},
-    }))
+    })
 }
 
 #[cfg(test)]

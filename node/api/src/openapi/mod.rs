@@ -63,22 +63,22 @@ pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
 }
 
 fn operation(op: &Operation) -> Value {
-    let mut answers = Map::new();
+    let mut responses = Map::new();
     for (status, body) in op.responses.iter().filter(|(status, _)| *status != 0) {
-        let mut answer = json!({"description": title(*status)});
+        let mut response = json!({"description": title(*status)});
         if let Some(content) = content(*body) {
-            answer["content"] = content;
+            response["content"] = content;
         }
-        answers.insert(status.to_string(), answer);
+        responses.insert(status.to_string(), response);
     }
     for status in op.error_statuses.iter().chain(&COMMON_ERROR_STATUSES) {
-        answers.insert(status.to_string(), error_response(*status));
+        responses.insert(status.to_string(), error_response(*status));
     }
     let parameters: Vec<Value> = op.parameters.iter().map(parameter).collect();
     let mut shown = json!({
         "operationId": format!("{} {}", op.method.to_ascii_lowercase(), op.path),
         "summary": op.summary,
-        "responses": answers,
+        "responses": responses,
     });
     if !op.rule.is_empty() {
         shown["x-policy-rule"] = op.rule.into();
@@ -131,7 +131,7 @@ fn title(status: u16) -> &'static str {
 }
 
 fn parameter(parameter: &Parameter) -> Value {
-    let (place, name, description, schema) = match parameter {
+    let (location, name, description, schema) = match parameter {
         Parameter::Query(name, text) => ("query", name, text, json!({"type": "string"})),
         Parameter::Integer(name, text) => {
             let schema = json!({"type": "integer", "minimum": 0});
@@ -139,7 +139,7 @@ fn parameter(parameter: &Parameter) -> Value {
         }
         Parameter::Header(name, text) => ("header", name, text, json!({"type": "string"})),
     };
-    json!({"in": place, "name": name, "description": description, "schema": schema})
+    json!({"in": location, "name": name, "description": description, "schema": schema})
 }
 
 /// Describes the `{name}` parameters in a path template.
@@ -159,41 +159,27 @@ fn path_parameters(path: &str) -> Value {
 
 /// Adds the unauthenticated paths outside `/v2/`.
 fn add_unversioned_paths(paths: &mut Map<String, Value>) {
-    let versions = |status: u16| {
-        json!({"get": {
-            "summary": "List the versions of the API",
-            "security": [],
-            "responses": {
-                status.to_string(): {
-                    "description": title(status),
-                    "content": {"application/json": {"schema": reference("versions")}},
-                },
-            },
-        }})
+    let json_response = |status: u16, schema: Value| {
+        json!({
+            "description": title(status),
+            "content": {"application/json": {"schema": schema}},
+        })
     };
-    paths.insert("/".into(), versions(300));
-    paths.insert("/versions".into(), versions(200));
-    paths.insert(
-        "/healthcheck".into(),
-        json!({"get": {
-            "summary": "Ask whether the node should get requests",
-            "security": [],
-            "responses": {"200": error_response(200), "503": error_response(503)},
-        }}),
+    let mut add = |path: &str, summary: &str, responses: Value| {
+        let get = json!({"summary": summary, "security": [], "responses": responses});
+        paths.insert(path.to_owned(), json!({"get": get}));
+    };
+    for (path, status) in [("/", 300_u16), ("/versions", 200)] {
+        let responses = json!({status.to_string(): json_response(status, reference("versions"))});
+        add(path, "List the versions of the API", responses);
+    }
+    add(
+        "/healthcheck",
+        "Ask whether the node should get requests",
+        json!({"200": error_response(200), "503": error_response(503)}),
     );
-    paths.insert(
-        PATH.into(),
-        json!({"get": {
-            "summary": "This document",
-            "security": [],
-            "responses": {
-                "200": {
-                    "description": "OK",
-                    "content": {"application/json": {"schema": {"type": "object"}}},
-                },
-            },
-        }}),
-    );
+    let document = json_response(200, json!({"type": "object"}));
+    add(PATH, "This document", json!({"200": document}));
 }
 
 #[cfg(test)]

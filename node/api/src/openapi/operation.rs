@@ -50,17 +50,12 @@ pub(super) enum Parameter {
     Header(&'static str, &'static str),
 }
 
-/// Creates an operation with no parameters, body or responses.
-pub(super) const fn op(
-    method: &'static str,
-    path: &'static str,
-    summary: &'static str,
-    rule: &'static str,
-) -> Operation {
+/// Creates an operation with no summary, parameters, body or responses.
+pub(super) const fn op(method: &'static str, path: &'static str, rule: &'static str) -> Operation {
     Operation {
         method,
         path,
-        summary,
+        summary: "",
         rule,
         parameters: &[],
         body: Body::Nothing,
@@ -70,6 +65,12 @@ pub(super) const fn op(
 }
 
 impl Operation {
+    /// Sets the summary.
+    pub(super) const fn with_summary(mut self, summary: &'static str) -> Self {
+        self.summary = summary;
+        self
+    }
+
     /// Sets the parameters.
     pub(super) const fn with_parameters(mut self, parameters: &'static [Parameter]) -> Self {
         self.parameters = parameters;

@@ -17,8 +17,8 @@ const PUT: &str = "PUT";
 const PATCH: &str = "PATCH";
 const DELETE: &str = "DELETE";
 
-/// Description of the `If-Match` header on writes to an image or its subresources.
-const IF_MATCH: &str = "Only if the record of the image has this tag";
+/// The `If-Match` header on writes to an image or its subresources.
+const IF_MATCH: Parameter = Header("If-Match", "Only if the record of the image has this tag");
 
 /// The header that allows stale image reads.
 const MAX_STALE: Parameter = Header(
@@ -36,7 +36,8 @@ pub(super) fn all() -> impl Iterator<Item = &'static Operation> {
 
 /// All operations except those on metadata definitions, in the order of the router's table.
 const OPERATIONS: &[Operation] = &[
-    op(GET, "images", "List images", "get_images")
+    op(GET, "images", "get_images")
+        .with_summary("List images")
         .with_parameters(&[
             Integer("limit", "Images of the page at most"),
             Query("marker", "Id of the last image of the page before"),
@@ -65,11 +66,13 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("images"))
         .with_errors(&[400, 403]),
-    op(POST, "images", "Create an image", "add_image")
+    op(POST, "images", "add_image")
+        .with_summary("Create an image")
         .with_body(Json("image"))
         .with_response(201, Json("image"))
         .with_errors(&[400, 403, 408, 409, 413, 429]),
-    op(GET, "images/{id}", "Show an image", "get_image")
+    op(GET, "images/{id}", "get_image")
+        .with_summary("Show an image")
         .with_parameters(&[
             Header("If-None-Match", "Answer 304 if the record has this tag"),
             MAX_STALE,
@@ -77,46 +80,42 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("image"))
         .with_response(304, Nothing)
         .with_errors(&[400, 404, 412]),
-    op(PATCH, "images/{id}", "Change an image", "modify_image")
-        .with_parameters(&[Header("If-Match", IF_MATCH)])
+    op(PATCH, "images/{id}", "modify_image")
+        .with_summary("Change an image")
+        .with_parameters(&[IF_MATCH])
         .with_body(Patch)
         .with_response(200, Json("image"))
         .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
-    op(DELETE, "images/{id}", "Delete an image", "delete_image")
-        .with_parameters(&[Header("If-Match", IF_MATCH)])
+    op(DELETE, "images/{id}", "delete_image")
+        .with_summary("Delete an image")
+        .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412]),
-    op(
-        GET,
-        "images/{id}/file",
-        "Download image data",
-        "download_image",
-    )
-    .with_parameters(DOWNLOAD)
-    .with_response(200, Data)
-    .with_response(206, Data)
-    .with_response(204, Nothing)
-    .with_response(304, Nothing)
-    .with_errors(&[400, 403, 404, 412, 416]),
-    op(
-        HEAD,
-        "images/{id}/file",
-        "Ask about image data",
-        "download_image",
-    )
-    .with_parameters(DOWNLOAD)
-    .with_response(200, Nothing)
-    .with_response(204, Nothing)
-    .with_response(304, Nothing)
-    .with_errors(&[400, 403, 404, 412, 416]),
-    op(PUT, "images/{id}/file", "Upload image data", "upload_image")
+    op(GET, "images/{id}/file", "download_image")
+        .with_summary("Download image data")
+        .with_parameters(DOWNLOAD)
+        .with_response(200, Data)
+        .with_response(206, Data)
+        .with_response(204, Nothing)
+        .with_response(304, Nothing)
+        .with_errors(&[400, 403, 404, 412, 416]),
+    op(HEAD, "images/{id}/file", "download_image")
+        .with_summary("Ask about image data")
+        .with_parameters(DOWNLOAD)
+        .with_response(200, Nothing)
+        .with_response(204, Nothing)
+        .with_response(304, Nothing)
+        .with_errors(&[400, 403, 404, 412, 416]),
+    op(PUT, "images/{id}/file", "upload_image")
+        .with_summary("Upload image data")
         .with_parameters(&[
-            Header("If-Match", IF_MATCH),
+            IF_MATCH,
             Header("x-image-meta-store", "The store that takes the data"),
             Header("x-openstack-image-size", "Bytes that will come"),
             Header(
                 "Upload-Complete",
-                "?1 or ?0: begin an upload that can be resumed, with all of the data or a first part",
+                "?1 or ?0: begin an upload that can be resumed, with all of the data or a first \
+                 part",
             ),
             Header("Upload-Length", "Bytes of the whole"),
         ])
@@ -124,290 +123,205 @@ const OPERATIONS: &[Operation] = &[
         .with_response(204, Nothing)
         .with_response(201, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    op(
-        GET,
-        "images/{id}/uploads/{upload}",
-        "Ask how much of an upload is here",
-        "upload_image",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        HEAD,
-        "images/{id}/uploads/{upload}",
-        "Ask how much of an upload is here",
-        "upload_image",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        PATCH,
-        "images/{id}/uploads/{upload}",
-        "Go on with an upload",
-        "upload_image",
-    )
-    .with_parameters(&[
-        Header("If-Match", IF_MATCH),
-        Header("Upload-Offset", "Where the part goes on"),
-        Header("Upload-Complete", "?1: the data is whole with this part; ?0"),
-        Header("Upload-Length", "Bytes of the whole"),
-        Header("x-glimpse-hashes", "With the last part, what the whole must hash to: md5=HEX, sha512=HEX. Needed if any part is a delta"),
-    ])
-    .with_body(Part)
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    op(
-        DELETE,
-        "images/{id}/uploads/{upload}",
-        "Give an upload up",
-        "upload_image",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409, 412]),
-    op(
-        GET,
-        "images/{id}/glimpse/v1/manifest",
-        "Get the names of the chunks of image data",
-        "download_image",
-    )
-    .with_parameters(&[Query("wait", "false: 204 where they would have to be found by reading the data")])
-    .with_response(200, Data)
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        PUT,
-        "images/{id}/glimpse/v1/delta",
-        "Upload image data, of which chunks may be those of images that the caller may download",
-        "upload_image",
-    )
-    .with_parameters(&[
-        Header("If-Match", IF_MATCH),
-        Header("x-image-meta-store", "The store that takes the data"),
-        Header("x-openstack-image-size", "Bytes of the image; 400 without it"),
-    ])
-    .with_body(Data)
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    op(
-        GET,
-        "images/{id}/glimpse/v1/chunks",
-        "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros), length (u32) and bytes, little-endian",
-        "download_image",
-    )
-    .with_parameters(&[Query("at", "1 to 64 indexes, such as 3,4,9; 400 without it")])
-    .with_response(200, Data)
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "images/{id}/glimpse/v1/bootset",
-        "Get the chunks that the last boots of an image have read",
-        "download_image",
-    )
-    .with_response(200, Json("boot_set"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "images/{id}/glimpse/v1/bootset",
-        "Report the chunks that a boot has read",
-        "download_image",
-    )
-    .with_body(Json("boot"))
-    .with_response(200, Json("boot_set"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        POST,
-        "glimpse/v1/events",
-        "Hear the id of each image whose ticket (Glimpse-Ticket: ?1 on a download) is outdated, until none is left; needs no token",
-        "",
-    )
-    .with_body(Json("tickets"))
-    .with_response(200, Lines)
-    .with_errors(&[400, 408]),
-    op(
-        PUT,
-        "images/{id}/stage",
-        "Stage image data for an import",
-        "modify_image",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_body(Data)
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
-    op(
-        POST,
-        "images/{id}/import",
-        "Import image data",
-        "modify_image",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_body(Json("import"))
-    .with_response(202, Nothing)
-    .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    op(
-        GET,
-        "images/{id}/tasks",
-        "List the tasks of an image",
-        "get_image",
-    )
-    .with_response(200, Json("image_tasks"))
-    .with_errors(&[400, 404]),
-    op(
-        GET,
-        "images/{id}/locations",
-        "List the locations of an image",
-        "fetch_image_location",
-    )
-    .with_response(200, Json("locations"))
-    .with_errors(&[403, 404]),
-    op(
-        POST,
-        "images/{id}/locations",
-        "Add a location to an image",
-        "add_image_location",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_body(Json("location"))
-    .with_response(202, Nothing)
-    .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    op(
-        POST,
-        "images/{id}/actions/deactivate",
-        "Withhold image data",
-        "deactivate",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409, 412]),
-    op(
-        POST,
-        "images/{id}/actions/reactivate",
-        "Give image data again",
-        "reactivate",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409, 412]),
-    op(
-        POST,
-        "images/{id}/actions/restore",
-        "Bring a deleted image back while its data is kept",
-        "context_is_admin",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 404]),
-    op(
-        GET,
-        "deleted_images",
-        "List deleted images that can be brought back",
-        "context_is_admin",
-    )
-    .with_parameters(&[
-        Integer("limit", "Images of the page at most"),
-        Integer("marker", "Where the page begins, as the link to it says"),
-    ])
-    .with_response(200, Json("deleted_images"))
-    .with_errors(&[400, 403]),
-    op(
-        PUT,
-        "images/{id}/tags/{tag}",
-        "Tag an image",
-        "modify_image",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409, 412, 413]),
-    op(
-        DELETE,
-        "images/{id}/tags/{tag}",
-        "Take a tag off an image",
-        "modify_image",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409, 412]),
-    op(
-        GET,
-        "images/{id}/members",
-        "List the members of an image",
-        "get_members",
-    )
-    .with_response(200, Json("members"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "images/{id}/members",
-        "Share an image with a project",
-        "add_member",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_body(Json("new_member"))
-    .with_response(200, Json("member"))
-    .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    op(
-        GET,
-        "images/{id}/members/{member}",
-        "Show a member",
-        "get_member",
-    )
-    .with_response(200, Json("member"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        PUT,
-        "images/{id}/members/{member}",
-        "Accept or reject an image",
-        "modify_member",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_body(Json("member_status"))
-    .with_response(200, Json("member"))
-    .with_errors(&[400, 403, 404, 408, 412, 413]),
-    op(
-        DELETE,
-        "images/{id}/members/{member}",
-        "End the sharing with a project",
-        "delete_member",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 412]),
-    op(
-        DELETE,
-        "stores/{store}/{id}",
-        "Delete an image's data from one store",
-        "delete_image_location",
-    )
-    .with_parameters(&[Header("If-Match", IF_MATCH)])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409, 412]),
-    op(
-        GET,
-        "schemas/metadefs/{name}",
-        "Show a schema of metadata definitions",
-        "",
-    )
-    .with_response(200, Json("schema"))
-    .with_errors(&[400, 404]),
-    op(GET, "schemas/{name}", "Show a schema", "")
+    op(GET, "images/{id}/uploads/{upload}", "upload_image")
+        .with_summary("Ask how much of an upload is here")
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(HEAD, "images/{id}/uploads/{upload}", "upload_image")
+        .with_summary("Ask how much of an upload is here")
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(PATCH, "images/{id}/uploads/{upload}", "upload_image")
+        .with_summary("Go on with an upload")
+        .with_parameters(&[
+            IF_MATCH,
+            Header("Upload-Offset", "Where the part goes on"),
+            Header(
+                "Upload-Complete",
+                "?1: the data is whole with this part; ?0",
+            ),
+            Header("Upload-Length", "Bytes of the whole"),
+            Header(
+                "x-glimpse-hashes",
+                "With the last part, what the whole must hash to: md5=HEX, sha512=HEX. Needed if \
+                 any part is a delta",
+            ),
+        ])
+        .with_body(Part)
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+    op(DELETE, "images/{id}/uploads/{upload}", "upload_image")
+        .with_summary("Give an upload up")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412]),
+    op(GET, "images/{id}/glimpse/v1/manifest", "download_image")
+        .with_summary("Get the names of the chunks of image data")
+        .with_parameters(&[Query(
+            "wait",
+            "false: 204 where they would have to be found by reading the data",
+        )])
+        .with_response(200, Data)
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(PUT, "images/{id}/glimpse/v1/delta", "upload_image")
+        .with_summary(
+            "Upload image data, of which chunks may be those of images that the caller may \
+             download",
+        )
+        .with_parameters(&[
+            IF_MATCH,
+            Header("x-image-meta-store", "The store that takes the data"),
+            Header(
+                "x-openstack-image-size",
+                "Bytes of the image; 400 without it",
+            ),
+        ])
+        .with_body(Data)
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+    op(GET, "images/{id}/glimpse/v1/chunks", "download_image")
+        .with_summary(
+            "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros), \
+             length (u32) and bytes, little-endian",
+        )
+        .with_parameters(&[Query(
+            "at",
+            "1 to 64 indexes, such as 3,4,9; 400 without it",
+        )])
+        .with_response(200, Data)
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(GET, "images/{id}/glimpse/v1/bootset", "download_image")
+        .with_summary("Get the chunks that the last boots of an image have read")
+        .with_response(200, Json("boot_set"))
+        .with_errors(&[400, 403, 404]),
+    op(POST, "images/{id}/glimpse/v1/bootset", "download_image")
+        .with_summary("Report the chunks that a boot has read")
+        .with_body(Json("boot"))
+        .with_response(200, Json("boot_set"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    op(POST, "glimpse/v1/events", "")
+        .with_summary(
+            "Hear the id of each image whose ticket (Glimpse-Ticket: ?1 on a download) is \
+             outdated, until none is left; needs no token",
+        )
+        .with_body(Json("tickets"))
+        .with_response(200, Lines)
+        .with_errors(&[400, 408]),
+    op(PUT, "images/{id}/stage", "modify_image")
+        .with_summary("Stage image data for an import")
+        .with_parameters(&[IF_MATCH])
+        .with_body(Data)
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
+    op(POST, "images/{id}/import", "modify_image")
+        .with_summary("Import image data")
+        .with_parameters(&[IF_MATCH])
+        .with_body(Json("import"))
+        .with_response(202, Nothing)
+        .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
+    op(GET, "images/{id}/tasks", "get_image")
+        .with_summary("List the tasks of an image")
+        .with_response(200, Json("image_tasks"))
+        .with_errors(&[400, 404]),
+    op(GET, "images/{id}/locations", "fetch_image_location")
+        .with_summary("List the locations of an image")
+        .with_response(200, Json("locations"))
+        .with_errors(&[403, 404]),
+    op(POST, "images/{id}/locations", "add_image_location")
+        .with_summary("Add a location to an image")
+        .with_parameters(&[IF_MATCH])
+        .with_body(Json("location"))
+        .with_response(202, Nothing)
+        .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
+    op(POST, "images/{id}/actions/deactivate", "deactivate")
+        .with_summary("Withhold image data")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412]),
+    op(POST, "images/{id}/actions/reactivate", "reactivate")
+        .with_summary("Give image data again")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412]),
+    op(POST, "images/{id}/actions/restore", "context_is_admin")
+        .with_summary("Bring a deleted image back while its data is kept")
+        .with_response(204, Nothing)
+        .with_errors(&[400, 404]),
+    op(GET, "deleted_images", "context_is_admin")
+        .with_summary("List deleted images that can be brought back")
+        .with_parameters(&[
+            Integer("limit", "Images of the page at most"),
+            Integer("marker", "Where the page begins, as the link to it says"),
+        ])
+        .with_response(200, Json("deleted_images"))
+        .with_errors(&[400, 403]),
+    op(PUT, "images/{id}/tags/{tag}", "modify_image")
+        .with_summary("Tag an image")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412, 413]),
+    op(DELETE, "images/{id}/tags/{tag}", "modify_image")
+        .with_summary("Take a tag off an image")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412]),
+    op(GET, "images/{id}/members", "get_members")
+        .with_summary("List the members of an image")
+        .with_response(200, Json("members"))
+        .with_errors(&[400, 403, 404]),
+    op(POST, "images/{id}/members", "add_member")
+        .with_summary("Share an image with a project")
+        .with_parameters(&[IF_MATCH])
+        .with_body(Json("new_member"))
+        .with_response(200, Json("member"))
+        .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
+    op(GET, "images/{id}/members/{member}", "get_member")
+        .with_summary("Show a member")
+        .with_response(200, Json("member"))
+        .with_errors(&[400, 403, 404]),
+    op(PUT, "images/{id}/members/{member}", "modify_member")
+        .with_summary("Accept or reject an image")
+        .with_parameters(&[IF_MATCH])
+        .with_body(Json("member_status"))
+        .with_response(200, Json("member"))
+        .with_errors(&[400, 403, 404, 408, 412, 413]),
+    op(DELETE, "images/{id}/members/{member}", "delete_member")
+        .with_summary("End the sharing with a project")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 412]),
+    op(DELETE, "stores/{store}/{id}", "delete_image_location")
+        .with_summary("Delete an image's data from one store")
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412]),
+    op(GET, "schemas/metadefs/{name}", "")
+        .with_summary("Show a schema of metadata definitions")
         .with_response(200, Json("schema"))
         .with_errors(&[400, 404]),
-    op(GET, "info/import", "List the import methods", "")
+    op(GET, "schemas/{name}", "")
+        .with_summary("Show a schema")
+        .with_response(200, Json("schema"))
+        .with_errors(&[400, 404]),
+    op(GET, "info/import", "")
+        .with_summary("List the import methods")
         .with_response(200, Json("import_methods"))
         .with_errors(&[400]),
-    op(GET, "info/stores", "List the stores", "")
+    op(GET, "info/stores", "")
+        .with_summary("List the stores")
         .with_response(200, Json("stores"))
         .with_errors(&[400, 404]),
-    op(
-        GET,
-        "info/stores/detail",
-        "List the stores with their properties",
-        "stores_info_detail",
-    )
-    .with_response(200, Json("stores"))
-    .with_errors(&[400, 403, 404]),
-    op(GET, "info/usage", "Show the usage of limits", "").with_response(200, Json("usage")),
-    op(GET, "tasks", "List tasks", "tasks_api_access")
+    op(GET, "info/stores/detail", "stores_info_detail")
+        .with_summary("List the stores with their properties")
+        .with_response(200, Json("stores"))
+        .with_errors(&[400, 403, 404]),
+    op(GET, "info/usage", "")
+        .with_summary("Show the usage of limits")
+        .with_response(200, Json("usage")),
+    op(GET, "tasks", "tasks_api_access")
+        .with_summary("List tasks")
         .with_parameters(&[
             Integer("limit", "Tasks of the page at most"),
             Query("marker", "Id of the last task of the page before"),
@@ -418,184 +332,110 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("tasks"))
         .with_errors(&[400, 403]),
-    op(POST, "tasks", "Make a task", "tasks_api_access")
+    op(POST, "tasks", "tasks_api_access")
+        .with_summary("Make a task")
         .with_body(Json("new_task"))
         .with_response(201, Json("task"))
         .with_errors(&[400, 403, 408, 413, 429]),
-    op(GET, "tasks/{id}", "Show a task", "tasks_api_access")
+    op(GET, "tasks/{id}", "tasks_api_access")
+        .with_summary("Show a task")
         .with_response(200, Json("task"))
         .with_errors(&[403, 404]),
-    op(
-        DELETE,
-        "tasks/{id}",
-        "Never: tasks expire by themselves",
-        "tasks_api_access",
-    )
-    .with_errors(&[403, 404, 405]),
-    op(
-        POST,
-        "tasks/{id}/actions/cancel",
-        "End a task",
-        "tasks_api_access",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409]),
-    op(
-        GET,
-        "cache",
-        "List what the cache holds and is to fetch",
-        "cache_list",
-    )
-    .with_parameters(&[
-        Query(
-            "detail",
-            "true: also what is there in part, and what could not be fetched",
-        ),
-        EVERYWHERE,
-    ])
-    .with_response(200, Json("cache"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        DELETE,
-        "cache",
-        "Clear the cache, its queue, or both",
-        "cache_delete",
-    )
-    .with_parameters(&[
-        Header(
-            "x-image-cache-clear-target",
-            "cache, queue, or empty for both",
-        ),
-        EVERYWHERE,
-    ])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "cache/clean",
-        "Forget images that are gone",
-        "cache_clean",
-    )
-    .with_parameters(&[EVERYWHERE])
-    .with_response(200, Nothing)
-    .with_errors(&[403, 404]),
-    op(
-        POST,
-        "cache/prune",
-        "Bring the cache below its bound",
-        "cache_prune",
-    )
-    .with_response(200, Json("pruned"))
-    .with_errors(&[403, 404]),
-    op(
-        PUT,
-        "cache/{id}",
-        "Queue an image for the cache",
-        "cache_image",
-    )
-    .with_parameters(&[EVERYWHERE])
-    .with_response(202, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        DELETE,
-        "cache/{id}",
-        "Drop an image from cache and queue",
-        "cache_delete",
-    )
-    .with_parameters(&[EVERYWHERE])
-    .with_response(204, Nothing)
-    .with_errors(&[403, 404]),
-    op(
-        GET,
-        "cache/nodes/{id}",
-        "List the nodes that have an image cached",
-        "list_cached_nodes",
-    )
-    .with_response(200, Json("nodes"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        PUT,
-        "cache/pins/{id}",
-        "Fetch an image into the cache, and keep it there",
-        "cache_image",
-    )
-    .with_parameters(&[EVERYWHERE])
-    .with_response(202, Nothing)
-    .with_errors(&[400, 403, 404, 409]),
-    op(
-        DELETE,
-        "cache/pins/{id}",
-        "Let an image leave the cache again",
-        "cache_delete",
-    )
-    .with_parameters(&[EVERYWHERE])
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "cache/explain/{id}",
-        "Where the chunks of an image are, or came from for a request",
-        "cache_list",
-    )
-    .with_parameters(&[EVERYWHERE])
-    .with_response(200, Json("explained"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "cached_images",
-        "List cached images",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("cached_images"))
-    .with_errors(&[403]),
-    op(
-        DELETE,
-        "cached_images",
-        "Clear the cache",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("deleted"))
-    .with_errors(&[403]),
-    op(
-        DELETE,
-        "cached_images/{id}",
-        "Drop an image from the cache",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("null"))
-    .with_errors(&[403]),
-    op(
-        GET,
-        "queued_images",
-        "List queued images",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("queued_images"))
-    .with_errors(&[403]),
-    op(
-        DELETE,
-        "queued_images",
-        "Clear the queue",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("deleted"))
-    .with_errors(&[403]),
-    op(
-        PUT,
-        "queued_images/{id}",
-        "Queue an image",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("null"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        DELETE,
-        "queued_images/{id}",
-        "Drop an image from the queue",
-        "manage_image_cache",
-    )
-    .with_response(200, Json("null"))
-    .with_errors(&[403]),
+    op(DELETE, "tasks/{id}", "tasks_api_access")
+        .with_summary("Never: tasks expire by themselves")
+        .with_errors(&[403, 404, 405]),
+    op(POST, "tasks/{id}/actions/cancel", "tasks_api_access")
+        .with_summary("End a task")
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409]),
+    op(GET, "cache", "cache_list")
+        .with_summary("List what the cache holds and is to fetch")
+        .with_parameters(&[
+            Query(
+                "detail",
+                "true: also what is there in part, and what could not be fetched",
+            ),
+            EVERYWHERE,
+        ])
+        .with_response(200, Json("cache"))
+        .with_errors(&[400, 403, 404]),
+    op(DELETE, "cache", "cache_delete")
+        .with_summary("Clear the cache, its queue, or both")
+        .with_parameters(&[
+            Header(
+                "x-image-cache-clear-target",
+                "cache, queue, or empty for both",
+            ),
+            EVERYWHERE,
+        ])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(POST, "cache/clean", "cache_clean")
+        .with_summary("Forget images that are gone")
+        .with_parameters(&[EVERYWHERE])
+        .with_response(200, Nothing)
+        .with_errors(&[403, 404]),
+    op(POST, "cache/prune", "cache_prune")
+        .with_summary("Bring the cache below its bound")
+        .with_response(200, Json("pruned"))
+        .with_errors(&[403, 404]),
+    op(PUT, "cache/{id}", "cache_image")
+        .with_summary("Queue an image for the cache")
+        .with_parameters(&[EVERYWHERE])
+        .with_response(202, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(DELETE, "cache/{id}", "cache_delete")
+        .with_summary("Drop an image from cache and queue")
+        .with_parameters(&[EVERYWHERE])
+        .with_response(204, Nothing)
+        .with_errors(&[403, 404]),
+    op(GET, "cache/nodes/{id}", "list_cached_nodes")
+        .with_summary("List the nodes that have an image cached")
+        .with_response(200, Json("nodes"))
+        .with_errors(&[400, 403, 404]),
+    op(PUT, "cache/pins/{id}", "cache_image")
+        .with_summary("Fetch an image into the cache, and keep it there")
+        .with_parameters(&[EVERYWHERE])
+        .with_response(202, Nothing)
+        .with_errors(&[400, 403, 404, 409]),
+    op(DELETE, "cache/pins/{id}", "cache_delete")
+        .with_summary("Let an image leave the cache again")
+        .with_parameters(&[EVERYWHERE])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404]),
+    op(GET, "cache/explain/{id}", "cache_list")
+        .with_summary("Where the chunks of an image are, or came from for a request")
+        .with_parameters(&[EVERYWHERE])
+        .with_response(200, Json("explained"))
+        .with_errors(&[400, 403, 404]),
+    op(GET, "cached_images", "manage_image_cache")
+        .with_summary("List cached images")
+        .with_response(200, Json("cached_images"))
+        .with_errors(&[403]),
+    op(DELETE, "cached_images", "manage_image_cache")
+        .with_summary("Clear the cache")
+        .with_response(200, Json("deleted"))
+        .with_errors(&[403]),
+    op(DELETE, "cached_images/{id}", "manage_image_cache")
+        .with_summary("Drop an image from the cache")
+        .with_response(200, Json("null"))
+        .with_errors(&[403]),
+    op(GET, "queued_images", "manage_image_cache")
+        .with_summary("List queued images")
+        .with_response(200, Json("queued_images"))
+        .with_errors(&[403]),
+    op(DELETE, "queued_images", "manage_image_cache")
+        .with_summary("Clear the queue")
+        .with_response(200, Json("deleted"))
+        .with_errors(&[403]),
+    op(PUT, "queued_images/{id}", "manage_image_cache")
+        .with_summary("Queue an image")
+        .with_response(200, Json("null"))
+        .with_errors(&[400, 403, 404]),
+    op(DELETE, "queued_images/{id}", "manage_image_cache")
+        .with_summary("Drop an image from the queue")
+        .with_response(200, Json("null"))
+        .with_errors(&[403]),
 ];
 
 const DOWNLOAD: &[Parameter] = &[

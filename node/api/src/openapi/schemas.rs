@@ -3,6 +3,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::reference;
 use crate::schemas::Schemas;
 
 /// Returns all component schemas by name. Slashes become dots, so `metadefs/tag` is `metadefs.tag`.
@@ -22,7 +23,7 @@ pub(super) fn components(schemas: &Schemas) -> Value {
         }
         all.insert(name, schema);
     }
-    for more in [other_schemas(), edge_schemas()] {
+    for more in [other_schemas(), cache_schemas(), edge_schemas()] {
         if let Value::Object(more) = more {
             all.extend(more);
         }
@@ -30,259 +31,154 @@ pub(super) fn components(schemas: &Schemas) -> Value {
     all.into()
 }
 
+/// Builds the schema of an object that has at least the `required` properties.
+fn object(required: &[&str], properties: Value) -> Value {
+    json!({"type": "object", "required": required, "properties": properties})
+}
+
+/// Builds the schema of an object with one property, which is required.
+fn wrapper(name: &str, property: Value) -> Value {
+    object(&[name], json!({name: property}))
+}
+
+fn list(item: Value) -> Value {
+    json!({"type": "array", "items": item})
+}
+
 fn edge_schemas() -> Value {
     let index = json!({"type": "integer", "minimum": 0});
     let chunks = json!({"type": "array", "items": index, "minItems": 1});
     json!({
-        "boot": {"type": "object", "required": ["chunks"], "properties": {"chunks": chunks}},
-        "boot_set": {
+        "boot": wrapper("chunks", chunks.clone()),
+        "boot_set": wrapper("boots", list(chunks.clone())),
+        "tickets": wrapper("tickets", json!({
             "type": "object",
-            "required": ["boots"],
-            "properties": {"boots": {"type": "array", "items": chunks}},
-        },
-        "tickets": {
-            "type": "object",
-            "required": ["tickets"],
-            "properties": {"tickets": {
-                "type": "object",
-                "maxProperties": 1024,
-                "propertyNames": {"type": "string", "format": "uuid"},
-                "additionalProperties": {"type": "string"},
-            }},
-        },
+            "maxProperties": 1024,
+            "propertyNames": {"type": "string", "format": "uuid"},
+            "additionalProperties": {"type": "string"},
+        })),
     })
 }
 
-fn deleted_images() -> Value {
-    let image = json!({
-        "type": "object",
-        "required": ["id", "name", "owner", "size", "deleted_at", "kept_until"],
-    });
+fn cache_schemas() -> Value {
+    let ids = list(json!({"type": "string", "format": "uuid"}));
+    let images = list(reference("cached_image"));
     json!({
-        "type": "object",
-        "required": ["images"],
-        "properties": {"images": {"type": "array", "items": image}, "next": {"type": "string"}},
-    })
-}
-
-fn other_schemas() -> Value {
-    let reference = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
-    let ids = json!({"type": "array", "items": {"type": "string", "format": "uuid"}});
-    let list = |item: Value| json!({"type": "array", "items": item});
-    json!({
-        "any": {},
-        "null": {"type": "null"},
-        "schema": {"type": "object"},
-        "error": {
-            "type": "object",
-            "required": ["message", "code", "title"],
-            "properties": {
-                "message": {"type": "string"},
-                "code": {"type": "string"},
-                "title": {"type": "string"},
-            },
-        },
-        "versions": {
-            "type": "object",
-            "required": ["versions"],
-            "properties": {"versions": list(json!({
-                "type": "object",
-                "required": ["id", "status", "links"],
-                "properties": {
-                    "id": {"type": "string"},
-                    "status": {"enum": ["CURRENT", "SUPPORTED"]},
-                    "links": {"type": "array"},
-                },
-            }))},
-        },
-        "patch": list(json!({
-            "type": "object",
-            "required": ["op", "path"],
-            "properties": {
-                "op": {"enum": ["add", "remove", "replace"]},
-                "path": {"type": "string"},
-                "value": {},
-            },
+        "cached_image": object(&["image_id", "hits", "last_accessed", "last_modified", "size"], json!({
+            "image_id": {"type": "string", "format": "uuid"},
+            "hits": {"type": "integer"},
+            "last_accessed": {"type": "number"},
+            "last_modified": {"type": "number"},
+            "size": {"type": ["integer", "null"]},
+            "checksum": {"type": ["string", "null"]},
+            "chunks": {"type": "integer"},
+            "chunks_cached": {"type": "integer"},
+            "pinned": {"type": "boolean"},
+            "nodes": list(json!({"type": "string"})),
         })),
-        "import": {
-            "type": "object",
-            "required": ["method"],
-            "properties": {
-                "method": {
-                    "type": "object",
-                    "required": ["name"],
-                    "properties": {
-                        "name": {"type": "string"},
-                        "uri": {"type": "string"},
-                        "glance_region": {"type": "string"},
-                        "glance_image_id": {"type": "string"},
-                        "glance_service_interface": {"type": "string"},
-                    },
-                },
-                "stores": list(json!({"type": "string"})),
-                "all_stores": {"type": "boolean"},
-                "all_stores_must_succeed": {"type": "boolean"},
-            },
-        },
-        "image_tasks": {
-            "type": "object",
-            "required": ["tasks"],
-            "properties": {"tasks": {"type": "array", "items": {"type": "object"}}},
-        },
-        "location": {
-            "type": "object",
-            "required": ["url"],
-            "properties": {
-                "url": {"type": "string"},
-                "validation_data": {
-                    "type": "object",
-                    "properties": {
-                        "os_hash_algo": {"type": "string"},
-                        "os_hash_value": {"type": "string"},
-                    },
-                },
-            },
-        },
-        "locations": list(json!({
-            "type": "object",
-            "required": ["url", "metadata"],
-            "properties": {"url": {"type": "string"}, "metadata": {"type": "object"}},
+        "cache": object(&["cached_images", "queued_images"], json!({
+            "cached_images": images,
+            "queued_images": ids,
+            "partial_images": images,
+            "failed_images": list(json!({"type": "object"})),
+            "images_left_out": {"type": "integer"},
         })),
-        "new_member": {
-            "type": "object",
-            "required": ["member"],
-            "properties": {"member": {"type": "string"}},
-        },
-        "member_status": {
-            "type": "object",
-            "required": ["status"],
-            "properties": {"status": {"enum": ["accepted", "rejected", "pending"]}},
-        },
-        "import_methods": {
-            "type": "object",
-            "required": ["import-methods"],
-            "properties": {"import-methods": {"type": "object"}},
-        },
-        "stores": {
-            "type": "object",
-            "required": ["stores"],
-            "properties": {"stores": list(json!({
-                "type": "object",
-                "required": ["id"],
-                "properties": {
-                    "id": {"type": "string"},
-                    "description": {"type": "string"},
-                    "default": {"const": "true"},
-                    "read-only": {"const": "true"},
-                    "type": {"type": "string"},
-                    "weight": {"type": "integer"},
-                    "properties": {"type": "object"},
-                },
-            }))},
-        },
-        "usage": {
-            "type": "object",
-            "required": ["usage"],
-            "properties": {"usage": {"type": "object"}},
-        },
-        "new_task": {
-            "type": "object",
-            "required": ["type", "input"],
-            "properties": {"type": {"type": "string"}, "input": {"type": "object"}},
-        },
-        "cached_image": {
-            "type": "object",
-            "required": ["image_id", "hits", "last_accessed", "last_modified", "size"],
-            "properties": {
-                "image_id": {"type": "string", "format": "uuid"},
-                "hits": {"type": "integer"},
-                "last_accessed": {"type": "number"},
-                "last_modified": {"type": "number"},
-                "size": {"type": ["integer", "null"]},
-                "checksum": {"type": ["string", "null"]},
-                "chunks": {"type": "integer"},
-                "chunks_cached": {"type": "integer"},
-                "pinned": {"type": "boolean"},
-                "nodes": list(json!({"type": "string"})),
-            },
-        },
-        "cache": {
-            "type": "object",
-            "required": ["cached_images", "queued_images"],
-            "properties": {
-                "cached_images": list(reference("cached_image")),
-                "queued_images": ids,
-                "partial_images": list(reference("cached_image")),
-                "failed_images": {"type": "array", "items": {"type": "object"}},
-                "images_left_out": {"type": "integer"},
-            },
-        },
-        "cached_images": {
-            "type": "object",
-            "required": ["cached_images"],
-            "properties": {"cached_images": list(reference("cached_image"))},
-        },
-        "queued_images": {
-            "type": "object",
-            "required": ["queued_images"],
-            "properties": {"queued_images": ids},
-        },
+        "cached_images": wrapper("cached_images", images.clone()),
+        "queued_images": wrapper("queued_images", ids.clone()),
         "nodes": list(json!({"type": "string"})),
-        "explained": explain_schema(),
-        "deleted_images": deleted_images(),
-        "pruned": {
-            "type": "object",
-            "required": ["total_files_pruned", "total_bytes_pruned"],
-            "properties": {
-                "total_files_pruned": {"type": "integer"},
-                "total_bytes_pruned": {"type": "integer"},
-            },
-        },
-        "deleted": {
-            "type": "object",
-            "required": ["num_deleted"],
-            "properties": {"num_deleted": {"type": "integer"}},
-        },
-        "metadef_tags": {
-            "type": "object",
-            "required": ["tags"],
-            "properties": {"tags": list(json!({
-                "type": "object",
-                "required": ["name"],
-                "properties": {"name": {"type": "string"}},
-            }))},
-        },
-    })
-}
-
-/// Returns the response schema of `GET /v2/cache/explain/{id}`.
-fn explain_schema() -> Value {
-    let chunks = json!({
-        "type": "object",
-        "required": ["first", "count", "state"],
-        "properties": {
-            "first": {"type": "integer"},
-            "count": {"type": "integer"},
-            "state": {"type": "string"},
-            "from": {"type": "string"},
-        },
-    });
-    let explanation = json!({
-        "type": "object",
-        "required": ["node", "image_id", "chunks"],
-        "properties": {
+        "explained": wrapper("explained", list(object(&["node", "image_id", "chunks"], json!({
             "node": {"type": "string"},
             "image_id": {"type": "string"},
             "ended_at": {"type": "number"},
             "held": {"type": "integer"},
             "missed": {"type": "integer"},
             "error": {"type": "string"},
-            "chunks": {"type": "array", "items": chunks},
-        },
-    });
+            "chunks": list(object(&["first", "count", "state"], json!({
+                "first": {"type": "integer"},
+                "count": {"type": "integer"},
+                "state": {"type": "string"},
+                "from": {"type": "string"},
+            }))),
+        })))),
+        "pruned": object(&["total_files_pruned", "total_bytes_pruned"], json!({
+            "total_files_pruned": {"type": "integer"},
+            "total_bytes_pruned": {"type": "integer"},
+        })),
+        "deleted": wrapper("num_deleted", json!({"type": "integer"})),
+    })
+}
+
+fn other_schemas() -> Value {
     json!({
-        "type": "object",
-        "required": ["explained"],
-        "properties": {"explained": {"type": "array", "items": explanation}},
+        "any": {},
+        "null": {"type": "null"},
+        "schema": {"type": "object"},
+        "error": object(&["message", "code", "title"], json!({
+            "message": {"type": "string"},
+            "code": {"type": "string"},
+            "title": {"type": "string"},
+        })),
+        "versions": wrapper("versions", list(object(&["id", "status", "links"], json!({
+            "id": {"type": "string"},
+            "status": {"enum": ["CURRENT", "SUPPORTED"]},
+            "links": {"type": "array"},
+        })))),
+        "patch": list(object(&["op", "path"], json!({
+            "op": {"enum": ["add", "remove", "replace"]},
+            "path": {"type": "string"},
+            "value": {},
+        }))),
+        "import": object(&["method"], json!({
+            "method": object(&["name"], json!({
+                "name": {"type": "string"},
+                "uri": {"type": "string"},
+                "glance_region": {"type": "string"},
+                "glance_image_id": {"type": "string"},
+                "glance_service_interface": {"type": "string"},
+            })),
+            "stores": list(json!({"type": "string"})),
+            "all_stores": {"type": "boolean"},
+            "all_stores_must_succeed": {"type": "boolean"},
+        })),
+        "image_tasks": wrapper("tasks", list(json!({"type": "object"}))),
+        "location": object(&["url"], json!({
+            "url": {"type": "string"},
+            "validation_data": {
+                "type": "object",
+                "properties": {
+                    "os_hash_algo": {"type": "string"},
+                    "os_hash_value": {"type": "string"},
+                },
+            },
+        })),
+        "locations": list(object(&["url", "metadata"], json!({
+            "url": {"type": "string"},
+            "metadata": {"type": "object"},
+        }))),
+        "new_member": wrapper("member", json!({"type": "string"})),
+        "member_status": wrapper("status", json!({"enum": ["accepted", "rejected", "pending"]})),
+        "import_methods": wrapper("import-methods", json!({"type": "object"})),
+        "stores": wrapper("stores", list(object(&["id"], json!({
+            "id": {"type": "string"},
+            "description": {"type": "string"},
+            "default": {"const": "true"},
+            "read-only": {"const": "true"},
+            "type": {"type": "string"},
+            "weight": {"type": "integer"},
+            "properties": {"type": "object"},
+        })))),
+        "usage": wrapper("usage", json!({"type": "object"})),
+        "new_task": object(&["type", "input"], json!({
+            "type": {"type": "string"},
+            "input": {"type": "object"},
+        })),
+        "deleted_images": object(&["images"], json!({
+            "images": list(json!({
+                "type": "object",
+                "required": ["id", "name", "owner", "size", "deleted_at", "kept_until"],
+            })),
+            "next": {"type": "string"},
+        })),
+        "metadef_tags": wrapper("tags", list(wrapper("name", json!({"type": "string"})))),
     })
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::collection;
+use super::{collection, field};
 
 /// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
 pub(super) fn documents() -> [(&'static str, Value); 10] {
@@ -15,34 +15,17 @@ pub(super) fn documents() -> [(&'static str, Value); 10] {
     let mut properties = collection("properties", Value::Null);
     properties["properties"]["properties"] =
         json!({"type": "object", "additionalProperties": unnamed});
+    let namespaces = collection("namespaces", namespace.clone());
+    let objects = collection("objects", object.clone());
+    let with_objects = |schema| with_definitions(schema, object_definitions());
+    let with_properties = |schema| with_definitions(schema, property_definitions());
     [
-        (
-            "metadefs/namespaces",
-            with_definitions(
-                collection("namespaces", namespace.clone()),
-                object_definitions(),
-            ),
-        ),
-        (
-            "metadefs/namespace",
-            with_definitions(namespace, object_definitions()),
-        ),
-        (
-            "metadefs/objects",
-            with_definitions(collection("objects", object.clone()), object_definitions()),
-        ),
-        (
-            "metadefs/object",
-            with_definitions(object, object_definitions()),
-        ),
-        (
-            "metadefs/properties",
-            with_definitions(properties, property_definitions()),
-        ),
-        (
-            "metadefs/property",
-            with_definitions(property, property_definitions()),
-        ),
+        ("metadefs/namespaces", with_objects(namespaces)),
+        ("metadefs/namespace", with_objects(namespace)),
+        ("metadefs/objects", with_objects(objects)),
+        ("metadefs/object", with_objects(object)),
+        ("metadefs/properties", with_properties(properties)),
+        ("metadefs/property", with_properties(property)),
         ("metadefs/tags", collection("tags", tag.clone())),
         ("metadefs/tag", tag),
         (
@@ -72,12 +55,12 @@ pub(crate) struct MetadefBodies {
 
 /// Builds the schemas for request bodies.
 pub(crate) fn bodies() -> MetadefBodies {
-    let item = |required: &str, properties: Value| {
+    let item = |properties: Value| {
         json!({
             "type": "object",
             "properties": properties,
             "additionalProperties": false,
-            "required": [required],
+            "required": ["name"],
         })
     };
     let mut definition = property();
@@ -93,9 +76,9 @@ pub(crate) fn bodies() -> MetadefBodies {
         ("tags", tag()),
         ("resource_type_associations", resource_type()),
     ] {
-        whole[part]["items"] = item("name", properties);
+        whole[part]["items"] = item(properties);
     }
-    let tags = item("name", json!({"name": {"type": "string", "maxLength": 80}}));
+    let tags = item(json!({"name": {"type": "string", "maxLength": 80}}));
     MetadefBodies {
         namespace: with_definitions(
             closed_schema("namespace", &["namespace"], whole),
@@ -168,10 +151,7 @@ fn namespace() -> Value {
             "description": "Scope of namespace accessibility.",
             "enum": ["public", "private"],
         },
-        "protected": {
-            "type": "boolean",
-            "description": "If true, namespace will not be deletable.",
-        },
+        "protected": field("boolean", "If true, namespace will not be deletable."),
         "owner": {"type": "string", "description": "Owner of the namespace.", "maxLength": 255},
         "created_at": time("Date and time of namespace creation"),
         "updated_at": time("Date and time of the last namespace modification"),

@@ -10,19 +10,14 @@ pub(crate) type Mismatch = String;
 /// Validates `value` against `schema`. References are resolved against the schema's own `definitions`.
 pub(crate) fn check(schema: &Value, value: &Value) -> Result<(), Mismatch> {
     let root = RootSchema {
-        name: text(schema, "name"),
         definitions: schema.get("definitions"),
     };
-    root.check(schema, value, "").map_err(|cause| {
-        format!(
-            "Provided object does not match schema '{}': {cause}",
-            root.name
-        )
-    })
+    let name = text(schema, "name");
+    root.check(schema, value, "")
+        .map_err(|cause| format!("Provided object does not match schema '{name}': {cause}"))
 }
 
 struct RootSchema<'s> {
-    name: &'s str,
     definitions: Option<&'s Value>,
 }
 
@@ -35,37 +30,30 @@ impl RootSchema<'_> {
         for part in list(schema, "allOf") {
             self.check(part, value, at)?;
         }
+        let mismatch = |problem: &str| format!("{at}{} {problem}", quote_value(value));
         let kind = text(schema, "type");
         if !kind.is_empty() && !has_type(kind, value) {
-            return Err(format!(
-                "{}{} is not of type '{kind}'",
-                at,
-                quote_value(value)
-            ));
+            return Err(mismatch(&format!("is not of type '{kind}'")));
         }
         let allowed = list(schema, "enum");
         if !allowed.is_empty() && !allowed.contains(value) {
             let allowed = Value::from(allowed.to_vec());
-            return Err(format!(
-                "{}{} is not one of {allowed}",
-                at,
-                quote_value(value)
-            ));
+            return Err(mismatch(&format!("is not one of {allowed}")));
         }
         match value {
             Value::String(text) => {
-                let longest = schema.get("maxLength").and_then(Value::as_u64);
-                if longest.is_some_and(|longest| text.chars().count() as u64 > longest) {
-                    return Err(format!("{}{} is too long", at, quote_value(value)));
+                let max_length = schema.get("maxLength").and_then(Value::as_u64);
+                if max_length.is_some_and(|max_length| text.chars().count() as u64 > max_length) {
+                    return Err(mismatch("is too long"));
                 }
                 Ok(())
             }
             Value::Number(number) => {
-                let least = schema.get("minimum").and_then(Value::as_f64);
-                match (least, number.as_f64()) {
-                    (Some(least), Some(number)) if number < least => {
-                        Err(format!("{at}{number} is less than the minimum of {least}"))
-                    }
+                let minimum = schema.get("minimum").and_then(Value::as_f64);
+                match (minimum, number.as_f64()) {
+                    (Some(minimum), Some(number)) if number < minimum => Err(format!(
+                        "{at}{number} is less than the minimum of {minimum}"
+                    )),
                     _ => Ok(()),
                 }
             }
@@ -76,8 +64,8 @@ impl RootSchema<'_> {
     }
 
     fn check_items(&self, schema: &Value, items: &[Value], at: &str) -> Result<(), Mismatch> {
-        let least = schema.get("minItems").and_then(Value::as_u64).unwrap_or(0);
-        if (items.len() as u64) < least {
+        let minimum = schema.get("minItems").and_then(Value::as_u64).unwrap_or(0);
+        if (items.len() as u64) < minimum {
             return Err(format!("{at}the list is too short"));
         }
         if schema.get("uniqueItems") == Some(&Value::Bool(true)) {
@@ -91,8 +79,8 @@ impl RootSchema<'_> {
         let Some(item) = schema.get("items") else {
             return Ok(());
         };
-        for (place, value) in items.iter().enumerate() {
-            self.check(item, value, &format!("{}[{place}]: ", trimmed(at)))?;
+        for (index, value) in items.iter().enumerate() {
+            self.check(item, value, &format!("{}[{index}]: ", trimmed(at)))?;
         }
         Ok(())
     }

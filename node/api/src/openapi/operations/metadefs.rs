@@ -8,257 +8,136 @@ use crate::openapi::operation::{
     op,
 };
 
+const NAMESPACE: &str = "metadefs/namespaces/{namespace}";
+const ASSOCIATIONS: &str = "metadefs/namespaces/{namespace}/resource_types";
+const ASSOCIATION: &str = "metadefs/namespaces/{namespace}/resource_types/{name}";
+const PROPERTIES: &str = "metadefs/namespaces/{namespace}/properties";
+const PROPERTY: &str = "metadefs/namespaces/{namespace}/properties/{name}";
+const OBJECTS: &str = "metadefs/namespaces/{namespace}/objects";
+const OBJECT: &str = "metadefs/namespaces/{namespace}/objects/{name}";
+const TAGS: &str = "metadefs/namespaces/{namespace}/tags";
+const TAG: &str = "metadefs/namespaces/{namespace}/tags/{name}";
+
+/// Creates a `GET` on the contents of a namespace.
+const fn read(path: &'static str, rule: &'static str) -> Operation {
+    op(GET, path, rule)
+        .with_response(200, Json("any"))
+        .with_errors(&[400, 403, 404])
+}
+
+/// Creates a `DELETE` on the contents of a namespace.
+const fn delete(path: &'static str, rule: &'static str) -> Operation {
+    op(DELETE, path, rule)
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404])
+}
+
 /// The metadefs operations, in the order of the router's table.
 pub(super) const OPERATIONS: &[Operation] = &[
-    op(
-        GET,
-        "metadefs/namespaces",
-        "List namespaces",
-        "get_metadef_namespaces",
-    )
-    .with_parameters(&[
-        Query("visibility", "public or private"),
-        Query("resource_types", "Associated with one of these: a,b"),
-        Integer("limit", "Namespaces of the page at most"),
-        Query("marker", "Name of the last namespace of the page before"),
-        Query("sort_key", "The key to sort by"),
-        Query("sort_dir", "asc or desc"),
-    ])
-    .with_response(200, Json("metadefs.namespaces"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "metadefs/namespaces",
-        "Create a namespace",
-        "add_metadef_namespace",
-    )
-    .with_body(Json("metadefs.namespace"))
-    .with_response(201, Json("metadefs.namespace"))
-    .with_errors(&[400, 403, 408, 409, 413]),
+    op(GET, "metadefs/namespaces", "get_metadef_namespaces")
+        .with_summary("List namespaces")
+        .with_parameters(&[
+            Query("visibility", "public or private"),
+            Query("resource_types", "Associated with one of these: a,b"),
+            Integer("limit", "Namespaces of the page at most"),
+            Query("marker", "Name of the last namespace of the page before"),
+            Query("sort_key", "The key to sort by"),
+            Query("sort_dir", "asc or desc"),
+        ])
+        .with_response(200, Json("metadefs.namespaces"))
+        .with_errors(&[400, 403, 404]),
+    op(POST, "metadefs/namespaces", "add_metadef_namespace")
+        .with_summary("Create a namespace")
+        .with_body(Json("metadefs.namespace"))
+        .with_response(201, Json("metadefs.namespace"))
+        .with_errors(&[400, 403, 408, 409, 413]),
     op(
         GET,
         "metadefs/resource_types",
-        "List resource types",
         "list_metadef_resource_types",
     )
+    .with_summary("List resource types")
     .with_response(200, Json("any"))
     .with_errors(&[400, 403]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}",
-        "Show a namespace with all in it",
-        "get_metadef_namespace",
-    )
-    .with_parameters(RESOURCE_TYPE)
-    .with_response(200, Json("metadefs.namespace"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        PUT,
-        "metadefs/namespaces/{namespace}",
-        "Change a namespace",
-        "modify_metadef_namespace",
-    )
-    .with_body(Json("metadefs.namespace"))
-    .with_response(200, Json("metadefs.namespace"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}",
-        "Delete a namespace with all in it",
-        "delete_metadef_namespace",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404, 409]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/resource_types",
-        "List the associations of a namespace",
-        "get_metadef_resource_type",
-    )
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "metadefs/namespaces/{namespace}/resource_types",
-        "Associate a resource type",
-        "add_metadef_resource_type_association",
-    )
-    .with_body(Json("metadefs.resource_type"))
-    .with_response(201, Json("metadefs.resource_type"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/properties",
-        "List properties",
-        "get_metadef_properties",
-    )
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "metadefs/namespaces/{namespace}/properties",
-        "Create a property",
-        "add_metadef_property",
-    )
-    .with_body(Json("metadefs.property"))
-    .with_response(201, Json("any"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/properties",
-        "Delete all properties",
-        "delete_metadef_namespace",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/objects",
-        "List objects",
-        "get_metadef_objects",
-    )
-    .with_parameters(PAGE)
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "metadefs/namespaces/{namespace}/objects",
-        "Create an object",
-        "add_metadef_object",
-    )
-    .with_body(Json("metadefs.object"))
-    .with_response(201, Json("any"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/objects",
-        "Delete all objects",
-        "delete_metadef_namespace",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/tags",
-        "List tags",
-        "get_metadef_tags",
-    )
-    .with_parameters(PAGE)
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "metadefs/namespaces/{namespace}/tags",
-        "Replace all tags",
-        "add_metadef_tags",
-    )
-    .with_parameters(&[Header(
-        "X-Openstack-Append",
-        "True: add to the tags instead",
-    )])
-    .with_body(Json("metadef_tags"))
-    .with_response(201, Json("any"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/tags",
-        "Delete all tags",
-        "delete_metadef_tags",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/resource_types/{name}",
-        "End an association",
-        "remove_metadef_resource_type_association",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/properties/{name}",
-        "Show a property",
-        "get_metadef_property",
-    )
-    .with_parameters(RESOURCE_TYPE)
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        PUT,
-        "metadefs/namespaces/{namespace}/properties/{name}",
-        "Change a property",
-        "modify_metadef_property",
-    )
-    .with_body(Json("metadefs.property"))
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/properties/{name}",
-        "Delete a property",
-        "remove_metadef_property",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/objects/{name}",
-        "Show an object",
-        "get_metadef_object",
-    )
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        PUT,
-        "metadefs/namespaces/{namespace}/objects/{name}",
-        "Change an object",
-        "modify_metadef_object",
-    )
-    .with_body(Json("metadefs.object"))
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/objects/{name}",
-        "Delete an object",
-        "delete_metadef_object",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
-    op(
-        GET,
-        "metadefs/namespaces/{namespace}/tags/{name}",
-        "Show a tag",
-        "get_metadef_tag",
-    )
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404]),
-    op(
-        POST,
-        "metadefs/namespaces/{namespace}/tags/{name}",
-        "Create a tag",
-        "add_metadef_tag",
-    )
-    .with_response(201, Json("any"))
-    .with_errors(&[400, 403, 404, 409]),
-    op(
-        PUT,
-        "metadefs/namespaces/{namespace}/tags/{name}",
-        "Rename a tag",
-        "modify_metadef_tag",
-    )
-    .with_body(Json("metadefs.tag"))
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403, 404, 408, 409, 413]),
-    op(
-        DELETE,
-        "metadefs/namespaces/{namespace}/tags/{name}",
-        "Delete a tag",
-        "delete_metadef_tag",
-    )
-    .with_response(204, Nothing)
-    .with_errors(&[400, 403, 404]),
+    op(GET, NAMESPACE, "get_metadef_namespace")
+        .with_summary("Show a namespace with all in it")
+        .with_parameters(RESOURCE_TYPE)
+        .with_response(200, Json("metadefs.namespace"))
+        .with_errors(&[400, 403, 404]),
+    op(PUT, NAMESPACE, "modify_metadef_namespace")
+        .with_summary("Change a namespace")
+        .with_body(Json("metadefs.namespace"))
+        .with_response(200, Json("metadefs.namespace"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    op(DELETE, NAMESPACE, "delete_metadef_namespace")
+        .with_summary("Delete a namespace with all in it")
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409]),
+    read(ASSOCIATIONS, "get_metadef_resource_type")
+        .with_summary("List the associations of a namespace"),
+    op(POST, ASSOCIATIONS, "add_metadef_resource_type_association")
+        .with_summary("Associate a resource type")
+        .with_body(Json("metadefs.resource_type"))
+        .with_response(201, Json("metadefs.resource_type"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    read(PROPERTIES, "get_metadef_properties").with_summary("List properties"),
+    op(POST, PROPERTIES, "add_metadef_property")
+        .with_summary("Create a property")
+        .with_body(Json("metadefs.property"))
+        .with_response(201, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    delete(PROPERTIES, "delete_metadef_namespace").with_summary("Delete all properties"),
+    read(OBJECTS, "get_metadef_objects")
+        .with_summary("List objects")
+        .with_parameters(PAGE),
+    op(POST, OBJECTS, "add_metadef_object")
+        .with_summary("Create an object")
+        .with_body(Json("metadefs.object"))
+        .with_response(201, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    delete(OBJECTS, "delete_metadef_namespace").with_summary("Delete all objects"),
+    read(TAGS, "get_metadef_tags")
+        .with_summary("List tags")
+        .with_parameters(PAGE),
+    op(POST, TAGS, "add_metadef_tags")
+        .with_summary("Replace all tags")
+        .with_parameters(&[Header(
+            "X-Openstack-Append",
+            "True: add to the tags instead",
+        )])
+        .with_body(Json("metadef_tags"))
+        .with_response(201, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    delete(TAGS, "delete_metadef_tags").with_summary("Delete all tags"),
+    delete(ASSOCIATION, "remove_metadef_resource_type_association")
+        .with_summary("End an association"),
+    read(PROPERTY, "get_metadef_property")
+        .with_summary("Show a property")
+        .with_parameters(RESOURCE_TYPE),
+    op(PUT, PROPERTY, "modify_metadef_property")
+        .with_summary("Change a property")
+        .with_body(Json("metadefs.property"))
+        .with_response(200, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    delete(PROPERTY, "remove_metadef_property").with_summary("Delete a property"),
+    read(OBJECT, "get_metadef_object").with_summary("Show an object"),
+    op(PUT, OBJECT, "modify_metadef_object")
+        .with_summary("Change an object")
+        .with_body(Json("metadefs.object"))
+        .with_response(200, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    delete(OBJECT, "delete_metadef_object").with_summary("Delete an object"),
+    read(TAG, "get_metadef_tag").with_summary("Show a tag"),
+    op(POST, TAG, "add_metadef_tag")
+        .with_summary("Create a tag")
+        .with_response(201, Json("any"))
+        .with_errors(&[400, 403, 404, 409]),
+    op(PUT, TAG, "modify_metadef_tag")
+        .with_summary("Rename a tag")
+        .with_body(Json("metadefs.tag"))
+        .with_response(200, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    delete(TAG, "delete_metadef_tag").with_summary("Delete a tag"),
 ];
 
 const PAGE: &[Parameter] = &[
