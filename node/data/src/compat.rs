@@ -30,14 +30,8 @@ impl ChunkBody {
         range: Range<u64>,
         slot: Slot,
     ) -> Self {
-        Self::from_plane(
-            Arc::clone((*app).as_ref()),
-            names,
-            locations,
-            chunks,
-            range,
-            slot,
-        )
+        let plane = Arc::clone((*app).as_ref());
+        Self::from_plane(plane, names, locations, chunks, range, slot)
     }
 }
 

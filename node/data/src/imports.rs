@@ -82,30 +82,7 @@ impl ImportJobs {
             }
         }
     }
-}
 
-/// Returns whether a task of this kind copies image data into a store.
-pub fn transfers_data(kind: TaskKind) -> bool {
-    match kind {
-        TaskKind::ApiImageImport | TaskKind::Import => true,
-        TaskKind::LocationImport => false,
-    }
-}
-
-/// How long a caller's token is kept for a task that does not exist. After this time, the client is assumed to have
-/// disconnected before the task was created.
-pub(crate) const UNUSED_TOKEN_TTL: Duration = Duration::from_secs(60);
-
-/// The user who requested a task.
-#[derive(Clone)]
-pub struct Caller {
-    /// The user's Keystone token.
-    pub token: HeaderValue,
-    /// The user's authorization context on this service.
-    pub context: Context,
-}
-
-impl ImportJobs {
     /// Remembers the caller of a task that is about to be created.
     pub fn keep_caller(&self, id: TaskId, caller: Caller) {
         self.callers.lock().insert(id, (Instant::now(), caller));
@@ -123,4 +100,25 @@ impl ImportJobs {
             is_open(*id).unwrap_or_else(|| since.elapsed() < UNUSED_TOKEN_TTL)
         });
     }
+}
+
+/// Returns whether a task of this kind copies image data into a store.
+pub fn transfers_data(kind: TaskKind) -> bool {
+    match kind {
+        TaskKind::ApiImageImport | TaskKind::Import => true,
+        TaskKind::LocationImport => false,
+    }
+}
+
+/// How long a caller's token is kept for a task that does not exist. After this time, the client is assumed to have
+/// disconnected before the task was created.
+const UNUSED_TOKEN_TTL: Duration = Duration::from_secs(60);
+
+/// The user who requested a task.
+#[derive(Clone)]
+pub struct Caller {
+    /// The user's Keystone token.
+    pub token: HeaderValue,
+    /// The user's authorization context on this service.
+    pub context: Context,
 }

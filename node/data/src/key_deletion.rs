@@ -67,10 +67,8 @@ impl DeletePermission {
         if !services.config.key_manager.use_service_account {
             return Self::Unproven;
         }
-        match (
-            services.key_manager.is_managed_by(secret, token).await,
-            &caller.user_id,
-        ) {
+        let managed = services.key_manager.is_managed_by(secret, token).await;
+        match (managed, &caller.user_id) {
             (Ok(()), _) => Self::Proven,
             // Exclude admins, because a key that an admin created may belong to any project.
             (Err(key_manager::Error::Unavailable(_)), Some(user)) if !caller.is_admin => {
@@ -101,9 +99,8 @@ pub async fn queue_key_deletion(
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
     let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
         // Cancel any entry left by a failed delete from when the image's properties were different.
-        return remove_pending_deletion(services, image.id)
-            .await
-            .map(|()| None);
+        remove_pending_deletion(services, image.id).await?;
+        return Ok(None);
     };
     let mut owed = KeyToDelete {
         image: image.id,
@@ -111,9 +108,8 @@ pub async fn queue_key_deletion(
         token: None,
     };
     if caller.project_id != image.attributes.owner {
-        return remove_pending_deletion(services, image.id)
-            .await
-            .map(|()| Some(owed));
+        remove_pending_deletion(services, image.id).await?;
+        return Ok(Some(owed));
     }
     let (registry, tokens) = (&services.registry, &services.key_manager.tokens);
     let debt = PendingKeyDeletion {
@@ -128,10 +124,8 @@ pub async fn queue_key_deletion(
     let token = owed.token.insert(Arc::new(token));
     let _turn = tokens.record_lock.lock().await;
     if has_room(services, image)? {
-        match registry
-            .put_note(&key(image.id), serde_json::to_string(&debt).ok())
-            .await
-        {
+        let note = serde_json::to_string(&debt).ok();
+        match registry.put_note(&key(image.id), note).await {
             Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
@@ -172,10 +166,8 @@ impl KeyToDelete {
         if !matches!(services.registry.image_local(image), Ok(None)) {
             return put_off();
         }
-        if let Err(error) = ignore_missing_key(
-            image,
-            delete_as(services, secret, Option::as_ref(token)).await,
-        ) {
+        let deleted = delete_as(services, secret, Option::as_ref(token)).await;
+        if let Err(error) = ignore_missing_key(image, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return put_off();
@@ -207,8 +199,8 @@ impl PendingKeyDeletion {
         services: &Services,
         image: ImageId,
     ) -> Result<(), key_manager::Error> {
-        let (manager, Some(secret)) = (&services.key_manager, signatures::secret_id(&self.secret))
-        else {
+        let manager = &services.key_manager;
+        let Some(secret) = signatures::secret_id(&self.secret) else {
             return Ok(());
         };
         let deleted = async {

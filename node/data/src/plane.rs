@@ -66,13 +66,8 @@ impl DataPlane {
 
     /// Calls [`quarantine::quarantine_object`] with this node's registry and configuration.
     pub async fn quarantine(&self, named: &NamedStore, id: ImageId) -> glimpse_store::Result<bool> {
-        quarantine::quarantine_object(
-            &self.registry,
-            self.config.workers.reaper.orphan_quarantine,
-            named,
-            id,
-        )
-        .await
+        let period = self.config.workers.reaper.orphan_quarantine;
+        quarantine::quarantine_object(&self.registry, period, named, id).await
     }
 
     /// Returns the files in which the log has saved writes that were torn or damaged. Blocks briefly.

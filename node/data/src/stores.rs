@@ -37,10 +37,7 @@ use glimpse_store::{
 };
 use late_deletes::{LateDeletes, RegistrySlot};
 
-use crate::stores::{
-    named::{NamedStore, Stores},
-    read_limiter::ReadLimiter,
-};
+use crate::stores::named::{NamedStore, Stores};
 
 pub use health::Health;
 pub use shares::Shares;
@@ -114,23 +111,20 @@ pub fn open(
                 cluster.request_timeout(),
             ))
         });
-        let places = config.cache.max_fills;
+        let driver = match &elsewhere {
+            Some(clustered) => Arc::clone(clustered) as Arc<dyn Store>,
+            None => opened,
+        };
         let named = NamedStore {
-            name: store.name.clone(),
             shares,
             health: Arc::new(health.unwrap_or_default()),
             meter,
             keep: cache_tiers(store, is_remote),
             trusted: store.cache == StoreCache::Trust,
-            reads: ReadLimiter::new(places),
-            reads_elsewhere: ReadLimiter::new(places),
             description: store.description.clone(),
             weight: store.weight,
-            store: match &elsewhere {
-                Some(all) => Arc::clone(all) as Arc<dyn Store>,
-                None => opened,
-            },
             elsewhere,
+            ..NamedStore::new(&store.name, driver, config.cache.max_fills)
         };
         by_name.insert(store.name.clone(), named);
     }

@@ -166,18 +166,8 @@ pub fn config() -> Config {
 /// Wraps a store with the default settings.
 pub fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
     NamedStore {
-        health: Arc::default(),
-        meter: Arc::default(),
-        name: name.to_owned(),
-        description: String::new(),
-        weight: 0,
-        shares: Default::default(),
         keep: glimpse_cache::Keep::Both,
-        trusted: false,
-        reads: crate::stores::read_limiter::ReadLimiter::new(4),
-        reads_elsewhere: crate::stores::read_limiter::ReadLimiter::new(4),
-        store,
-        elsewhere: None,
+        ..NamedStore::new(name, store, 4)
     }
 }
 

@@ -73,9 +73,9 @@ impl Locations {
                 store.distance_to(location),
             )
         });
-        let places = list.first();
-        let places = places.map(|(_, s)| (Arc::clone(&s.reads), Arc::clone(&s.reads_elsewhere)));
-        let was_learned = list
+        let first = list.first();
+        let limiters = first.map(|(_, s)| (Arc::clone(&s.reads), Arc::clone(&s.reads_elsewhere)));
+        let has_external = list
             .iter()
             .any(|(_, named)| named.store.capabilities().is_remote());
         let place = |(location, named): (&Location, &NamedStore)| {
@@ -102,9 +102,9 @@ impl Locations {
             image: image.id,
             version: image.version,
             list,
-            limiters: places,
+            limiters,
             reader: Reader::default(),
-            has_external: was_learned,
+            has_external,
         }
     }
 
@@ -158,15 +158,19 @@ impl Locations {
         self.list.first().filter(|place| place.trusted)
     }
 
+    /// Returns the first store's limiter for chunks that this node reads itself.
+    pub(crate) fn local_limiter(&self) -> Option<&Arc<ReadLimiter>> {
+        self.limiters.as_ref().map(|(local, _)| local)
+    }
+
     /// Waits for a permit to read one chunk from the first location's store.
     pub async fn acquire_permit(&self) -> Option<read_limiter::ReadPermit> {
-        let (places, _) = self.limiters.as_ref()?;
-        Some(places.take(&self.reader).await)
+        Some(self.local_limiter()?.take(&self.reader).await)
     }
 
     /// Returns a permit to prefetch an unrequested chunk from the first location's store, or `None` if none is free.
     pub(crate) fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.limiters.as_ref()?.0.room_ahead()
+        self.local_limiter()?.room_ahead()
     }
 
     /// Returns true if no store configured on this node has the data.

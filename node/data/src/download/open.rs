@@ -139,7 +139,7 @@ impl DownloadRange<'_> {
     /// an immediate failure can still be reported with an HTTP status.
     pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
         let services = self.services;
-        if let Some(body) = straight(services, &self.locations, &self.bytes, &chunks).await {
+        if let Some(body) = open_trusted(services, &self.locations, &self.bytes, &chunks).await {
             return Ok(Body::new(body.holding(self.slot)));
         }
         let mut body = ChunkBody::from_plane(
@@ -162,16 +162,14 @@ impl DownloadRange<'_> {
 
 /// Takes a download permit, or fails with 503 if the node or the project is at its limit.
 pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, ApiError> {
-    services
-        .download_slots
-        .take(context.project_id.as_deref())
-        .map_err(|taken| {
-            services.metrics.refuse_download("slots");
-            ApiError::busy(match taken {
-                SlotsExhausted::Node => "downloads",
-                SlotsExhausted::Project => "downloads of the project",
-            })
+    let slot = services.download_slots.take(context.project_id.as_deref());
+    slot.map_err(|taken| {
+        services.metrics.refuse_download("slots");
+        ApiError::busy(match taken {
+            SlotsExhausted::Node => "downloads",
+            SlotsExhausted::Project => "downloads of the project",
         })
+    })
 }
 
 /// Counts a download whose first chunk cannot be read and returns its 503 error.
@@ -185,7 +183,7 @@ pub fn unreadable(services: &Services, error: &glimpse_cache::Error) -> ApiError
 
 /// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
 /// read fails, so that the caller can try other locations.
-async fn straight(
+async fn open_trusted(
     services: &Services,
     locations: &Locations,
     part: &Range<u64>,

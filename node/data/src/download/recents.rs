@@ -53,13 +53,8 @@ impl RecentDownloads {
     /// Returns the downloads with this request ID, newest first. There may be several, because clients can reuse an ID.
     pub fn of(&self, request: &str) -> Vec<RecentDownload> {
         let places = self.waited.slots.iter().chain(&self.others.slots);
-        let asked = places.filter_map(|place| {
-            let recent = place.lock();
-            recent
-                .clone()
-                .filter(|recent| recent.chunks.has_request_id(request))
-        });
-        let mut found: Vec<RecentDownload> = asked.collect();
+        let all = places.filter_map(|place| place.lock().clone());
+        let mut found = Vec::from_iter(all.filter(|recent| recent.chunks.has_request_id(request)));
         found.sort_by_key(|recent| Reverse(recent.at));
         found
     }

@@ -24,9 +24,10 @@ use super::gather::ChunkBuffer;
 /// Maximum number of chunks in a run. A run never crosses a multiple of this, which aligns it with segment boundaries.
 pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
 
-/// Maximum number of open runs; the next constant is how long a run stays open. Neither is configurable. Each run holds
-/// a connection and at worst all of its chunks, and a fill without a run simply reads its chunk alone.
+/// Maximum number of open runs. Each holds a connection and at worst all of its chunks. The limits on runs are not
+/// configurable, because a fill without a run simply reads its chunk alone.
 const MAX_OPEN_RUNS: usize = 16;
+/// How long a run stays open.
 const RUN_TTL: Duration = Duration::from_secs(10);
 
 /// The runs in progress.
@@ -107,12 +108,10 @@ impl MultiChunkReads {
         if runs.len() >= MAX_OPEN_RUNS || range.end - range.start <= CHUNK_SIZE.into() {
             return None;
         }
-        let answer = RunResponse::new(Arc::clone(store), url.to_owned(), range.clone()).into();
-        let url = url.to_owned();
         let run = Arc::new(MultiChunkRead {
-            url,
+            url: url.to_owned(),
+            response: RunResponse::new(Arc::clone(store), url.to_owned(), range.clone()).into(),
             range,
-            response: answer,
         });
         runs.push(Arc::clone(&run));
         let (all, this) = (Arc::clone(&self.open), Arc::downgrade(&run));
@@ -149,10 +148,8 @@ impl RunResponse {
             let fits = self.piece.len().min(len - self.chunk.len());
             self.chunk.push(self.piece.split_to(fits));
         }
-        self.unclaimed.insert(
-            self.remaining.start,
-            mem::take(&mut self.chunk).into_pieces(),
-        );
+        let pieces = mem::take(&mut self.chunk).into_pieces();
+        self.unclaimed.insert(self.remaining.start, pieces);
         self.remaining.start += len as u64;
         Ok(())
     }

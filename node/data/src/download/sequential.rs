@@ -1,7 +1,7 @@
 //! Detects clients that read an image sequentially in separate range requests, as a booting machine does.
 //!
-//! A sequence of adjacent ranges from one client, on any connection, is called a trail. Once a client is following a
-//! trail, the next chunks are prefetched before it requests them. Random reads trigger no prefetching.
+//! A sequence of adjacent ranges from one client, on any connection, is called a stream. Once a client continues a
+//! stream, the next chunks are prefetched before it requests them. Random reads trigger no prefetching.
 
 use std::{
     collections::{HashMap, hash_map::RandomState},
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::read_ahead::ReadAheadWindow;
 
-/// Maximum number of tracked readers, each a pair of client and image. This limit and the next are not configurable: an
+/// Maximum number of tracked readers, each a pair of client and image. The limits are not configurable: an
 /// entry takes a few hundred bytes, and an evicted reader merely waits once more.
 const MAX_READERS: usize = 1024;
 /// Maximum number of sequential streams per reader, which may be reading several files inside the image at once.
@@ -74,10 +74,7 @@ impl SequentialReadDetector {
         let before = trails
             .iter()
             .rposition(|(last, _)| is_continuation(last, range));
-        let trail = match before {
-            Some(at) => trails.remove(at).1,
-            None => Arc::default(),
-        };
+        let trail = before.map_or_else(Arc::default, |at| trails.remove(at).1);
         if trails.len() >= MAX_STREAMS_PER_READER {
             trails.remove(0);
         }

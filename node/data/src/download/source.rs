@@ -1,11 +1,11 @@
 //! Fetches a chunk after a cache miss.
 //!
-//! In a cluster the chunk comes from the node that owns it (`once`), and otherwise from the image's locations in order
+//! In a cluster the chunk comes from the node that owns it (`peers`), and otherwise from the image's locations in order
 //! (`locations`). If a location fails or returns data that fails verification, the next one is tried. If it is slow, a
 //! hedged request goes to the next one.
 
 use std::{
-    future::pending,
+    future,
     pin::pin,
     sync::{
         Arc,
@@ -23,7 +23,7 @@ use futures_util::{
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::Peer;
 use glimpse_http::outbound::redact_url;
-use glimpse_store::{Store, StoreError};
+use glimpse_store::StoreError;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -111,9 +111,8 @@ impl ChunkSource {
 
     /// Marks the read as a prefetch that no client has requested yet.
     pub(crate) fn into_prefetch(self) -> Self {
-        let unasked = Some(CancellationToken::new());
         Self {
-            prefetch_token: unasked,
+            prefetch_token: Some(CancellationToken::new()),
             ..self
         }
     }
@@ -146,17 +145,11 @@ impl ChunkSource {
         };
         // A peer could take forever, for example if its disk hangs.
         let given = timeout(self.plane.config.cache.fill_timeout, asked).await;
-        let chunks::PeerChunk {
-            pieces,
-            peer_name: by,
-        } = given.ok()??;
-        plane
-            .data
-            .counters
-            .bytes_from_nodes
-            .add(wanted.length.into());
-        *self.supplied_by.lock() = Some(by);
-        Some(pieces)
+        let chunk = given.ok()??;
+        let counters = &plane.data.counters;
+        counters.bytes_from_nodes.add(wanted.length.into());
+        *self.supplied_by.lock() = Some(chunk.peer_name);
+        Some(chunk.pieces)
     }
 
     /// Reads the chunk without the cache and verifies its digest. The error describes what is wrong.
@@ -175,15 +168,12 @@ impl ChunkSource {
     async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
         *self.supplied_by.lock() = None;
         // If the chunk has other owners, the cache's permit is one for remote reads, so a local read needs its own.
-        let places = self.locations.limiters.as_ref().map(|(here, _)| here);
-        let _place = match places.filter(|_| !self.owners.is_empty()) {
-            Some(places) => Some(places.take(&self.locations.reader).await),
-            None => None,
+        let _permit = match self.owners.is_empty() {
+            true => None,
+            false => self.locations.acquire_permit().await,
         };
-        let (mut order, mut asked) = (
-            self.order().into_iter().peekable(),
-            Vec::<&ReadLocation>::new(),
-        );
+        let mut order = self.order().into_iter().peekable();
+        let mut pending = Vec::<&ReadLocation>::new();
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
         loop {
@@ -193,18 +183,18 @@ impl ChunkSource {
                 |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
             if let Some((index, place)) = order.next_if(is_worth_it) {
                 reads.push(async move { (index, place, self.read_at(index, place, len).await) });
-                asked.push(place);
+                pending.push(place);
                 patience = place.health.hedge_after;
             }
             match timeout(patience.unwrap_or(Duration::MAX), reads.next()).await {
                 Ok(Some((index, place, Ok(bytes)))) => {
-                    let before = asked.iter().take_while(|other| other.name != place.name);
+                    let before = pending.iter().take_while(|other| other.name != place.name);
                     before.for_each(|other| other.health.note_late());
                     self.next.store(index.wrapping_add(1), Ordering::Relaxed);
                     return Ok(bytes);
                 }
                 Ok(Some((_, place, Err(cause)))) => {
-                    asked.retain(|other| other.name != place.name);
+                    pending.retain(|other| other.name != place.name);
                     failure = format!("store {}: {cause}", place.name);
                 }
                 Ok(None) => return Err(failure),
@@ -225,11 +215,8 @@ impl ChunkSource {
             let is_suspect = self
                 .outages(place)
                 .is_some_and(|(outages, asked)| outages.is_suspect(&asked));
-            (
-                damaged.contains(index),
-                is_suspect,
-                place.health.is_doubtful(),
-            )
+            let is_damaged = damaged.contains(index);
+            (is_damaged, is_suspect, place.health.is_doubtful())
         });
         order
     }
@@ -241,9 +228,7 @@ impl ChunkSource {
         place: &ReadLocation,
         len: u32,
     ) -> Result<Vec<Bytes>, String> {
-        let ReadLocation {
-            name, store, url, ..
-        } = place;
+        let (store, url) = (&place.store, &place.url);
         let outages = self.outages(place);
         // The data may have been corrupted in transit, so the fill that detected it retries without backoff.
         let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
@@ -252,20 +237,17 @@ impl ChunkSource {
         }
         let (patience, began) = (self.plane.config.cache.fill_timeout, Instant::now());
         let read = timeout(patience, async {
+            let (runs, offset) = (&self.plane.data.runs, self.offset);
             if store.capabilities().long_ranges
-                && let Some(chunk) = self
-                    .plane
-                    .data
-                    .runs
-                    .read(store, url, self.offset..self.run_end)
-                    .await
+                && let Some(chunk) = runs.read(store, url, offset..self.run_end).await
             {
                 return chunk;
             }
-            read(store.as_ref(), url, self.offset, len).await
+            let stream = store.get(url, offset..offset + u64::from(len)).await?;
+            collect_chunk(stream, offset, len).await
         });
-        let read = read.await;
-        let read = read.unwrap_or_else(|_| Err(timeout_error(patience)));
+        let too_slow = || StoreError::Unavailable(format!("a chunk took longer than {patience:?}"));
+        let read = read.await.unwrap_or_else(|_| Err(too_slow()));
         // For one of our own stores, `Unavailable` indicates overload. For external locations it only means that one
         // server is down.
         let is_strained =
@@ -273,7 +255,7 @@ impl ChunkSource {
         if is_strained {
             place.health.note_late();
         }
-        let places = self.locations.limiters.as_ref().map(|(here, _)| here);
+        let places = self.locations.local_limiter();
         // Only the first location feeds the limiter, which belongs to its store, and only full chunks have comparable
         // timings.
         if let Some(places) = places.filter(|_| index == 0)
@@ -292,7 +274,7 @@ impl ChunkSource {
                 tracing::warn!(
                     image.id = %self.locations.image,
                     offset = self.offset,
-                    store = name,
+                    store = place.name,
                     location = redact_url(url),
                     %error,
                     "reading a chunk failed"
@@ -349,10 +331,9 @@ impl ChunkSource {
             return;
         }
         damaged.push(last);
-        self.last()
-            .into_iter()
-            .for_each(|place| self.report_suspect_copy(place));
-        if let Some((outages, asked)) = self.last().and_then(|place| self.outages(place)) {
+        let Some(place) = self.last() else { return };
+        self.report_suspect_copy(place);
+        if let Some((outages, asked)) = self.outages(place) {
             let error = StoreError::Damaged("it is not the image's data".to_owned());
             outages.record(&asked, Some(&error));
         }
@@ -366,10 +347,8 @@ impl ChunkSource {
             holder: None,
         };
         let most = self.plane.config.workers.store_auditor.max_findings;
-        self.plane
-            .data
-            .worker_state
-            .report_suspect_copy(doubt, most);
+        let workers = &self.plane.data.worker_state;
+        workers.report_suspect_copy(doubt, most);
     }
 
     fn should_log(&self, what: &'static str) -> bool {
@@ -421,15 +400,14 @@ impl Source for ChunkSource {
         if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
             return self.read_stores(len).await;
         }
-        let places = self.locations.limiters.as_ref();
-        let places = places.map(|(here, _)| Arc::clone(here));
+        let places = self.locations.local_limiter().cloned();
         let line = HedgeTimer::new(places, self.plane.config.cache.peer_timeout);
         let wanted = self.chunk_request(len);
         let nodes = pin!(self.fetch_from_peers(&wanted, &line));
         let turn = pin!(async {
             match self.owners.len() {
                 // This node is the first owner and is only looking for cached copies, so there is nothing to hedge.
-                0 => pending().await,
+                0 => future::pending().await,
                 owners => line.wait_for_turn(owners).await,
             }
         });
@@ -492,21 +470,6 @@ impl Source for ChunkSource {
             Damage::Memory | Damage::Slot { .. } | Damage::Source => {}
         }
     }
-}
-
-fn timeout_error(patience: Duration) -> StoreError {
-    StoreError::Unavailable(format!("a chunk took longer than {patience:?}"))
-}
-
-/// Reads the chunk at `offset` without verifying it.
-pub(crate) async fn read(
-    store: &dyn Store,
-    url: &str,
-    offset: u64,
-    len: u32,
-) -> Result<Vec<Bytes>, StoreError> {
-    let stream = store.get(url, offset..offset + u64::from(len)).await?;
-    collect_chunk(stream, offset, len).await
 }
 
 /// Collects a stream into one chunk, failing unless it has exactly `len` bytes.

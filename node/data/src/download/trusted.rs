@@ -108,19 +108,16 @@ impl Body for TrustedBody {
                 left.ok_or_else(|| StoreError::Damaged("more came than was asked for".to_owned()))?;
             Ok(part)
         });
+        let counters = &this.plane.data.counters;
         let part = part.inspect_err(|error| {
             this.left = 0;
             this.chunks.record_failure(error);
-            this.plane.data.counters.downloads_broken.add(1);
+            counters.downloads_broken.add(1);
             if this.plane.data.said.first(this.image, "broken off") {
                 tracing::error!(image.id = %this.image, %error, "download broken off");
             }
         })?;
-        this.plane
-            .data
-            .counters
-            .download_bytes
-            .add(part.len() as u64);
+        counters.download_bytes.add(part.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(part))))
     }
 

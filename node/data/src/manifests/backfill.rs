@@ -66,11 +66,10 @@ impl HashBackfill {
             let pieces = match place.store.stat(&place.url).await {
                 Ok(stat) if Some(stat.size) != image.size => Err(DATA_MISMATCH),
                 Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
-                Ok(stat) => place
-                    .store
-                    .get(&place.url, 0..stat.size)
-                    .await
-                    .map_err(Into::into),
+                Ok(stat) => {
+                    let pieces = place.store.get(&place.url, 0..stat.size).await;
+                    pieces.map_err(Into::into)
+                }
                 Err(error) => Err(error.into()),
             };
             let Ok(pieces) = pieces.map_err(|error| failure = error) else {

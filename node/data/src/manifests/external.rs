@@ -80,11 +80,10 @@ pub(crate) async fn record(
         let view = plane.registry.read().await.map_err(failed)?;
         let image = view.image(read.id).map_err(failed)?;
         let now = image.ok_or(ManifestError::Lost)?;
-        if let Some(manifest) = now.manifest {
-            return match manifest == reference {
-                true => Ok(()),
-                false => Err(ManifestError::Differs),
-            };
+        match now.manifest {
+            Some(manifest) if manifest == reference => return Ok(()),
+            Some(_) => return Err(ManifestError::Differs),
+            None => {}
         }
         if of(&now) != of(read) || !now.copies().any(|copy| copy.url == url) {
             return Err(ManifestError::Lost);
@@ -100,10 +99,8 @@ pub(crate) async fn record(
             data.os_hash_algo = Some(algorithm.as_str().to_owned());
             data.os_hash_value = Some(digests.hash.clone());
         }
-        let attributes = now.attributes.clone();
-        let set = plane
-            .registry
-            .set_data(now.id, now.version, attributes, data, None);
+        let (registry, attributes) = (&plane.registry, now.attributes.clone());
+        let set = registry.set_data(now.id, now.version, attributes, data, None);
         match set.await {
             Ok(_) => return Ok(()),
             Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}

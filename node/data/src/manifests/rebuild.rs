@@ -7,8 +7,7 @@
 
 use std::sync::Arc;
 
-use glimpse_config::CacheConfig;
-use glimpse_registry::image::{Image, ImageId, ManifestRef};
+use glimpse_registry::image::{Image, ImageId};
 use tokio::time::Instant;
 
 use super::{
@@ -25,13 +24,10 @@ impl Rebuilds {
         &self,
         plane: &Arc<DataPlane>,
         image: &Arc<Image>,
-        reference: Option<ManifestRef>,
     ) -> Result<Arc<PassProgress>, ManifestError> {
-        let CacheConfig {
-            manifest_rebuild_queue: most,
-            manifest_rebuild_pause: pause,
-            ..
-        } = plane.config.cache;
+        let reference = image.manifest;
+        let most = plane.config.cache.manifest_rebuild_queue;
+        let pause = plane.config.cache.manifest_rebuild_pause;
         let length = reference.map(|reference| reference.length).or(image.size);
         let length = length.ok_or(ManifestError::Lost)?;
         let key = (reference.map(|reference| reference.name), image.id);
@@ -133,7 +129,7 @@ impl ManifestCache {
                 other => return other,
             }
         }
-        let reading = self.rebuilds.join(plane, image, image.manifest)?;
+        let reading = self.rebuilds.join(plane, image)?;
         reading.outcome().await
     }
 
@@ -148,7 +144,7 @@ impl ManifestCache {
         if image.manifest.is_some() || hashed {
             return self.of(image, plane).await.map(ChunkDigests::Known);
         }
-        let reading = self.rebuilds.join(plane, image, None)?;
+        let reading = self.rebuilds.join(plane, image)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
             // A later location differs from chunks already published, so this client waits for the final manifest.

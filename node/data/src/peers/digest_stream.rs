@@ -3,7 +3,7 @@
 
 use std::{io, sync::Arc};
 
-use axum::body::Body;
+use axum::{BoxError, body::Body};
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
@@ -141,6 +141,7 @@ pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let plane = Arc::clone(plane);
     tokio::spawn(async move {
         if let Err(error) = send_digests(&plane, id, &sender).await {
+            let error = error.to_string();
             tracing::debug!(image.id = %id, error, "another node is not told an image's chunks");
         }
     });
@@ -151,26 +152,22 @@ async fn send_digests(
     plane: &Arc<DataPlane>,
     id: ImageId,
     to: &mpsc::Sender<Bytes>,
-) -> Result<(), String> {
-    let failed = |error: &dyn std::fmt::Display| error.to_string();
-    let view = plane.registry.read().await.map_err(|e| failed(&e))?;
-    let image = view.image(id).map_err(|e| failed(&e))?;
+) -> Result<(), BoxError> {
+    let image = plane.registry.read().await?.image(id)?;
     let image = image.ok_or("there is no such image")?;
-    drop(view);
-    let names = plane.data.manifests.along(&image, plane).await;
-    let names = names.map_err(|error| failed(&error))?;
-    let send = async |told: DigestMessage| to.send(told.encode()).await.map_err(|e| failed(&e));
+    let digests = plane.data.manifests.along(&image, plane).await?;
     let mut index = 0;
-    while names.chunk_len(index) > 0 {
-        let chunk = names.chunk(index).await.map_err(|error| failed(&error))?;
-        send(DigestMessage::Chunk(chunk)).await?;
+    while digests.chunk_len(index) > 0 {
+        let message = DigestMessage::Chunk(digests.chunk(index).await?);
+        to.send(message.encode()).await?;
         index += 1;
     }
-    let known = match names {
-        ChunkDigests::Known(known) => known,
-        ChunkDigests::Coming(reading) => reading.outcome().await.map_err(|error| failed(&error))?,
+    let loaded = match digests {
+        ChunkDigests::Known(loaded) => loaded,
+        ChunkDigests::Coming(progress) => progress.outcome().await?,
     };
-    send(DigestMessage::Complete(known.manifest.encode().0)).await
+    let message = DigestMessage::Complete(loaded.manifest.encode().0);
+    Ok(to.send(message.encode()).await?)
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub trait Peers: Send + Sync {
     fn peers(&self, first: Option<&str>) -> Vec<Peer>;
     /// Returns whether a peer is believed to be reachable.
     fn is_reachable(&self, peer: &Peer) -> bool;
-    /// Sends a request to a peer, where `cluster::answering` handles it.
+    /// Sends a request to a peer, where `peer_server` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
 }
 
@@ -229,8 +229,7 @@ impl ClusteredFileStore {
             .map_err(|_| StoreError::BadLocation)?;
         let asked = timeout(self.timeout, self.cluster.call(node, request));
         let response = asked.await.unwrap_or_else(|late| Err(late.into()));
-        let response =
-            response.map_err(|error: io::Error| StoreError::Unavailable(error.to_string()))?;
+        let response = response.map_err(StoreError::unavailable)?;
         match response.status() {
             StatusCode::OK => Ok(response),
             other => Err(status_to_error(other)),
@@ -298,12 +297,11 @@ impl Store for ClusteredFileStore {
         let (data, patience) = (response.into_body().into_data_stream(), self.timeout);
         // A truncated body yields an error, because its length was declared.
         let pieces = stream::try_unfold(data, move |mut data| async move {
-            let broken = |error: String| StoreError::Unavailable(error);
             match timeout(patience, data.next()).await {
                 Ok(Some(Ok(piece))) => Ok(Some((piece, data))),
-                Ok(Some(Err(error))) => Err(broken(error.to_string())),
+                Ok(Some(Err(error))) => Err(StoreError::unavailable(error)),
                 Ok(None) => Ok(None),
-                Err(late) => Err(broken(late.to_string())),
+                Err(late) => Err(StoreError::unavailable(late)),
             }
         });
         Ok(pieces.boxed())
@@ -331,13 +329,10 @@ impl Store for ClusteredFileStore {
             true => Err(StoreError::NotFound),
             false => self.local.delete(url).await,
         };
-        match own {
-            Ok(()) => Ok(()),
-            Err(own) => self
-                .try_peers(own, Method::DELETE, url, None)
-                .await
-                .map(drop),
+        if let Err(own) = own {
+            self.try_peers(own, Method::DELETE, url, None).await?;
         }
+        Ok(())
     }
 
     /// Lists only this node's directory.

@@ -22,9 +22,9 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
-/// Maximum number of responses kept open; the next constant is how long. Neither is configurable: each response costs a
-/// connection, and a reader returns either immediately or never.
+/// Maximum number of responses kept open. It is not configurable, because each costs a connection.
 const MAX_OPEN_RESPONSES: usize = 16;
+/// How long a response stays open. It is not configurable, because a reader returns either immediately or never.
 const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 
 /// Opens a store for objects on external HTTP servers. Nothing is fetched yet.

@@ -44,10 +44,8 @@ fn open_until(registry: &Registry, note: &str) -> Option<Timestamp> {
 }
 
 async fn record(registry: &Registry, key: &str, until: Option<Timestamp>) -> Result<(), Error> {
-    match registry
-        .put_note(key, until.map(|until| until.0.to_string()))
-        .await
-    {
+    let note = until.map(|until| until.0.to_string());
+    match registry.put_note(key, note).await {
         // Nodes too old to support notes never replace objects, so no note is needed.
         Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(()),
         recorded => recorded,
@@ -78,10 +76,8 @@ impl LateDeletes {
 }
 
 fn blocked_until(registry: &Registry, key: &str) -> Result<Option<Timestamp>> {
-    let note = registry
-        .read_local()
-        .note(key)
-        .map_err(StoreError::unavailable)?;
+    let note = registry.read_local().note(key);
+    let note = note.map_err(StoreError::unavailable)?;
     Ok(note.and_then(|note| open_until(registry, &note)))
 }
 
@@ -108,9 +104,8 @@ impl Layer for LateDeletes {
         let Some((registry, note)) = url.rsplit('/').find_map(|name| self.note_for(name)) else {
             return call().await;
         };
-        let (earlier, from_now) = (blocked_until(registry, &note)?, || {
-            Some(registry.clock().plus(self.window))
-        });
+        let earlier = blocked_until(registry, &note)?;
+        let from_now = || Some(registry.clock().plus(self.window));
         let begun = from_now();
         let recorded = record(registry, &note, begun).await;
         recorded.map_err(StoreError::unavailable)?;

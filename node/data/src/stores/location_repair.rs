@@ -28,14 +28,9 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
         return healed;
     }
     let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
+    let registry = &plane.registry;
     // Box the future, since otherwise this rare path would enlarge the future of every request.
-    match Box::pin(
-        plane
-            .registry
-            .set_data(image.id, image.version, attributes, data, None),
-    )
-    .await
-    {
+    match Box::pin(registry.set_data(image.id, image.version, attributes, data, None)).await {
         Ok(saved) => {
             tracing::info!(image.id = %image.id, "locations were brought up to date");
             Arc::new(saved)

@@ -45,6 +45,24 @@ pub struct NamedStore {
 }
 
 impl NamedStore {
+    /// Wraps a driver with the default settings, allowing `max_reads` concurrent reads.
+    pub(crate) fn new(name: &str, store: Arc<dyn Store>, max_reads: usize) -> Self {
+        Self {
+            name: name.to_owned(),
+            description: String::new(),
+            weight: 0,
+            shares: Shares::default(),
+            keep: Keep::default(),
+            trusted: false,
+            reads: ReadLimiter::new(max_reads),
+            reads_elsewhere: ReadLimiter::new(max_reads),
+            health: Arc::default(),
+            meter: Arc::default(),
+            store,
+            elsewhere: None,
+        }
+    }
+
     /// Returns the driver for this node's part of the store.
     pub fn own(&self) -> &Arc<dyn Store> {
         self.elsewhere
@@ -77,11 +95,8 @@ impl NamedStore {
     /// Ranks a copy for reading, lowest first: 0 for this node's copy or one not tied to a node, 1 for a peer's copy,
     /// and 2 for a copy on an unreachable peer.
     pub fn distance_to(&self, copy: &Location) -> u8 {
-        match self
-            .elsewhere
-            .as_ref()
-            .zip(copy.holder().filter(|_| copy.is_exact()))
-        {
+        let holder = copy.holder().filter(|_| copy.is_exact());
+        match self.elsewhere.as_ref().zip(holder) {
             Some((all, node)) if node != all.node() => 1 + u8::from(all.is_unreachable(node)),
             Some(_) | None => 0,
         }

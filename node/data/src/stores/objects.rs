@@ -55,13 +55,9 @@ pub async fn finish(
         Ok::<_, glimpse_cache::Error>((name, manifest))
     });
     let (stored, kept) = tokio::join!(writer.finish(), keep);
-    let kept = match kept {
-        Ok(Ok(kept)) => Ok(kept),
-        Ok(Err(error)) => Err(manifest_write_error(error)),
-        Err(error) => Err(TransferError::Fault(format!(
-            "keeping the manifest: {error}"
-        ))),
-    };
+    let kept = kept
+        .map_err(|error| TransferError::Fault(format!("keeping the manifest: {error}")))
+        .and_then(|kept| kept.map_err(manifest_write_error));
     let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
         // `Exists` means that the object is not ours. After any other error, ours may have become visible anyway.
         left: match matches!(error, StoreError::Exists) {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use glimpse_auth::Context;
 use glimpse_registry::{
-    Error, Registry,
+    Registry,
     image::{Image, ImageId},
 };
 use glimpse_store::{
@@ -109,23 +109,20 @@ struct RegistryOwnerLookup {
     store: String,
 }
 
-fn unavailable_error(error: Error) -> StoreError {
-    StoreError::Unavailable(error.to_string())
-}
-
 impl Owners for RegistryOwnerLookup {
     fn of(&self, key: &str) -> Result<Option<String>> {
         let Ok(id) = key.parse() else {
             return Ok(None);
         };
-        let image = self.registry.image_local(id).map_err(unavailable_error)?;
+        let image = self.registry.image_local(id);
+        let image = image.map_err(StoreError::unavailable)?;
         Ok(image.and_then(|image| image.attributes.owner.clone()))
     }
 
     fn all(&self) -> Result<BTreeSet<String>> {
         let mut owners = BTreeSet::new();
         for page in self.registry.read_local().pages(PAGE) {
-            for image in page.map_err(unavailable_error)? {
+            for image in page.map_err(StoreError::unavailable)? {
                 if image.locations.is_empty() || image.is_in(&self.store) {
                     owners.extend(image.attributes.owner.clone());
                 }
@@ -139,9 +136,9 @@ impl Owners for RegistryOwnerLookup {
             return Ok(false);
         };
         let view = self.registry.read_local();
-        match view.image(id).map_err(unavailable_error)? {
+        match view.image(id).map_err(StoreError::unavailable)? {
             Some(image) => Ok(image.locations.is_empty()),
-            None => view.id_taken(id).map_err(unavailable_error),
+            None => view.id_taken(id).map_err(StoreError::unavailable),
         }
     }
 }

@@ -52,10 +52,6 @@ fn open_with_layers(
         "swift" => Arc::new(SwiftStore::open(store.swift.clone(), settings)?),
         _ => return Err(StoreError::Unsupported("there is no such driver")),
     };
-    Ok(guarded(
-        layers(driver),
-        Limit::new(store.concurrent_calls),
-        deadline,
-        retry,
-    ))
+    let limit = Limit::new(store.concurrent_calls);
+    Ok(guarded(layers(driver), limit, deadline, retry))
 }

@@ -104,11 +104,8 @@ impl UploadLease {
         let period = (self.plane.config.limits.upload_lease / 3).max(MIN_RENEW_INTERVAL);
         loop {
             tokio::time::sleep(period).await;
-            let _one = self.extend_lock.lock().await;
             // Other errors are retried at the next renewal, while the lease is still valid.
-            if let Err(TransferError::Lost) =
-                self.extend(self.reserved.load(Ordering::Relaxed)).await
-            {
+            if let Err(TransferError::Lost) = self.renew().await {
                 self.lost.cancel();
                 return std::future::pending().await;
             }

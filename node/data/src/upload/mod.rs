@@ -96,8 +96,6 @@ pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<()
 /// Reads and discards a rejected request's body in the background for a limited time, and then closes the connection.
 /// This lets a client that writes everything before reading see the response.
 pub fn drain(plane: &DataPlane, body: Body) {
-    plane
-        .data
-        .tasks
-        .spawn(DrainLimits::from_limits(&plane.config.limits).discard(body));
+    let limits = DrainLimits::from_limits(&plane.config.limits);
+    plane.data.tasks.spawn(limits.discard(body));
 }

@@ -193,12 +193,11 @@ impl ResumableUploads {
                 continue;
             };
             // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
-            let file = fs::metadata(dir.join(image.to_string()));
-            if file.is_ok_and(|file| file.len() >= state.offset) {
+            let file = dir.join(image.to_string());
+            if fs::metadata(&file).is_ok_and(|file| file.len() >= state.offset) {
                 space.count(&key(image), state.length.unwrap_or(state.offset));
                 open.insert(image, ResumableUpload::new(image, state));
             } else {
-                let file = dir.join(image.to_string());
                 tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
             }
         }
@@ -284,12 +283,8 @@ impl ResumableUploads {
         let open = async {
             let path = self.dir.join(image.to_string());
             let mut options = File::options();
-            let mut file = options
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(path)
-                .await?;
+            options.write(true).create(true).truncate(false);
+            let mut file = options.open(path).await?;
             file.set_len(offset).await?;
             file.seek(SeekFrom::Start(offset)).await?;
             Ok(BufWriter::with_capacity(WRITE_BUFFER_BYTES, file))
@@ -332,10 +327,8 @@ impl ResumableUploads {
         let Some(expected) = state.crc32 else {
             return Ok(true);
         };
-        let (mut hasher, mut pieces) = (
-            crc32fast::Hasher::new(),
-            self.read(image, state.offset).await?,
-        );
+        let mut hasher = crc32fast::Hasher::new();
+        let mut pieces = self.read(image, state.offset).await?;
         while let Some(piece) = pieces.try_next().await? {
             hasher.update(&piece);
         }
@@ -462,7 +455,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StoreError> {
     let done = tokio::task::spawn_blocking(work).await;
-    let done = done.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    let done = done.map_err(StoreError::unavailable)?;
     done.map_err(|error| StoreError::from_io(&error))
 }
 
@@ -478,10 +471,8 @@ fn state_name(image: ImageId) -> String {
 /// Prepends to a JSON object a member with the checksum of its other members. Release 8c8fe7e ignores that member.
 fn with_checksum(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
-    format!(
-        "{CHECKSUM_PREFIX}{},{members}",
-        crc32fast::hash(members.as_bytes())
-    )
+    let checksum = crc32fast::hash(members.as_bytes());
+    format!("{CHECKSUM_PREFIX}{checksum},{members}")
 }
 
 fn parse(bytes: &[u8]) -> Result<ResumableState, String> {

@@ -8,6 +8,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
+use glimpse_config::Config;
 use glimpse_format::{FormatError, Inspection, Inspector};
 use glimpse_host::min_rate::MinRateMeter;
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
@@ -48,6 +49,20 @@ pub struct UploadLimits<'a> {
 }
 
 impl UploadLimits<'_> {
+    /// Returns the configured limits, with neither hashes nor a signature.
+    pub(super) fn from_config(config: &Config, declared: Option<u64>) -> Self {
+        let limits = &config.limits;
+        Self {
+            declared,
+            cap: limits.image_size_cap,
+            idle: limits.upload_idle_timeout,
+            min_rate: limits.upload_min_rate,
+            window: limits.upload_window,
+            algorithm: None,
+            signature: None,
+        }
+    }
+
     /// Fails if `received` exceeds the declared size or the maximum image size.
     pub fn check(&self, received: u64) -> Result<(), TransferError> {
         if let Some(declared) = self.declared.filter(|declared| received > *declared) {
@@ -226,13 +241,10 @@ where
 
 /// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
 async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), TransferError> {
-    match tokio::task::spawn_blocking(move || signature.fits(&hash)).await {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(TransferError::NotSigned),
-        Err(error) => Err(TransferError::Fault(format!(
-            "verifying the signature: {error}"
-        ))),
-    }
+    let fits = tokio::task::spawn_blocking(move || signature.fits(&hash)).await;
+    let fits =
+        fits.map_err(|error| TransferError::Fault(format!("verifying the signature: {error}")))?;
+    fits.then_some(()).ok_or(TransferError::NotSigned)
 }
 
 /// Reads the body to its end and returns its size.
@@ -282,31 +294,24 @@ where
         let asked = Instant::now();
         let frame = tokio::time::timeout(bounds.idle, body.frame()).await;
         let waited = asked.elapsed();
-        let data = match frame {
-            Err(_) => return Err(TooSlow::Silent(bounds.idle).into()),
-            Ok(None) => return Ok(None),
-            Ok(Some(Err(error))) => {
-                return Err(TransferError::Cut {
-                    received,
-                    cause: error.to_string(),
-                });
-            }
-            Ok(Some(Ok(frame))) => match frame.into_data() {
-                Ok(data) => data,
-                // Trailers are ignored.
-                Err(_) => continue,
-            },
+        let Some(frame) = frame.map_err(|_| TooSlow::Silent(bounds.idle))? else {
+            return Ok(None);
         };
-        let (idle, min_rate) = (bounds.idle, bounds.min_rate);
-        return match pace.add(waited, data.len(), idle, min_rate) {
-            Ok(()) => Ok(Some(data)),
-            Err(MinRateMeter { bytes, time }) => Err(TooSlow::Drip {
-                bytes,
-                time,
-                min_rate,
-            }
-            .into()),
-        };
+        let frame = frame.map_err(|error| TransferError::Cut {
+            received,
+            cause: error.to_string(),
+        })?;
+        // Trailers are ignored.
+        if let Ok(data) = frame.into_data() {
+            let min_rate = bounds.min_rate;
+            pace.add(waited, data.len(), bounds.idle, min_rate)
+                .map_err(|MinRateMeter { bytes, time }| TooSlow::Drip {
+                    bytes,
+                    time,
+                    min_rate,
+                })?;
+            return Ok(Some(data));
+        }
     }
 }
 

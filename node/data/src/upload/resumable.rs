@@ -136,12 +136,10 @@ pub async fn begin(
     store: String,
     length: Option<u64>,
 ) -> Result<Arc<ResumableUpload>, UploadError> {
-    let (answer, begun) = oneshot::channel();
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
-    tasks.spawn(async move {
-        drop(answer.send(claim_image(&plane, &registry, &image, store, length).await))
-    });
+    let begun =
+        tasks.spawn(async move { claim_image(&plane, &registry, &image, store, length).await });
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
 
@@ -153,18 +151,13 @@ pub async fn append(
     body: Body,
     slot: Slot,
 ) -> Result<AppendOutcome, UploadError> {
-    let (answer, outcome) = oneshot::channel();
     let tasks = plane.data.tasks.clone();
-    tasks.spawn(async move {
-        let outcome = AppendTask {
-            plane,
-            upload: part,
-            request,
-        }
-        .run(body, slot)
-        .await;
-        drop(answer.send(outcome));
-    });
+    let task = AppendTask {
+        plane,
+        upload: part,
+        request,
+    };
+    let outcome = tasks.spawn(task.run(body, slot));
     outcome.await.map_err(|_| UploadError::Unknown)
 }
 
@@ -292,7 +285,7 @@ impl AppendTask {
     }
 
     async fn work(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
-        let (plane, part) = (Arc::clone(&self.plane), Arc::clone(&self.upload));
+        let (plane, part) = (&self.plane, &self.upload);
         // A retry of the final request waits for the outcome of the copy to the store.
         let awaited = self.request.complete && part.moving.borrow().is_some();
         if plane.data.is_live(part.upload) && !awaited {
@@ -302,7 +295,7 @@ impl AppendTask {
         if let Some(refused) = self.rejection(&state) {
             return refused;
         }
-        let live = RunningUploadGuard::new(&plane, &part);
+        let live = RunningUploadGuard::new(plane, part);
         state.length = state.length.or(self.request.length);
         state.needs_hashes |= self.request.is_delta;
         let (image, lease) = match self.lease(live.lost.clone()).await {
@@ -330,7 +323,7 @@ impl AppendTask {
         }
         state.ended = Some(FinalResponse::done());
         let parts = &plane.staging.parts;
-        let ended = match parts.end(&part, &state).await {
+        let ended = match parts.end(part, &state).await {
             Ok(()) => parts.forget(part.image, part.upload).await,
             Err(error) => Err(error),
         };
@@ -346,12 +339,8 @@ impl AppendTask {
         if request.offset != state.offset || state.ended.is_some() {
             return Some(outcome_for_retry(request, state));
         }
-        let held = self
-            .plane
-            .staging
-            .parts
-            .holds(self.upload.image, state.upload);
-        if held != Some(false) {
+        let parts = &self.plane.staging.parts;
+        if parts.holds(self.upload.image, state.upload) != Some(false) {
             return Some(AppendOutcome::Gone);
         }
         let needs_hashes = state.needs_hashes || request.is_delta;
@@ -370,12 +359,8 @@ impl AppendTask {
         &self,
         lost: CancellationToken,
     ) -> Result<Option<(Arc<Image>, UploadLease)>, UploadError> {
-        let view = self
-            .plane
-            .registry
-            .read()
-            .await
-            .map_err(TransferError::from)?;
+        let view = self.plane.registry.read().await;
+        let view = view.map_err(TransferError::from)?;
         let image = view.image(self.upload.image).map_err(TransferError::from)?;
         let Some((image, row)) = image.and_then(|image| {
             let row = image.upload.clone()?;
@@ -400,18 +385,10 @@ impl AppendTask {
         state: &mut ResumableState,
         lease: &UploadLease,
     ) -> Result<BodyEnd, TransferError> {
-        let (plane, image) = (Arc::clone(&self.plane), self.upload.image);
+        let (plane, image) = (&self.plane, self.upload.image);
         let (parts, limits) = (&plane.staging.parts, &plane.config.limits);
-        let bounds = UploadLimits {
-            declared: state.length,
-            cap: limits.image_size_cap,
-            idle: limits.upload_idle_timeout,
-            min_rate: limits.upload_min_rate,
-            window: limits.upload_window,
-            // Hashes and signature are checked later, when the complete data is copied to its store.
-            algorithm: None,
-            signature: None,
-        };
+        // Hashes and signature are checked later, when the complete data is copied to its store.
+        let bounds = UploadLimits::from_config(&plane.config, state.length);
         let begun = state.offset;
         let mut file = parts.writer(image, begun).await?;
         let mut pace = MinRateMeter::default();
@@ -475,22 +452,14 @@ impl AppendTask {
             let text = format!("store {:?} is not configured", state.store);
             TransferError::Store(StoreError::Unavailable(text))
         })?;
-        if !plane
-            .staging
-            .parts
-            .is_intact(image.id, state)
-            .await
-            .map_err(TransferError::from)?
-        {
+        let is_intact = plane.staging.parts.is_intact(image.id, state).await;
+        if !is_intact.map_err(TransferError::from)? {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
             return Err(TransferError::Store(StoreError::Unavailable(text.to_owned())).into());
         }
         // A killed process may have left an object under the key.
-        if !plane
-            .quarantine(named, image.id)
-            .await
-            .map_err(TransferError::from)?
-        {
+        let may_remove = plane.quarantine(named, image.id).await;
+        if !may_remove.map_err(TransferError::from)? {
             return Err(TransferError::Store(StoreError::Exists).into());
         }
         let removed = objects::remove_key(named, &key).await;
@@ -584,7 +553,7 @@ async fn wait_for_contender(wanted: &mut watch::Receiver<usize>) {
 struct RunningUploadGuard<'a> {
     plane: &'a DataPlane,
     upload: UploadId,
-    pub lost: CancellationToken,
+    lost: CancellationToken,
 }
 
 impl<'a> RunningUploadGuard<'a> {

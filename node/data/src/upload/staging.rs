@@ -18,7 +18,6 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::BoxStream};
-use glimpse_cache::Keep;
 use glimpse_registry::{View, image::ImageId, task::STAGING};
 use glimpse_store::{
     Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write,
@@ -27,9 +26,7 @@ use glimpse_store::{
 use parking_lot::Mutex;
 
 use super::parts::ResumableUploads;
-use crate::stores::{
-    Shares, named::NamedStore, quarantine::Quarantined, read_limiter::ReadLimiter,
-};
+use crate::stores::{named::NamedStore, quarantine::Quarantined};
 
 /// This node's staging area.
 #[derive(Clone)]
@@ -75,9 +72,7 @@ impl Staging {
             let name = entry.file_name().to_string_lossy().into_owned();
             let length = entry.metadata().map_or(0, |found| found.len());
             // The marker, unfinished files and quarantined files do not count.
-            if image_of(&name).is_some()
-                && crate::stores::quarantine::Quarantined::from_key(&name).is_none()
-            {
+            if image_of(&name).is_some() && Quarantined::from_key(&name).is_none() {
                 taken.insert(name, length);
             }
         }
@@ -86,27 +81,15 @@ impl Staging {
             reserved: Mutex::new(taken),
         });
         let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)?;
+        let store = SizeLimitedStore {
+            files,
+            space: Arc::clone(&space),
+            step,
+        };
         Ok(Self {
             parts: Arc::new(parts),
-            named: NamedStore {
-                health: Arc::default(),
-                meter: Arc::default(),
-                name: STAGING.to_owned(),
-                description: String::new(),
-                weight: 0,
-                shares: Shares::default(),
-                // Images are never downloaded from staging, so these settings are unused.
-                keep: Keep::default(),
-                trusted: false,
-                reads: ReadLimiter::new(1),
-                reads_elsewhere: ReadLimiter::new(1),
-                elsewhere: None,
-                store: Arc::new(SizeLimitedStore {
-                    files,
-                    space: Arc::clone(&space),
-                    step,
-                }),
-            },
+            // Images are never downloaded from staging, so the read limit is unused.
+            named: NamedStore::new(STAGING, Arc::new(store), 1),
             space,
             root: dir.to_owned(),
         })
@@ -126,6 +109,23 @@ impl Staging {
     ) -> Result<u64, glimpse_registry::Error> {
         let removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
         Ok(removed + remove_unneeded(self.named.store.as_ref(), view, suspects).await?)
+    }
+
+    /// Deletes conversion directories left by an earlier process. Those of this process are recognized by their space
+    /// reservation.
+    async fn remove_folders(&self) -> u64 {
+        let mut removed = 0;
+        let Ok(mut entries) = tokio::fs::read_dir(&self.root).await else {
+            return 0;
+        };
+        while let Ok(Some(entry)) = entries.next_entry().await {
+            let (name, path) = (entry.file_name(), entry.path());
+            let ours = name.to_string_lossy().starts_with(WORK_DIR_PREFIX);
+            if ours && !self.space.holds(&path.display().to_string()) {
+                removed += u64::from(tokio::fs::remove_dir_all(path).await.is_ok());
+            }
+        }
+        removed
     }
 }
 
@@ -172,25 +172,6 @@ pub async fn remove_unneeded(
     Ok(removed)
 }
 
-impl Staging {
-    /// Deletes conversion directories left by an earlier process. Those of this process are recognized by their space
-    /// reservation.
-    async fn remove_folders(&self) -> u64 {
-        let mut removed = 0;
-        let Ok(mut entries) = tokio::fs::read_dir(&self.root).await else {
-            return 0;
-        };
-        while let Ok(Some(entry)) = entries.next_entry().await {
-            let (name, path) = (entry.file_name(), entry.path());
-            let ours = name.to_string_lossy().starts_with(WORK_DIR_PREFIX);
-            if ours && !self.space.holds(&path.display().to_string()) {
-                removed += u64::from(tokio::fs::remove_dir_all(path).await.is_ok());
-            }
-        }
-        removed
-    }
-}
-
 /// Name prefix of the working directories used to convert staged data.
 pub const WORK_DIR_PREFIX: &str = ".convert-";
 
@@ -229,12 +210,11 @@ impl StagingSpace {
         let others = taken.iter().filter(|(other, _)| *other != key);
         let others = others.fold(0u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
         let before = taken.get(key).copied().unwrap_or(0);
-        let fits = others.saturating_add(bytes) <= self.size;
-        if fits || bytes <= before {
+        let fits = others.saturating_add(bytes) <= self.size || bytes <= before;
+        if fits {
             taken.insert(key.to_owned(), bytes);
-            return true;
         }
-        false
+        fits
     }
 
     /// Records space that `key` already uses, even if that exceeds the limit.
@@ -255,10 +235,7 @@ impl StagingSpace {
     /// Returns the number of unreserved bytes.
     pub fn left(&self) -> u64 {
         let taken = self.reserved.lock();
-        let sum = taken
-            .values()
-            .fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
-        self.size.saturating_sub(sum)
+        taken.values().copied().fold(self.size, u64::saturating_sub)
     }
 }
 
@@ -311,9 +288,8 @@ impl Store for SizeLimitedStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        self.files
-            .get(&self.files.url(file_name(url))?, range)
-            .await
+        let url = self.files.url(file_name(url))?;
+        self.files.get(&url, range).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {

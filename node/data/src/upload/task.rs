@@ -29,7 +29,7 @@ use super::{
 use crate::{
     plane::DataPlane,
     stores::objects::{self, CommitFailure, CommitLeftover},
-    upload::pipeline::{self, Received, TransferError, UploadLimits},
+    upload::pipeline::{self, TransferError, UploadLimits},
 };
 
 /// After this long the client is told that the outcome is unknown, while the task keeps trying. It is not configurable:
@@ -118,11 +118,8 @@ impl UploadTask {
             }
         };
         if self.job.in_parts {
-            self.lease = Arc::new(self.lease.with_owner_limits(
-                &self.job.image,
-                allowed.bytes,
-                None,
-            ));
+            let (image, quota) = (&self.job.image, allowed.bytes);
+            self.lease = Arc::new(self.lease.with_owner_limits(image, quota, None));
             return Ok(self.lease.renew().await?);
         }
         let begun = self
@@ -187,20 +184,16 @@ impl UploadTask {
     }
 
     /// Receives the data and makes it durable (steps 2 and 3). After an error, either nothing is left in the store or
-    /// `stuck` is set.
+    /// `removal_failed` is set.
     async fn store_data(&mut self) -> Result<(UploadedData, Manifest), TransferError> {
         let key = self.job.image.id.to_string();
         let config = &self.plane.config;
         // Staged data is inspected and hashed later, during the import.
         let staging = self.job.store.name == STAGING;
         let bounds = UploadLimits {
-            declared: self.job.declared,
-            cap: config.limits.image_size_cap,
-            idle: config.limits.upload_idle_timeout,
-            min_rate: config.limits.upload_min_rate,
-            window: config.limits.upload_window,
             algorithm: (!staging).then_some(config.api.hashing_algorithm),
             signature: self.job.signature.as_ref(),
+            ..UploadLimits::from_config(config, self.job.declared)
         };
         let inspector = match staging {
             true => Inspector::idle(),
@@ -232,28 +225,15 @@ impl UploadTask {
             }
         };
         self.plane.data.counters.upload_bytes.add(received.size);
-        self.finish_data(writer, received).await
-    }
-
-    /// Makes the object and manifest durable (step 3), and removes the object on failure.
-    async fn finish_data(
-        &mut self,
-        writer: Box<dyn glimpse_store::Write>,
-        received: Received,
-    ) -> Result<(UploadedData, Manifest), TransferError> {
-        let store = &self.job.store;
-        let finished = objects::finish(&self.plane, store, writer, received).await;
-        match finished {
-            Ok(finished) => Ok(finished),
-            Err(CommitFailure { broken, left }) => {
-                match left {
-                    CommitLeftover::Nothing => {}
-                    CommitLeftover::Perhaps => self.remove(None).await,
-                    CommitLeftover::Object(url) => self.remove(Some(&url)).await,
-                }
-                Err(broken)
+        let finished = objects::finish(&self.plane, &self.job.store, writer, received).await;
+        if let Err(CommitFailure { left, .. }) = &finished {
+            match left {
+                CommitLeftover::Nothing => {}
+                CommitLeftover::Perhaps => self.remove(None).await,
+                CommitLeftover::Object(url) => self.remove(Some(url)).await,
             }
         }
+        finished.map_err(|failure| failure.broken)
     }
 
     /// Commits the upload (step 4), retrying until the registry reports a definite outcome.
@@ -320,35 +300,24 @@ impl UploadTask {
     ) -> Option<CommitOutcome> {
         let view = self.plane.registry.read().await.ok()?;
         let image = view.image(self.lease.id).ok()?;
-        Some(classify_rejection(
-            rejection,
-            image.as_deref(),
-            self.lease.upload,
-            data,
-        ))
+        let (image, upload) = (image.as_deref(), self.lease.upload);
+        Some(classify_rejection(rejection, image, upload, data))
     }
 }
 
 impl Drop for UploadTask {
     fn drop(&mut self) {
-        self.plane
-            .data
-            .running_uploads
-            .lock()
-            .remove(&self.lease.upload);
+        let running = &self.plane.data.running_uploads;
+        running.lock().remove(&self.lease.upload);
     }
 }
 
 /// Returns the format inspection rules for an image's data.
 pub fn rules(image: &Image, config: &Config) -> InspectionRules {
-    let format = &config.image_format;
+    let (format, attributes) = (&config.image_format, &image.attributes);
     InspectionRules {
-        disk_format: image.attributes.disk_format.clone().unwrap_or_default(),
-        container_format: image
-            .attributes
-            .container_format
-            .clone()
-            .unwrap_or_default(),
+        disk_format: attributes.disk_format.clone().unwrap_or_default(),
+        container_format: attributes.container_format.clone().unwrap_or_default(),
         vmdk_allowed_types: format.vmdk_allowed_types.clone(),
         require_match: format.require_image_format_match,
         gpt_nonfatal: format.gpt_safety_checks_nonfatal.clone(),
