@@ -1,12 +1,13 @@
 //! The identity service that both Glimpse and Glance use in the benchmarks: a real Keystone from PyPI, running as one
 //! process on SQLite. It starts with only what its bootstrap creates: the user, project and role `admin`.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{process::Command, time::Duration};
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::{
+    Options,
     api::Api,
     process::{self, Process},
 };
@@ -22,10 +23,15 @@ pub(crate) struct Keystone {
 
 impl Keystone {
     /// Installs Keystone if necessary and starts it with fresh state.
-    pub(crate) fn start(dir: &Path) -> Result<Self> {
-        let venv = process::venv(dir, "venv-keystone", "keystone-manage", &PACKAGES)?;
+    pub(crate) fn start(options: &Options) -> Result<Self> {
+        let venv = process::venv(
+            options.install_dir(),
+            "venv-keystone",
+            "keystone-manage",
+            &PACKAGES,
+        )?;
         let bin = venv.join("bin");
-        let dir = dir.join("keystone");
+        let dir = options.dir.join("keystone");
         let _ = std::fs::remove_dir_all(&dir);
         for keys in ["fernet", "credential"] {
             std::fs::create_dir_all(dir.join(keys))?;

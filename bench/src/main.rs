@@ -6,9 +6,11 @@
 //! interleaved rounds and reporting medians. For example, `glimpse-bench node` installs and starts Glance and nginx,
 //! runs each benchmark (one row of the result table), prints the table and writes `target/bench/node.json`, or
 //! `node-rows.json` if only some rows were selected. `glimpse-bench api` does the same with a Keystone. If a row's
-//! baseline did not run, the row does not pass (`holds` is null) and the exit code is 1.
+//! baseline did not run, the row does not pass (`holds` is null) and the exit code is 1. With `--baseline`, a suite
+//! compares two builds of Glimpse instead (see `baseline`).
 
 mod api;
+mod baseline;
 mod etcd;
 mod glance;
 mod glimpse;
@@ -23,9 +25,12 @@ mod row;
 mod rows;
 mod web;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 
 /// Load an image service and tell what its clients saw; or measure Glimpse beside its peers
@@ -90,6 +95,12 @@ pub(crate) struct Options {
     /// The server binary.
     #[arg(long, default_value = "target/dist/glimpse")]
     glimpse: PathBuf,
+    /// Compare the server binary with this other build instead of with peers (node, api and cache only).
+    #[arg(long, value_name = "BINARY")]
+    baseline: Option<PathBuf>,
+    /// Set for the child processes of `--baseline`: start no peers, and wait for a turn before each round.
+    #[arg(long, hide = true, conflicts_with = "baseline")]
+    take_turns: bool,
 }
 
 impl Options {
@@ -110,6 +121,63 @@ impl Options {
 
     fn wants(&self, row: &str) -> bool {
         self.row.is_empty() || self.row.iter().any(|r| r == row)
+    }
+
+    /// Fails if `--row` names a row that is not in `known`.
+    fn check_rows(&self, known: &[&str]) -> Result<()> {
+        for row in &self.row {
+            ensure!(
+                known.contains(&row.as_str()),
+                "there is no row {row}; choose from {}",
+                known.join(", ")
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns false when two builds are compared, which needs no peers.
+    fn has_peers(&self) -> bool {
+        !self.take_turns
+    }
+
+    /// Starts a peer. Returns `None` if the run has no peers or the peer does not start.
+    fn start_peer<T>(&self, name: &str, start: impl FnOnce() -> Result<T>) -> Option<T> {
+        let started = self.has_peers().then(start)?;
+        started
+            .inspect_err(|error| eprintln!("{name} did not start: {error:#}"))
+            .ok()
+    }
+
+    /// Counts the rounds of one measurement.
+    fn each_round(&self) -> impl Iterator<Item = usize> {
+        self.turns(self.rounds)
+    }
+
+    /// Counts from 0 to `count`, exclusive. When two builds are compared, the other build gets its turn before each step and after
+    /// the last one.
+    fn turns(&self, count: usize) -> impl Iterator<Item = usize> {
+        (0..=count).take_while(move |&turn| {
+            if self.take_turns {
+                baseline::wait_for_turn();
+            }
+            turn < count
+        })
+    }
+
+    /// Returns the directory for installed programs. Two compared builds share it.
+    fn install_dir(&self) -> &Path {
+        match self.dir.parent() {
+            Some(parent) if self.take_turns => parent,
+            _ => &self.dir,
+        }
+    }
+
+    /// Returns the name of the results file. A partial run must not overwrite the results of a full run.
+    fn results_file(&self, table: &str) -> String {
+        match self.row.is_empty() {
+            true => format!("{table}.json"),
+            false => format!("{table}-rows.json"),
+        }
     }
 }
 
@@ -151,11 +219,14 @@ fn run(
     std::fs::create_dir_all(&options.dir)?;
     options.dir = options.dir.canonicalize()?;
     options.glimpse = options.glimpse.canonicalize()?;
-    let results = rows(&options)?;
-    // A partial run must not overwrite the results of a full run.
-    let file = match options.row.is_empty() {
-        true => format!("{table}.json"),
-        false => format!("{table}-rows.json"),
-    };
-    row::report(&results, &options.dir.join(file))
+    if let Some(binary) = &options.baseline {
+        return baseline::compare(table, &options, binary);
+    }
+    let file = options.dir.join(options.results_file(table));
+    if options.take_turns {
+        baseline::wait_for_turn();
+        std::fs::write(file, serde_json::to_vec_pretty(&rows(&options)?)?)?;
+        return Ok(true);
+    }
+    row::report(&rows(&options)?, &file)
 }

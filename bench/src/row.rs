@@ -34,6 +34,9 @@ pub(crate) struct Row {
 
 impl Row {
     /// Builds a row from the median of each side's rounds. An empty slice means that the side did not run.
+    ///
+    /// `--baseline` drops the last clause of `what`, which names the peer, and treats a `unit` that ends in `/s` as a
+    /// rate, for which higher is better.
     pub(crate) fn new(
         id: &'static str,
         what: impl Into<String>,
@@ -110,7 +113,7 @@ pub(crate) fn report(rows: &[Row], file: &Path) -> Result<bool> {
     Ok(rows.iter().all(|r| r.holds == Some(true)))
 }
 
-fn format_number(value: Option<f64>) -> String {
+pub(crate) fn format_number(value: Option<f64>) -> String {
     match value {
         None => "-".to_owned(),
         Some(v) if v.abs() >= 100.0 => format!("{v:.0}"),

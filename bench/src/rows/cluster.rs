@@ -28,14 +28,21 @@ const LOADS: [(&str, &str, usize, f64, Option<f64>); 4] = [
     ("put-256", "read-256", 256, 1.2, Some(2.0)),
 ];
 
+/// The rows that use the smaller registry.
+const SMALL_ROWS: [&str; 8] = [
+    "put-1", "put-16", "put-64", "put-256", "read-64", "read-256", "p99", "failover",
+];
+/// The rows that use the large registry.
+const LARGE_ROWS: [&str; 2] = ["memory", "catch-up"];
+
 /// Runs the `cluster` suite and returns its rows.
 pub(crate) fn cluster(options: &Options) -> Result<Vec<Row>> {
-    let is_large = ["memory", "catch-up"].map(|row| options.wants(row));
-    let mut rows = match options.row.is_empty() || !is_large.contains(&true) {
-        true => small(options)?,
-        false => Vec::new(),
-    };
-    if is_large.contains(&true) {
+    options.check_rows(&[&SMALL_ROWS[..], &LARGE_ROWS[..]].concat())?;
+    let mut rows = Vec::new();
+    if SMALL_ROWS.iter().any(|row| options.wants(row)) {
+        rows.extend(small(options)?);
+    }
+    if LARGE_ROWS.iter().any(|row| options.wants(row)) {
         rows.extend(large::run(options, VALUE)?);
     }
     Ok(rows)

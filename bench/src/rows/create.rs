@@ -25,7 +25,7 @@ pub(super) fn run(
     };
     for (clients, bar) in [(1, 3.0), (64, 30.0)] {
         let (mut we, mut they) = (Vec::new(), Vec::new());
-        for _ in 0..options.rounds {
+        for _ in options.each_round() {
             we.push(
                 load::load(
                     ours.process.pid(),

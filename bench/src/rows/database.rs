@@ -24,6 +24,14 @@ const MAX_ROUND_SECONDS: f64 = 100.0;
 const PAGE: &str = "/v2/images?limit=25";
 
 pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
+    options.check_rows(&[
+        "show-sql",
+        "list-sql",
+        "list-queries",
+        "sqlite",
+        "import-1m",
+        "cutover",
+    ])?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     if ["show-sql", "list-sql", "list-queries"]
         .iter()

@@ -35,7 +35,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "the filter finds {found:?} images"
     );
     let mut rates = [const { Vec::new() }; 4];
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         for (rate, (node, ask)) in rates.iter_mut().zip([
             (&few, &first),
             (&many, &first),

@@ -42,14 +42,23 @@ const PINNED_CPU: Option<usize> = Some(0);
 
 /// Runs the `node` suite and returns its rows.
 pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
+    options.check_rows(&[
+        "show",
+        "list",
+        "create",
+        "upload",
+        "download",
+        "ranges",
+        "list-flat",
+        "memory",
+        "restart",
+    ])?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     let needs_reference = ["show", "list", "create", "upload", "download", "memory"]
         .iter()
         .any(|r| options.wants(r));
     let reference = if needs_reference {
-        Glance::start(&options.dir)
-            .inspect_err(|e| eprintln!("the reference service did not start: {e:#}"))
-            .ok()
+        options.start_peer("Glance", || Glance::start(&options.dir))
     } else {
         None
     };
@@ -74,11 +83,11 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         create::run(options, &ours, reference, &mut rows)?;
         upload::run(options, &ours, reference, &mut rows)?;
     }
-    let mut told = |id, result| record_failure(&mut failed, id, result);
-    told("download", serve::run(options, reference, &mut rows));
-    told("list-flat", list_flat::run(options, &mut rows));
-    told("memory", memory::run(options, &reference_memory, &mut rows));
-    told("restart", restart::run(options, &mut rows));
+    let mut record = |id, result| record_failure(&mut failed, id, result);
+    record("download", serve::run(options, reference, &mut rows));
+    record("list-flat", list_flat::run(options, &mut rows));
+    record("memory", memory::run(options, &reference_memory, &mut rows));
+    record("restart", restart::run(options, &mut rows));
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }

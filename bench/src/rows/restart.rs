@@ -73,9 +73,12 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let expected = node.api.get_bytes(&path)?;
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
     let copy = options.dir.join("tables-without-quick-repair.redb");
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         node.api.create("before the crash")?;
         ours.push(node.measure_restart(options, &data, &path, &expected)?);
+        if !options.has_peers() {
+            continue;
+        }
         node.process.stop();
         std::fs::copy(data.join("registry/tables.redb"), &copy)?;
         node = Glimpse::start_with(options, &data, SETTINGS)?;
@@ -84,14 +87,16 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         drop(Database::open(&copy)?);
         peer.push(begin.elapsed().as_secs_f64());
     }
-    std::fs::remove_file(&copy)?;
+    if options.has_peers() {
+        std::fs::remove_file(&copy)?;
+    }
     // Also measure a restart that must replay the log from a few seconds of image creations.
     let mut busy = Vec::new();
     let post = RequestPattern::Post {
         path: "/v2/images".to_owned(),
         body: r#"{"name":"before the crash"}"#.to_owned(),
     };
-    for _ in 0..options.rounds.min(3) {
+    for _ in options.turns(options.rounds.min(3)) {
         let (pid, api) = (node.process.pid(), node.api);
         load::load(pid, api, 64, options.seconds(), &post)?;
         busy.push(node.measure_restart(options, &data, &path, &expected)?);
@@ -107,14 +112,16 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         &peer,
         PassCriterion::AtMost(0.25),
     ));
-    rows.push(Row::new(
-        "restart",
-        "the same, below a second",
-        "s",
-        &ours,
-        &peer,
-        PassCriterion::Below(1.0),
-    ));
+    if options.has_peers() {
+        rows.push(Row::new(
+            "restart",
+            "the same, below a second",
+            "s",
+            &ours,
+            &peer,
+            PassCriterion::Below(1.0),
+        ));
+    }
     rows.push(Row::new(
         "restart",
         "the same within a burst of creates",

@@ -37,9 +37,9 @@ pub(super) fn run(
         node.api,
         &format!("/v2/images/{id}/file"),
     );
-    let nginx = HttpServer::nginx(&options.dir, &options.dir.join("www"))
-        .inspect_err(|e| eprintln!("nginx did not start: {e:#}"))
-        .ok();
+    let nginx = options.start_peer("nginx", || {
+        HttpServer::nginx(&options.dir, &options.dir.join("www"))
+    });
     let nginx = nginx
         .as_ref()
         .map(|n| Side::from_process("nginx", &n.process, n.api, "/object"));
@@ -64,7 +64,7 @@ pub(super) fn run(
     if options.wants("download") {
         for connections in [1, 8] {
             let (mut we, mut they, mut reference) = (Vec::new(), Vec::new(), Vec::new());
-            for _ in 0..options.rounds {
+            for _ in options.each_round() {
                 we.push(
                     ours.download_whole(connections, options.seconds())?
                         .cpu_per_gib(),
@@ -107,7 +107,7 @@ pub(super) fn run(
                 .map(|f| f.requests_per_second())
         };
         let (mut we, mut they) = (Vec::new(), Vec::new());
-        for _ in 0..options.rounds {
+        for _ in options.each_round() {
             we.push(ranges(&ours)?);
             if let Some(side) = &nginx {
                 they.push(ranges(side)?);

@@ -42,7 +42,7 @@ pub(super) fn run(
     for row in wanted {
         let mut cpu = vec![Vec::new(); sides.len()];
         let mut rate = vec![Vec::new(); sides.len()];
-        for _ in 0..options.rounds {
+        for _ in options.each_round() {
             for (side, &(pid, api)) in sides.iter().enumerate() {
                 let path = if row == "show" {
                     format!("/v2/images/{}", shown[side])

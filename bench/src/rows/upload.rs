@@ -41,10 +41,13 @@ pub(super) fn run(
         Ok((mib / seconds, cpu / gib))
     };
     let (mut we, mut they, mut hashes) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         we.push(once(ours.process.pid(), ours.api)?);
         if let Some(peer) = reference {
             they.push(once(peer.process.pid(), peer.api)?);
+        }
+        if !options.has_peers() {
+            continue;
         }
         let begin = Instant::now();
         std::thread::scope(|scope| {

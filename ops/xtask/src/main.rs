@@ -28,7 +28,7 @@ mod tools;
 mod upgrade;
 mod workspace;
 
-use std::{process::ExitCode, time::Duration};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 
@@ -77,16 +77,25 @@ enum Task {
         healing: bool,
     },
     /// Run one table of measurements beside its peers
-    Bench {
-        /// The table: node, api, cluster, cache, stores, workers, edge or database
-        name: String,
-        /// A shorter run, whose figures only tell that the bench works
-        #[arg(long)]
-        quick: bool,
-        /// Only this row (can be repeated)
-        #[arg(long, value_name = "ID")]
-        row: Vec<String>,
-    },
+    Bench(Bench),
+}
+
+#[derive(Args)]
+struct Bench {
+    /// The table: node, api, cluster, cache, stores, workers, edge or database
+    name: String,
+    /// A shorter run, whose figures only tell that the bench works
+    #[arg(long)]
+    quick: bool,
+    /// Only this row (can be repeated)
+    #[arg(long, value_name = "ID")]
+    row: Vec<String>,
+    /// Rounds of each measurement
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    rounds: usize,
+    /// Compare with this other build of Glimpse instead of with peers (node, api and cache only)
+    #[arg(long, value_name = "BINARY")]
+    baseline: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -138,7 +147,7 @@ fn main() -> ExitCode {
         } => Workspace::find()
             .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing))
             .map(|()| true),
-        Task::Bench { name, quick, row } => bench(&name, quick, &row),
+        Task::Bench(options) => bench(&options),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -192,7 +201,13 @@ fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
 }
 
 /// Builds the node and the bench crate with profile `dist`, and runs one table of benchmarks.
-fn bench(name: &str, quick: bool, rows: &[String]) -> Result<bool, String> {
+fn bench(options: &Bench) -> Result<bool, String> {
+    // Check the path before the long build, and make it independent of cargo's working directory.
+    let baseline = options.baseline.as_ref().map(|path| {
+        path.canonicalize()
+            .map_err(|error| format!("{}: {error}", path.display()))
+    });
+    let baseline = baseline.transpose()?;
     let workspace = Workspace::find()?;
     workspace.build_dist()?;
     let mut command = workspace.cargo();
@@ -202,13 +217,17 @@ fn bench(name: &str, quick: bool, rows: &[String]) -> Result<bool, String> {
         "--package",
         "glimpse-bench",
         "--",
-        name,
+        &options.name,
     ]);
     command.arg("--glimpse").arg(workspace.dist_binary());
-    if quick {
+    command.arg("--rounds").arg(options.rounds.to_string());
+    if let Some(baseline) = baseline {
+        command.arg("--baseline").arg(baseline);
+    }
+    if options.quick {
         command.arg("--quick");
     }
-    command.args(rows.iter().flat_map(|row| ["--row", row]));
+    command.args(options.row.iter().flat_map(|row| ["--row", row]));
     let status = command
         .status()
         .map_err(|error| format!("cannot start cargo: {error}"))?;

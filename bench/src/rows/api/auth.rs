@@ -23,7 +23,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !show && !cold {
         return Ok(());
     }
-    let keystone = Keystone::start(&options.dir)?;
+    let keystone = Keystone::start(options)?;
     let data = super::super::fresh_data_dir(options, "glimpse-auth")?;
     let node = Glimpse::start_with(options, &data, &keystone.glimpse_settings())?;
     let ours = keystone.with_admin_token(node.api)?;
@@ -31,9 +31,9 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         new_tokens(options, &keystone, ours, rows)?;
     }
     if show {
-        let reference = Glance::start_with(&options.dir, &keystone.glance_settings(), "{}\n")
-            .inspect_err(|e| eprintln!("the reference service did not start: {e:#}"))
-            .ok();
+        let reference = options.start_peer("Glance", || {
+            Glance::start_with(&options.dir, &keystone.glance_settings(), "{}\n")
+        });
         let mut sides = vec![(node.process.pid(), ours)];
         if let Some(peer) = &reference {
             sides.push((peer.process.pid(), with_token(peer.api, &keystone.token()?)));
@@ -58,7 +58,7 @@ fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> 
         process::pin(pid, super::super::PINNED_CPU)?;
     }
     let mut rates = [Vec::new(), Vec::new()];
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         for ((&(pid, api), path), rate) in sides.iter().zip(&paths).zip(&mut rates) {
             let ask = RequestPattern::Same(path.clone());
             let figures = load::load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
@@ -99,7 +99,8 @@ fn new_tokens(
         Ok(begin.elapsed().as_secs_f64() * 1e3)
     };
     let (mut we, mut they) = (Vec::new(), Vec::new());
-    for (one, other) in &tokens {
+    for turn in options.turns(count) {
+        let (one, other) = &tokens[turn];
         we.push(timed(with_token(ours, one), &path)?);
         let direct = format!("X-Auth-Token: {service}\r\nX-Subject-Token: {other}\r\n");
         they.push(timed(keystone.api.with_headers(direct), "/v3/auth/tokens")?);

@@ -22,7 +22,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     }
     let object = super::super::object_file(options)?;
     let nginx = HttpServer::nginx(&options.dir, &options.dir.join("www"))?;
-    let keystone = Keystone::start(&options.dir)?;
+    let keystone = Keystone::start(options)?;
     let peers = (&nginx, &keystone);
     if options.wants("import") {
         let what = "web-download to active, reference";
@@ -74,9 +74,9 @@ fn row(
 [image_import_opts]\nimage_import_plugins = ['{plugin}']\n[image_conversion]\noutput_format = raw\n{}",
         keystone.glance_settings()
     );
-    let peer = Glance::start_with(&options.dir, &settings, "{}\n")
-        .inspect_err(|e| eprintln!("the reference service did not start: {e:#}"))
-        .ok();
+    let peer = options.start_peer("Glance", || {
+        Glance::start_with(&options.dir, &settings, "{}\n")
+    });
     let url = format!("http://127.0.0.1:{}/{object}", nginx.api.port);
     let once = |api: Api| -> Result<f64> {
         let format = if converts { "qcow2" } else { "raw" };
@@ -88,7 +88,7 @@ fn row(
         Ok(options.object_bytes() as f64 / 1e6 / seconds)
     };
     let (mut we, mut they) = (Vec::new(), Vec::new());
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         we.push(once(keystone.with_admin_token(ours.api)?)?);
         if let Some(peer) = &peer {
             they.push(once(keystone.with_admin_token(peer.api)?)?);

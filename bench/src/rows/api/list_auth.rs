@@ -30,7 +30,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                   X-Roles: member,reader\r\n";
     let ask = RequestPattern::Same("/v2/images?limit=25".to_owned());
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         for (node, rate) in [(&data, &mut ours), (&few, &mut peer)] {
             let api = node.api.with_headers(member.to_owned());
             let figures = load::load(

@@ -11,12 +11,20 @@ use crate::{Options, row::Row};
 
 /// Runs the `api` suite and returns its rows.
 pub(crate) fn api(options: &Options) -> Result<Vec<Row>> {
+    options.check_rows(&[
+        "auth-show",
+        "auth-cold",
+        "policy",
+        "import",
+        "convert",
+        "list-auth",
+    ])?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
-    let mut told = |id, result| super::record_failure(&mut failed, id, result);
-    told("auth", auth::run(options, &mut rows));
-    told("policy", policy::run(options, &mut rows));
-    told("import", import::run(options, &mut rows));
-    told("list-auth", list_auth::run(options, &mut rows));
+    let mut record = |id, result| super::record_failure(&mut failed, id, result);
+    record("auth", auth::run(options, &mut rows));
+    record("policy", policy::run(options, &mut rows));
+    record("import", import::run(options, &mut rows));
+    record("list-auth", list_auth::run(options, &mut rows));
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }

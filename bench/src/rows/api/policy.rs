@@ -42,7 +42,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     for api in [with.1, without.1] {
         paths.push(format!("/v2/images/{}", Api::create(api, "shown")?));
     }
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         let sides = [(with.0, with.1), (without.0, without.1)];
         for (((pid, api), path), rate) in sides.into_iter().zip(&paths).zip(&mut rates) {
             let ask = RequestPattern::Same(path.clone());

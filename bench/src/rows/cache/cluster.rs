@@ -49,6 +49,10 @@ fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
 fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     let mut alone = Vec::new();
     for count in [1, 3, 5] {
+        // The single node serves only as the peer of the clusters.
+        if count == 1 && !options.has_peers() {
+            continue;
+        }
         // Cache in memory only, because these nodes share one disk and real nodes do not.
         let nodes = start(
             options,
@@ -56,7 +60,7 @@ fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<
             "cache = \"none\"\n[cache]\nmemory = \"1200MiB\"\n",
         )?;
         let (mut last, mut read) = (Vec::new(), Vec::new());
-        for _ in 0..options.rounds {
+        for _ in options.each_round() {
             let id = create_remote_image(nodes.all[0].api, origin, "slow/object")?;
             let before = origin.bytes_sent()?;
             let path = format!("/v2/images/{id}/file");

@@ -57,8 +57,14 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
     if !kinds.iter().any(|(id, _)| options.wants(id)) {
         return Ok(());
     }
-    let slices = HttpServer::nginx_slices(&options.dir, stage.origin.api.address(), SLICE)?;
-    let varnish = HttpServer::varnish(&options.dir, stage.origin.api.address())?;
+    let (dir, origin) = (&options.dir, stage.origin.api.address());
+    let peers = match options.has_peers() {
+        true => Some((
+            HttpServer::nginx_slices(dir, origin, SLICE)?,
+            HttpServer::varnish(dir, origin)?,
+        )),
+        false => None,
+    };
     // Read the image once so that the node has its manifest.
     stage.glimpse_side(&stage.id).download_whole(1, 0.1)?;
     let mut last = stage.id.clone();
@@ -67,7 +73,7 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
     for (id, clients) in kinds.into_iter().filter(|(id, _)| options.wants(id)) {
         let names = ["glimpse", "nginx, slices", "Varnish"];
         let [mut ours, mut nginx, mut other] = [(); 3].map(|()| Rounds::default());
-        for round in 0..options.rounds {
+        for round in options.each_round() {
             // Give each server something uncached: an evicted or new image for Glimpse, and a new URL for the others.
             stage.evict(&last)?;
             if id == "first" {
@@ -75,6 +81,9 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
             }
             let image = last.clone();
             ours.run(options, stage, &stage.glimpse_side(&image), clients)?;
+            let Some((slices, varnish)) = &peers else {
+                continue;
+            };
             let cold = format!("/object?{id}-{round}");
             let side = Side::from_process(names[1], &slices.process, slices.api, &cold);
             nginx.run(options, stage, &side, clients)?;
@@ -82,6 +91,9 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
             other.run(options, stage, &side, clients)?;
         }
         for (name, rounds) in names.iter().zip([&ours, &nginx, &other]) {
+            if rounds.all.is_empty() {
+                continue;
+            }
             println!(
                 "{id:<10} {name:<16} first byte {:>6.1} ms, last {:>6.2} s, {:>6.3} CPU s/GiB sent, origin read {:.3} x",
                 rounds.median(|r| r.first),
@@ -116,7 +128,7 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
                 &rate(&nginx),
                 bars.0,
             ));
-            let what = "the same, server CPU";
+            let what = "one client, cold, server CPU, nginx with slices";
             rows.push(Row::new(
                 id,
                 what,

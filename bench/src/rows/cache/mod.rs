@@ -22,24 +22,52 @@ use crate::{Options, api::Api, glimpse::Glimpse, process, row::Row, web::HttpSer
 const ORIGIN_CPU: Option<usize> = Some(1);
 
 pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
+    options.check_rows(&[
+        "eviction",
+        "warm-local",
+        "warm-1",
+        "warm-8",
+        "warm-64",
+        "ranges-64k",
+        "ranges-1m",
+        "cold-storm",
+        "fill",
+        "first",
+        "verify",
+        "idle-readers",
+        "memory",
+        "cluster-storm",
+        "dedup",
+        "sparse",
+    ])?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     if options.wants("eviction") {
-        eviction::run(&options.dir, &mut rows)?;
+        if is_measured_in_process(options, "eviction") {
+            eviction::run(&options.dir, &mut rows)?;
+        }
         if options.row == ["eviction"] {
             return Ok(rows);
         }
     }
     let stage = CacheFixture::start(options)?;
-    let mut told = |id, result| super::record_failure(&mut failed, id, result);
-    told("warm", warm::run(options, &stage, &mut rows));
-    told("cold", cold::run(options, &stage, &mut rows));
+    let mut record = |id, result| super::record_failure(&mut failed, id, result);
+    record("warm", warm::run(options, &stage, &mut rows));
+    record("cold", cold::run(options, &stage, &mut rows));
     process::pin(std::process::id(), None)?;
     let origin = stage.origin;
     drop(stage.node);
-    told("held", overhead::run(options, &origin, &mut rows));
-    told("cluster", cluster::run(options, &origin, &mut rows));
+    record("held", overhead::run(options, &origin, &mut rows));
+    record("cluster", cluster::run(options, &origin, &mut rows));
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
+}
+
+/// Returns whether to measure a row that runs the cache inside this process. Such a row cannot compare two builds.
+fn is_measured_in_process(options: &Options, row: &str) -> bool {
+    if options.take_turns {
+        println!("{row}: left out, because it does not run the binary");
+    }
+    !options.take_turns
 }
 
 /// Returns the settings of a node with a file store in `images` and an HTTP store.

@@ -1,10 +1,13 @@
 //! The `verify`, `memory` and `idle-readers` benchmarks: the CPU and memory cost of keeping and serving cached chunks.
 
-use std::{thread::sleep, time::Duration};
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
 
 use anyhow::Result;
 
-use super::{create_remote_image, settings};
+use super::{create_remote_image, is_measured_in_process, settings};
 use crate::{
     Options,
     glimpse::Glimpse,
@@ -39,19 +42,28 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
         }
         if options.wants("verify") {
             let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
-            let mut more = Vec::new();
-            for _ in 0..options.rounds {
-                sleep(AUDIT_INTERVAL);
+            let (mut costs, mut last_pass) = (Vec::new(), Instant::now());
+            for _ in options.each_round() {
+                sleep(AUDIT_INTERVAL.saturating_sub(last_pass.elapsed()));
                 let (first, second) = (pass()?.server_cpu / gib, pass()?.server_cpu / gib);
                 println!("verify     first pass {first:.3}, second {second:.3} CPU s/GiB");
-                more.push(first - second);
+                last_pass = Instant::now();
+                // A small difference is too noisy to compare between two builds.
+                costs.push(if options.has_peers() {
+                    first - second
+                } else {
+                    first
+                });
             }
-            let what = "a pass that checks all chunks, beyond one that checks none; the bar";
+            let what = match options.has_peers() {
+                true => "a pass that checks all chunks, beyond one that checks none; the bar",
+                false => "server CPU of a pass that checks all chunks",
+            };
             rows.push(Row::new(
                 "verify",
                 what,
                 "s/GiB",
-                &more,
+                &costs,
                 &[0.2],
                 PassCriterion::AtMost(1.0),
             ));
@@ -75,7 +87,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
             ));
         }
     }
-    if options.wants("memory") {
+    if options.wants("memory") && is_measured_in_process(options, "memory") {
         // Measure this process, because the cache runs inside it.
         let own = || process::rss_anon(std::process::id()) as f64;
         let before = own();

@@ -13,9 +13,11 @@ use crate::{
 
 const RANGE_CONNECTIONS: usize = 32;
 
-/// Seconds of reading from each server before measurements start. A node rewrites a chunk to new pages once, after
-/// serving it 64 times, and that must not happen during a measurement.
-const WARM_UP: f64 = 27.0;
+/// Returns the seconds of reading from each server before measurements start. A node rewrites a chunk to new pages once,
+/// after serving it 64 times, and that must not happen during a measurement.
+fn warm_up_seconds(options: &Options) -> f64 {
+    27.0 * options.object_bytes() as f64 / f64::from(1u32 << 30)
+}
 
 /// One server's measurements from each round.
 struct ServerRounds {
@@ -31,6 +33,18 @@ impl ServerRounds {
     fn median(&self, figure: fn(&LoadStats) -> f64) -> f64 {
         median(&self.all(figure)).unwrap_or(0.0)
     }
+
+    /// Returns a row without a peer.
+    fn row(
+        &self,
+        id: &'static str,
+        what: &str,
+        unit: &'static str,
+        figure: fn(&LoadStats) -> f64,
+    ) -> Row {
+        let rounds = self.all(figure);
+        Row::new(id, what, unit, &rounds, &[], PassCriterion::Informational)
+    }
 }
 
 pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
@@ -44,28 +58,45 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
         return Ok(());
     }
     let (dir, files) = (&options.dir, options.dir.join("www"));
-    let servers = [
-        ("nginx", HttpServer::nginx(dir, &files)?),
-        ("nginx, buffered", HttpServer::nginx_buffered(dir, &files)?),
-        (
-            "Varnish",
-            HttpServer::varnish(dir, stage.origin.api.address())?,
-        ),
-        ("lighttpd", HttpServer::lighttpd(dir, &files)?),
-    ];
+    let servers = match options.has_peers() {
+        false => Vec::new(),
+        true => vec![
+            ("nginx", HttpServer::nginx(dir, &files)?),
+            ("nginx, buffered", HttpServer::nginx_buffered(dir, &files)?),
+            (
+                "Varnish",
+                HttpServer::varnish(dir, stage.origin.api.address())?,
+            ),
+            ("lighttpd", HttpServer::lighttpd(dir, &files)?),
+        ],
+    };
     let mut sides = vec![stage.glimpse_side(&stage.id)];
     let side = |(name, server): &(&'static str, HttpServer)| {
         Side::from_process(name, &server.process, server.api, "/object")
     };
     sides.extend(servers.iter().map(side));
     for side in &sides {
-        side.download_whole(1, WARM_UP)?;
+        side.download_whole(1, warm_up_seconds(options))?;
     }
     for (id, connections) in whole.into_iter().filter(|(id, _)| wants(id)) {
         let (ours, peers) = measure(options, &sides, id, |side| {
             side.download_whole(connections, options.seconds())
         })?;
         match connections {
+            _ if peers.is_empty() => rows.extend([
+                ours.row(
+                    id,
+                    "server CPU of warm downloads",
+                    "s/GiB",
+                    LoadStats::cpu_per_gib,
+                ),
+                ours.row(
+                    id,
+                    "rate of warm downloads",
+                    "GB/s",
+                    LoadStats::gigabytes_per_second,
+                ),
+            ]),
             1 => single_connection_rows(id, &ours, &peers, rows),
             _ => many_connections_row(id, &ours, &peers, rows),
         }
@@ -75,6 +106,10 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
             side.ranges(len, options, RANGE_CONNECTIONS)
         })?;
         let rate = |figures: &LoadStats| figures.requests_per_second();
+        if peers.is_empty() {
+            rows.push(ours.row(id, "warm random ranges", "1/s", rate));
+            continue;
+        }
         let bars = if len < 1 << 20 {
             (0.95, 1.4)
         } else {
@@ -112,7 +147,7 @@ fn local(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result
     // From its second read on, the local image is served from the same cache as the remote one.
     for _ in 0..3 {
         for side in &sides {
-            side.download_whole(1, WARM_UP / 3.0)?;
+            side.download_whole(1, warm_up_seconds(options) / 3.0)?;
         }
     }
     let (near, far) = measure(options, &sides, "warm-local", |side| {
@@ -145,7 +180,7 @@ fn measure(
         name: side.name,
         rounds: Vec::new(),
     }));
-    for _ in 0..options.rounds {
+    for _ in options.each_round() {
         for (side, measured) in sides.iter().zip(&mut all) {
             measured.rounds.push(load(side)?);
         }

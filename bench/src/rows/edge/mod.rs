@@ -56,10 +56,7 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
         (&["cut"], offline::run),
         (&["told"], invalidation::run),
     ];
-    for row in &options.row {
-        let is_known = all.iter().any(|(ids, _)| ids.contains(&row.as_str()));
-        ensure!(is_known, "there is no row {row}");
-    }
+    options.check_rows(&all.map(|(ids, _)| ids).concat())?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     for (ids, run) in all {
         if let Some(id) = ids.iter().find(|id| options.wants(id)) {

@@ -33,7 +33,7 @@ const WARM_UP: f64 = 27.0;
 /// the baseline caches check no token.
 pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
     let (_keystone, upstream) = on_cpu(BACKGROUND_CPU, || {
-        let keystone = Keystone::start(&options.dir)?;
+        let keystone = Keystone::start(options)?;
         let mut upstream = Node::upstream(options, Host::LOCAL, &keystone.glimpse_settings())?;
         upstream.api = keystone.with_admin_token(upstream.api)?;
         Ok((keystone, upstream))

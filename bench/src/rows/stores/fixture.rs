@@ -48,7 +48,7 @@ impl StoreContainers {
             process::run(Command::new("bash").args(["-c", link]).current_dir(&venv))?;
         }
         if has("swift") {
-            servers.swift(dir)?;
+            servers.swift(options)?;
         }
         let origin = has("http").then(|| HttpServer::nginx(dir, &dir.join("www")));
         let places = Self {

@@ -12,7 +12,7 @@ mod servers;
 mod store;
 mod upload;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use self::{
     fixture::StoreFixture,
@@ -49,10 +49,7 @@ const ROWS: [(&str, Measure, &[Store], bool); 21] = [
 ];
 
 pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
-    let ids = ROWS.map(|(id, ..)| id);
-    for row in &options.row {
-        ensure!(ids.contains(&row.as_str()), "{row} is none of {ids:?}");
-    }
+    options.check_rows(&ROWS.map(|(id, ..)| id))?;
     let wanted = || ROWS.into_iter().filter(|(id, ..)| options.wants(id));
     let stores = wanted()
         .flat_map(|(_, _, stores, _)| stores)

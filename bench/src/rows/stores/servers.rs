@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, path::Path, process::Command};
 use anyhow::{Context, Result};
 
 use crate::{
+    Options,
     keystone::{Keystone, PASSWORD},
     process,
 };
@@ -43,8 +44,8 @@ impl Servers {
 
     /// Starts Swift, regardless of the environment. It runs behind a Keystone, because Glance's driver supports no
     /// other authentication.
-    pub(super) fn swift(&mut self, dir: &Path) -> Result<()> {
-        let keystone = Keystone::start(dir)?;
+    pub(super) fn swift(&mut self, options: &Options) -> Result<()> {
+        let keystone = Keystone::start(options)?;
         let url = format!("http://127.0.0.1:{}/v3", keystone.api.port);
         self.set("SWIFT_KEYSTONE_URL", url);
         self.set("SWIFT_KEYSTONE_USER", "admin");

@@ -1,0 +1,248 @@
+//! Compares two builds of Glimpse (`--baseline`).
+//!
+//! The suite runs in two child processes, one for each build, without peers. Only one child runs at a time: before each
+//! round it prints [`PAUSE`] and waits for a line on its standard input. Each build is therefore set up and warmed up
+//! once, and the rounds of every row alternate between the builds. The children are processes because the benchmarks
+//! pin their whole process tree to a CPU.
+
+use std::{
+    io::{BufRead as _, BufReader, Lines, Write as _},
+    path::{Path, PathBuf},
+    process::{Child, ChildStdout, Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use crate::{Options, row::format_number};
+
+/// The line with which a child ends its turn.
+const PAUSE: &str = "-- pause --";
+
+/// The fraction by which the new build may be worse than the baseline.
+const TOLERANCE: f64 = 0.05;
+
+/// Ends the turn of this child process, and returns when its next turn begins.
+pub(crate) fn wait_for_turn() {
+    println!("{PAUSE}");
+    // If the parent is gone, the next `println!` panics, and unwinding stops the servers.
+    let _ = std::io::stdin().read_line(&mut String::new());
+}
+
+/// Runs `suite` for both builds and prints the comparison. Returns true if no row is worse or missing.
+pub(crate) fn compare(suite: &str, options: &Options, baseline: &Path) -> Result<bool> {
+    ensure!(
+        ["node", "api", "cache"].contains(&suite),
+        "--baseline works only with the suites node, api and cache"
+    );
+    let baseline = baseline
+        .canonicalize()
+        .with_context(|| format!("--baseline {}", baseline.display()))?;
+    let mut old = SuiteRun::start("baseline", &baseline, suite, options)?;
+    let mut new = SuiteRun::start("new", &options.glimpse, suite, options)?;
+    let mut order = [&mut old, &mut new];
+    // `|` instead of `||`, because both builds must get their turn.
+    while order[0].take_turn()? | order[1].take_turn()? {
+        order.reverse();
+    }
+    let rows = merge(&old.finish()?, &new.finish()?);
+    ensure!(!rows.is_empty(), "no selected row runs the binary");
+    print_table(&rows);
+    let file = options.dir.join(format!("{suite}-baseline.json"));
+    std::fs::write(&file, serde_json::to_vec_pretty(&rows)?)?;
+    println!("\nwritten to {}", file.display());
+    Ok(rows.iter().all(|row| row.is_worse == Some(false)))
+}
+
+/// The child process that runs the suite for one build.
+struct SuiteRun {
+    name: &'static str,
+    child: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    results: PathBuf,
+}
+
+impl SuiteRun {
+    /// Starts the child and waits until it is ready for its first turn.
+    fn start(name: &'static str, binary: &Path, suite: &str, options: &Options) -> Result<Self> {
+        let dir = options.dir.join(name);
+        let mut child = Command::new(std::env::current_exe()?)
+            .args([suite, "--take-turns", "--rounds"])
+            .arg(options.rounds.to_string())
+            .args(options.quick.then_some("--quick"))
+            .args(options.row.iter().flat_map(|row| ["--row", row.as_str()]))
+            .arg("--glimpse")
+            .arg(binary)
+            .arg("--dir")
+            .arg(&dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let output = child.stdout.take().context("no standard output")?;
+        let mut run = Self {
+            name,
+            child,
+            output: BufReader::new(output).lines(),
+            results: dir.join(options.results_file(suite)),
+        };
+        run.relay_output()?;
+        Ok(run)
+    }
+
+    /// Lets the child run until it pauses. Returns false if it has ended.
+    fn take_turn(&mut self) -> Result<bool> {
+        let input = self.child.stdin.as_mut().context("no standard input")?;
+        // The write fails if the child has ended, and `finish` reports how it ended.
+        let _ = input.write_all(b"\n");
+        self.relay_output()
+    }
+
+    /// Prints the child's output until it pauses. Returns false if it has ended.
+    fn relay_output(&mut self) -> Result<bool> {
+        for line in &mut self.output {
+            match line?.as_str() {
+                PAUSE => return Ok(true),
+                line => println!("{:<8} | {line}", self.name),
+            }
+        }
+        Ok(false)
+    }
+
+    fn finish(mut self) -> Result<Vec<Measurement>> {
+        let status = self.child.wait()?;
+        ensure!(status.success(), "the {} run failed: {status}", self.name);
+        Ok(serde_json::from_slice(&std::fs::read(&self.results)?)?)
+    }
+}
+
+/// The fields of a [`Row`](crate::row::Row) that do not depend on a peer.
+#[derive(Deserialize)]
+struct Measurement {
+    id: String,
+    what: String,
+    unit: String,
+    #[serde(rename = "ours")]
+    median: Option<f64>,
+}
+
+impl Measurement {
+    /// Returns the ID, the description and the unit. The last clause of a description names the peer and is left out.
+    fn key(&self) -> (&str, &str, &str) {
+        let what = self.what.as_str();
+        let clauses = what.rsplit_once("; ").or_else(|| what.rsplit_once(", "));
+        let what = clauses.map_or(what, |(subject, _)| subject);
+        (&self.id, what, &self.unit)
+    }
+}
+
+/// The medians of one row for both builds.
+#[derive(Serialize)]
+struct Comparison {
+    id: String,
+    what: String,
+    unit: String,
+    baseline: Option<f64>,
+    new: Option<f64>,
+    /// `new / baseline`.
+    ratio: Option<f64>,
+    /// `None` if the row was not measured for both builds.
+    is_worse: Option<bool>,
+}
+
+/// Returns true for rates. Every other unit is a time, a cost or a size.
+fn is_higher_better(unit: &str) -> bool {
+    unit.ends_with("/s")
+}
+
+/// Pairs the rows of both builds. Rows that differ only in their peer are merged into one.
+fn merge(baseline: &[Measurement], new: &[Measurement]) -> Vec<Comparison> {
+    let (mut rows, mut seen) = (Vec::new(), Vec::new());
+    for key @ (id, what, unit) in baseline.iter().chain(new).map(Measurement::key) {
+        if seen.contains(&key) {
+            continue;
+        }
+        seen.push(key);
+        let median = |rows: &[Measurement]| rows.iter().find(|row| row.key() == key)?.median;
+        let (baseline, new) = (median(baseline), median(new));
+        let both = baseline.zip(new);
+        let sign = if is_higher_better(unit) { -1.0 } else { 1.0 };
+        rows.push(Comparison {
+            id: id.to_owned(),
+            what: what.to_owned(),
+            unit: unit.to_owned(),
+            baseline,
+            new,
+            ratio: both.map(|(old, new)| new / old),
+            is_worse: both.map(|(old, new)| sign * (new - old) > TOLERANCE * old.abs()),
+        });
+    }
+    rows
+}
+
+fn print_table(rows: &[Comparison]) {
+    println!(
+        "\n{:<14} {:<68} {:>10} {:>10} {:<6} {:<7} {:>7}  result",
+        "id", "what", "baseline", "new", "unit", "better", "ratio"
+    );
+    for row in rows {
+        let better = match is_higher_better(&row.unit) {
+            true => "higher",
+            false => "lower",
+        };
+        let result = match row.is_worse {
+            Some(false) => "ok",
+            Some(true) => "WORSE",
+            None => "NOT MEASURED",
+        };
+        println!(
+            "{:<14} {:<68} {:>10} {:>10} {:<6} {better:<7} {:>7}  {result}",
+            row.id,
+            row.what,
+            format_number(row.baseline),
+            format_number(row.new),
+            row.unit,
+            row.ratio.map_or("-".to_owned(), |r| format!("{r:.3}")),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Measurement, merge};
+
+    fn measured(what: &str, unit: &str, median: f64) -> Measurement {
+        Measurement {
+            id: "row".to_owned(),
+            what: what.to_owned(),
+            unit: unit.to_owned(),
+            median: Some(median),
+        }
+    }
+
+    #[test]
+    fn a_row_is_worse_beyond_five_percent_in_the_direction_of_its_unit() {
+        for (unit, new, is_worse) in [
+            ("1/s", 94.0, true),
+            ("1/s", 96.0, false),
+            ("MB/s", 200.0, false),
+            ("s/GiB", 106.0, true),
+            ("s", 104.0, false),
+            ("ms", 50.0, false),
+        ] {
+            let rows = merge(&[measured("a", unit, 100.0)], &[measured("a", unit, new)]);
+            assert_eq!(rows[0].is_worse, Some(is_worse), "{new} {unit}");
+        }
+    }
+
+    #[test]
+    fn rows_that_differ_only_in_their_peer_merge_and_a_missing_row_has_no_verdict() {
+        let baseline = [
+            measured("download, reference", "s", 1.0),
+            measured("download, nginx", "s", 1.0),
+            measured("upload, reference", "s", 1.0),
+        ];
+        let rows = merge(&baseline, &baseline[..2]);
+        let verdicts: Vec<_> = rows.iter().map(|it| (&*it.what, it.is_worse)).collect();
+        assert_eq!(verdicts, [("download", Some(false)), ("upload", None)]);
+    }
+}
