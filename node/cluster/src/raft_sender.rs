@@ -4,6 +4,7 @@
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_replication::transport::{Message, Transport};
 use parking_lot::Mutex;
 use tokio::{
@@ -20,10 +21,12 @@ use crate::{
     wire::{self, ConnectionPurpose, Greeting, Hello, Reply, VERSION},
 };
 
-/// Initial and (below) maximum delay between connection attempts. The delay doubles after each attempt. It is not
-/// configurable, because a peer that comes back must be reached well before the next election.
-const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(20);
-const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// The delays between connection attempts. They are not configurable, because a peer that comes back must be reached
+/// well before the next election.
+const RECONNECT_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(20))
+    .with_max_delay(Duration::from_millis(500))
+    .without_max_times();
 /// Size of a connection's write buffer in bytes.
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
@@ -93,7 +96,7 @@ impl Transport for PeerQueues {
 
 /// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
 async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
-    let (mut pause, mut told) = (INITIAL_RECONNECT_DELAY, String::new());
+    let (mut delays, mut last_error) = (RECONNECT_BACKOFF.build(), String::new());
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
@@ -102,7 +105,7 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
         match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
-                (pause, told) = (INITIAL_RECONNECT_DELAY, String::new());
+                (delays, last_error) = (RECONNECT_BACKOFF.build(), String::new());
                 match send_all(stream, &mut queue).await {
                     Ok(()) => return,
                     Err(error) => {
@@ -111,15 +114,14 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
                 }
             }
             // Log only when the error changes.
-            Err(error) if error.to_string() != told => {
-                told = error.to_string();
-                tracing::warn!(peer.name, cause = told, "a peer is not reached");
-                *cluster.last_connect_error.lock() = Some(format!("{}: {told}", peer.name));
+            Err(error) if error.to_string() != last_error => {
+                last_error = error.to_string();
+                tracing::warn!(peer.name, cause = last_error, "a peer is not reached");
+                *cluster.last_connect_error.lock() = Some(format!("{}: {last_error}", peer.name));
             }
             Err(_) => {}
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(MAX_RECONNECT_DELAY);
+        tokio::time::sleep(delays.next().unwrap_or_default()).await;
         // Drop the messages that were queued in the meantime. They are stale, and Raft resends them.
         while queue.try_recv().is_ok() {}
     }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_registry::{command::Envelope, outcome::Outcome};
 use glimpse_replication::{Fault, Unavailable};
 use tokio::{
@@ -39,16 +40,16 @@ pub(crate) enum SessionRequest {
 /// Processes requests until it receives a stop request or the mirror becomes unusable.
 pub(crate) async fn run(
     session: &mut Session,
-    errands: &mut mpsc::Receiver<SessionRequest>,
+    requests: &mut mpsc::Receiver<SessionRequest>,
     shared: &Shared,
 ) -> Result<(), Fault> {
     let (limits, mut written) = (&shared.limits, Instant::now());
     let mut is_last = false;
-    while !is_last && let Some(first) = errands.recv().await {
+    while !is_last && let Some(first) = requests.recv().await {
         let (mut writes, mut reads, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut next = Some(first);
-        while let Some(errand) = next.take() {
-            match errand {
+        while let Some(request) = next.take() {
+            match request {
                 SessionRequest::Write(write) if write.deadline < Instant::now() => {
                     drop(write.responder.send(Err(Unavailable::Overloaded.into())));
                 }
@@ -60,7 +61,7 @@ pub(crate) async fn run(
                 SessionRequest::Stop => is_last = true,
             }
             if writes.len() < limits.max_batch && bytes < limits.max_batch_bytes {
-                next = errands.try_recv().ok();
+                next = requests.try_recv().ok();
             }
         }
         // A successful write has already brought the mirror up to date.
@@ -145,6 +146,13 @@ pub(crate) async fn retry_transaction<T>(
     until: Option<Instant>,
     mut work: impl AsyncFnMut(&mut Session) -> Result<T>,
 ) -> Result<T> {
+    // `STEP` is subtracted from each delay. The first retry is thus immediate, which suits a connection that the server
+    // closed while it was idle.
+    const STEP: Duration = Duration::from_millis(1);
+    let backoff = ExponentialBuilder::new()
+        .with_min_delay(STEP)
+        .with_max_delay(session.config.retry_interval.saturating_add(STEP))
+        .with_max_times(session.config.retries as usize);
     let mut tries = 0;
     loop {
         let had = session.mirror.applied();
@@ -160,12 +168,12 @@ pub(crate) async fn retry_transaction<T>(
         // Retry a read-only error once: after a failover a new connection may reach the new primary.
         let may_have_moved = matches!(error, Error::ReadOnly(_)) && tries == 0;
         let may_help = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));
-        // The first retry is immediate, which suits a connection that the server closed while it was idle.
-        let longest =
-            Duration::from_millis((1 << tries.min(20)) - 1).min(session.config.retry_interval);
-        let pause = longest.mul_f64(rand::random_range(0.5..1.0));
-        let is_late = until.is_some_and(|until| Instant::now() + pause >= until);
-        if !may_help || is_late || tries >= session.config.retries {
+        let Some(delay) = backoff.build().nth(tries) else {
+            return Err(error);
+        };
+        let jitter = rand::random_range(0.5..1.0);
+        let pause = delay.saturating_sub(STEP).mul_f64(jitter);
+        if !may_help || until.is_some_and(|until| Instant::now() + pause >= until) {
             return Err(error);
         }
         tracing::debug!(%error, tries, "a transaction is begun again");

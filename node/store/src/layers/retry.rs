@@ -4,6 +4,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -37,14 +38,7 @@ impl Retry {
         self,
         call: impl Fn() -> F,
     ) -> Result<T> {
-        let mut failures = 0;
-        loop {
-            let error = match call().await {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            self.backoff_or_fail(error, &mut failures).await?;
-        }
+        self.repeat(call, self).await
     }
 
     /// Like [`Retry::run`], with twice the retries while the server throttles. A read may have another copy to turn to, but one
@@ -53,29 +47,46 @@ impl Retry {
         self,
         call: impl Fn() -> F,
     ) -> Result<T> {
+        let retries = self.retries.saturating_mul(2);
+        self.repeat(call, Self { retries, ..self }).await
+    }
+
+    /// Repeats `call` under this policy, or under the policy `throttled` while the server throttles.
+    async fn repeat<T, F: Future<Output = Result<T>>>(
+        self,
+        call: impl Fn() -> F,
+        throttled: Self,
+    ) -> Result<T> {
         let mut failures = 0;
         loop {
             let error = match call().await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let factor = if is_throttled(&error) { 2 } else { 1 };
-            let retries = self.retries.saturating_mul(factor);
-            let retry = Self { retries, ..self };
+            let retry = match is_throttled(&error) {
+                true => throttled,
+                false => self,
+            };
             retry.backoff_or_fail(error, &mut failures).await?;
         }
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retryable or the retries are used up.
-    async fn backoff_or_fail(self, error: StoreError, failures: &mut u32) -> Result<()> {
-        if !matches!(error, StoreError::Unavailable(_)) || *failures >= self.retries {
+    async fn backoff_or_fail(self, error: StoreError, failures: &mut usize) -> Result<()> {
+        // Jitter keeps calls that failed together from retrying together. It up to doubles a delay, so start at half.
+        let min_delay = self.pause / 2;
+        let backoff = ExponentialBuilder::new()
+            .with_min_delay(min_delay)
+            .with_max_delay(min_delay.saturating_mul(1 << MAX_DOUBLINGS))
+            .with_max_times(self.retries as usize)
+            .with_jitter();
+        let (StoreError::Unavailable(_), Some(delay)) = (&error, backoff.build().nth(*failures))
+        else {
             return Err(error);
-        }
+        };
         tracing::debug!(%error, "a call of a store is made again");
-        let longest = self.pause.saturating_mul(1 << MAX_DOUBLINGS.min(*failures));
         *failures += 1;
-        // Add jitter, so that calls that failed together do not retry together.
-        tokio::time::sleep(longest.mul_f64(rand::random_range(0.5..1.0))).await;
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }
@@ -126,7 +137,7 @@ struct ResumableRead {
     pieces: Pieces,
     remaining: Range<u64>,
     /// The number of consecutive failures, and the offset of the last one.
-    failures: u32,
+    failures: usize,
     failed_at: u64,
 }
 
