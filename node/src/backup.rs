@@ -125,7 +125,7 @@ pub enum BackupError {
     },
     /// A store directory could not be claimed for the new cluster.
     #[error(transparent)]
-    Store(#[from] glimpse_store::file::NotOurs),
+    Store(#[from] NotOurs),
 }
 
 fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
@@ -219,8 +219,8 @@ pub async fn restore(
     now: Duration,
 ) -> Result<Restored, BackupError> {
     let root = &config.node.data_dir;
-    let there = DataDir::look(root)?.map(|(identity, _)| identity.cluster_id);
-    if there.is_some() && database.is_none() {
+    let existing_id = DataDir::look(root)?.map(|(identity, _)| identity.cluster_id);
+    if existing_id.is_some() && database.is_none() {
         return Err(BackupError::There { path: root.clone() });
     }
     // Verify the backup before creating anything.
@@ -237,35 +237,27 @@ pub async fn restore(
     let founder = match database {
         // Derive the cluster ID deterministically, so that a retry can resume an earlier attempt.
         Some(database) => {
-            let of = blake3::hash(
-                format!("{} {} {}", head.cluster_id, head.taken_at, database.target).as_bytes(),
-            );
-            let id = of.as_bytes().first_chunk().copied().unwrap_or_default();
-            InitialIdentity::in_cluster(
-                uuid::Builder::from_custom_bytes(id).into_uuid().to_string(),
-            )
+            let seed = format!("{} {} {}", head.cluster_id, head.taken_at, database.target);
+            let hash = blake3::hash(seed.as_bytes());
+            let bytes = hash.as_bytes().first_chunk().copied().unwrap_or_default();
+            let id = uuid::Builder::from_custom_bytes(bytes).into_uuid();
+            InitialIdentity::in_cluster(id.to_string())
         }
         None => InitialIdentity::of_new_cluster(),
     };
-    if there.is_some_and(|cluster_id| cluster_id != founder.cluster_id) {
+    if existing_id.is_some_and(|cluster_id| cluster_id != founder.cluster_id) {
         return Err(BackupError::There { path: root.clone() });
     }
     places.retain(|(store, place)| {
-        !matches!(
-            owner(&founder.cluster_id, store).claimable(place, true),
-            Ok(false)
-        )
+        let claimable = owner(&founder.cluster_id, store).claimable(place, true);
+        !matches!(claimable, Ok(false))
     });
     for (store, place) in &places {
-        owner(&head.cluster_id, store)
-            .claimable(place, true)
-            .map(drop)
-            .or_else(|problem| {
-                // A directory that is missing or has no owner is claimed or rejected when the node starts.
-                matches!(problem, NotOurs::Unmarked { .. })
-                    .then_some(())
-                    .ok_or(problem)
-            })?;
+        match owner(&head.cluster_id, store).claimable(place, true) {
+            // A directory that is missing or has no owner is claimed or rejected when the node starts.
+            Ok(_) | Err(NotOurs::Unmarked { .. }) => {}
+            Err(problem) => return Err(problem.into()),
+        }
     }
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
@@ -431,10 +423,8 @@ fn salvage_with<T>(
     let opened = open(&data_dir.registry(), &scratch).map_err(BackupError::from);
     let written = opened.and_then(|(view, more)| {
         let (cluster, stores) = (&data_dir.identity().cluster_id, data_dir.store_roots()?);
-        Ok((
-            write(path, cluster, &config.node.name, stores, &view)?,
-            more,
-        ))
+        let size = write(path, cluster, &config.node.name, stores, &view)?;
+        Ok((size, more))
     });
     drop(fs::remove_dir_all(&scratch));
     written

@@ -42,40 +42,32 @@ impl Disks {
     /// Collects the directories to check from a configuration.
     pub fn of(config: &Config) -> Self {
         let data_dir = &config.node.data_dir;
+        let required = |label: &str, path: PathBuf| WatchedDir {
+            label: label.to_owned(),
+            path,
+            min_free_bytes: 0,
+            is_required: true,
+        };
         // Each directory may be on a separate file system.
-        let mut watched: Vec<_> = [
-            ("the data directory", data_dir.clone(), 0, true),
+        let mut watched = vec![
+            required("the data directory", data_dir.clone()),
             // Uploads leave `node.keep_free` unused, so a disk that they filled does not affect readiness. A disk
             // without room for the log's next segment does.
-            (
-                "the registry",
-                data_dir.join("registry"),
-                config.registry.segment_size,
-                true,
-            ),
-            (
-                "the folder of manifests",
-                data_dir.join("manifests"),
-                0,
-                true,
-            ),
-            ("the pool of the cache", data_dir.join("cache"), 0, false),
-        ]
-        .into_iter()
-        .map(|(what, path, least_free, needed)| WatchedDir {
-            label: what.to_owned(),
-            path,
-            min_free_bytes: least_free,
-            is_required: needed,
-        })
-        .collect();
+            WatchedDir {
+                min_free_bytes: config.registry.segment_size,
+                ..required("the registry", data_dir.join("registry"))
+            },
+            required("the folder of manifests", data_dir.join("manifests")),
+            WatchedDir {
+                is_required: false,
+                ..required("the pool of the cache", data_dir.join("cache"))
+            },
+        ];
         for store in &config.stores {
-            watched.extend(store.places().map(|(path, _)| WatchedDir {
-                label: format!("store {:?}", store.name),
-                path: path.to_owned(),
-                min_free_bytes: 0,
-                is_required: true,
-            }));
+            let label = format!("store {:?}", store.name);
+            for (path, _) in store.places() {
+                watched.push(required(&label, path.to_owned()));
+            }
         }
         Self {
             watched: watched.into(),
@@ -94,11 +86,11 @@ impl Disks {
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
     pub async fn look(&self) -> Found {
-        let (watched, looking) = (Arc::clone(&self.watched), Arc::clone(&self.check_limiter));
+        let (watched, limiter) = (Arc::clone(&self.watched), Arc::clone(&self.check_limiter));
         let stores = self.stores.clone();
         let look = async move {
             // The semaphore is never closed.
-            let one = looking.acquire_owned().await.ok()?;
+            let permit = limiter.acquire_owned().await.ok()?;
             let look = tokio::task::spawn_blocking(move || {
                 let closed = stores.by_name.values().filter_map(|named| {
                     let problem = named.store.problem()?;
@@ -113,7 +105,7 @@ impl Disks {
                     list.extend(watched.reason());
                 }
                 found.reasons.extend(closed);
-                drop(one);
+                drop(permit);
                 found
             });
             look.await.ok()
@@ -133,31 +125,22 @@ impl Disks {
 
 impl WatchedDir {
     fn reason(&self) -> Option<String> {
-        let Self {
-            label: what,
-            path,
-            min_free_bytes: least_free,
-            ..
-        } = self;
-        let system = match rustix::fs::statvfs(path) {
+        let (label, path, needed) = (&self.label, self.path.display(), self.min_free_bytes);
+        let system = match rustix::fs::statvfs(&self.path) {
             Ok(system) => system,
-            Err(cause) => return Some(format!("{what} is not there: {cause}, {}", path.display())),
+            Err(cause) => return Some(format!("{label} is not there: {cause}, {path}")),
         };
         if system.f_flag.contains(StatVfsMountFlags::RDONLY) {
-            return Some(format!("{what} is mounted read-only, {}", path.display()));
+            return Some(format!("{label} is mounted read-only, {path}"));
         }
-        if let Err(cause) = rustix::fs::access(path, Access::WRITE_OK | Access::EXEC_OK) {
-            return Some(format!(
-                "{what} cannot be written: {cause}, {}",
-                path.display()
-            ));
+        if let Err(cause) = rustix::fs::access(&self.path, Access::WRITE_OK | Access::EXEC_OK) {
+            return Some(format!("{label} cannot be written: {cause}, {path}"));
         }
         let free = system.f_bavail.saturating_mul(system.f_frsize);
-        (free < *least_free).then(|| {
+        (free < needed).then(|| {
             format!(
-                "{what} has too little room for its log: {free} bytes free, {least_free} needed \
-                 (registry.segment_size), in {}",
-                path.display()
+                "{label} has too little room for its log: {free} bytes free, {needed} needed \
+                 (registry.segment_size), in {path}"
             )
         })
     }

@@ -49,8 +49,12 @@ fn lag(log: Timestamp, clock: Timestamp) -> Duration {
 
 /// Periodically logs a warning while the clock is more than a minute behind the registry.
 pub async fn watch(registry: Registry, stopping: CancellationToken) {
-    let mut look = tokio::time::interval(CHECK_INTERVAL);
-    while stopping.run_until_cancelled(look.tick()).await.is_some() {
+    let mut interval = tokio::time::interval(CHECK_INTERVAL);
+    while stopping
+        .run_until_cancelled(interval.tick())
+        .await
+        .is_some()
+    {
         let behind = clock_lag(&registry);
         if behind > MAX_CLOCK_LAG {
             tracing::warn!(

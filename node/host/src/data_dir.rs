@@ -32,6 +32,7 @@ use std::{
     io,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -100,14 +101,14 @@ pub struct DataDir {
 
 impl DataDir {
     /// Opens and locks the directory, creating it durably at the first start. `now` is the time since the Unix epoch.
-    pub fn open(root: &Path, now: std::time::Duration) -> Result<Self, DataDirError> {
+    pub fn open(root: &Path, now: Duration) -> Result<Self, DataDirError> {
         Self::open_as(root, now, None)
     }
 
     /// Opens and locks the directory. If it has to be created, it gets the IDs of `founder`, or those of a new cluster.
     pub fn open_as(
         root: &Path,
-        now: std::time::Duration,
+        now: Duration,
         founder: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         if read_identity(root)?.is_none() && root.join(MEMBERS).exists() {
@@ -120,7 +121,7 @@ impl DataDir {
 
     fn create_or_open(
         root: &Path,
-        now: std::time::Duration,
+        now: Duration,
         founder: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
@@ -129,8 +130,7 @@ impl DataDir {
             Err(DataDirError::Owner { owner, .. }) if creates_files_as(root, owner) => {}
             result => result?,
         }
-        let known = read_identity(root)?;
-        if known.is_none() {
+        if read_identity(root)?.is_none() {
             check_no_foreign_files(root)?;
             make_folder(root)?;
         }
@@ -233,11 +233,8 @@ impl DataDir {
         if self.is_of_database() {
             return Ok(());
         }
-        replace(
-            &self.root,
-            DATABASE_MARK,
-            "The registry of this node is in a database.\n",
-        )
+        let text = "The registry of this node is in a database.\n";
+        replace(&self.root, DATABASE_MARK, text)
     }
 
     /// Returns true if a registry import into `root` has started and not finished.
@@ -291,7 +288,7 @@ impl DataDir {
     /// never looks like that of a standalone node.
     pub fn make_member(
         root: &Path,
-        now: std::time::Duration,
+        now: Duration,
         founder: InitialIdentity,
         members: &impl Serialize,
     ) -> Result<(), DataDirError> {
@@ -390,9 +387,9 @@ fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
     for entry in entries {
         let entry = entry.map_err(path_error(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let ours = FOLDERS.contains(&name.as_str())
+        let is_empty_folder = FOLDERS.contains(&name.as_str())
             && fs::read_dir(entry.path()).is_ok_and(|mut inside| inside.next().is_none());
-        if !ours && !ALLOWED_BEFORE_INIT.contains(&name.as_str()) {
+        if !is_empty_folder && !ALLOWED_BEFORE_INIT.contains(&name.as_str()) {
             return Err(DataDirError::Foreign {
                 dir: root.to_owned(),
                 found: name,
@@ -405,22 +402,18 @@ fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
 /// Initializes the data directory durably. `FORMAT` is written last, and atomically.
 fn create(
     root: &Path,
-    now: std::time::Duration,
+    now: Duration,
     founder: Option<InitialIdentity>,
 ) -> Result<Identity, DataDirError> {
     for folder in FOLDERS {
         make_folder(&root.join(folder))?;
     }
-    let InitialIdentity {
-        cluster_id,
-        raft_id,
-        is_founding,
-    } = founder.unwrap_or_else(InitialIdentity::of_new_cluster);
+    let founder = founder.unwrap_or_else(InitialIdentity::of_new_cluster);
     let identity = Identity {
         version: FORMAT_VERSION,
-        cluster_id,
-        is_founding,
-        raft_id,
+        cluster_id: founder.cluster_id,
+        is_founding: founder.is_founding,
+        raft_id: founder.raft_id,
         created_at: now.as_secs(),
         formats: formats(),
     };

@@ -27,7 +27,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct OverloadDetector {
     origin: Instant,
-    /// When the next probe is due, in milliseconds after `begin`.
+    /// When the next probe is due, in milliseconds after `origin`.
     due: AtomicU64,
     /// The delay of the last probe, in milliseconds.
     delay_ms: AtomicU64,
@@ -58,20 +58,20 @@ impl Default for OverloadDetector {
 impl OverloadDetector {
     /// Returns true if a new download must be rejected, given the limit on scheduling delay. A limit of zero never
     /// rejects.
-    pub fn should_reject(&self, most: Duration) -> bool {
-        self.should_reject_at(self.origin.elapsed(), most)
+    pub fn should_reject(&self, limit: Duration) -> bool {
+        self.should_reject_at(self.origin.elapsed(), limit)
     }
 
-    fn should_reject_at(&self, now: Duration, most: Duration) -> bool {
+    fn should_reject_at(&self, now: Duration, limit: Duration) -> bool {
         let due = Duration::from_millis(self.due.load(Ordering::Relaxed));
-        !most.is_zero()
+        !limit.is_zero()
             && (self.overloaded.load(Ordering::Relaxed)
-                || self.indicates_overload(now.saturating_sub(due), most))
+                || self.indicates_overload(now.saturating_sub(due), limit))
     }
 
     /// Returns true if a probe delay of `late`, following the previous probe's delay, indicates overload.
-    fn indicates_overload(&self, late: Duration, most: Duration) -> bool {
-        late >= most && self.scheduling_delay() >= most / EARLY_SIGN_DIVISOR
+    fn indicates_overload(&self, late: Duration, limit: Duration) -> bool {
+        late >= limit && self.scheduling_delay() >= limit / EARLY_SIGN_DIVISOR
     }
 
     /// Returns the scheduling delay of the last probe.
@@ -126,12 +126,12 @@ impl OverloadDetector {
     }
 
     /// Records a probe that runs at `now`, and returns when the next one is due.
-    fn record_probe(&self, now: Duration, most: Duration) -> Duration {
+    fn record_probe(&self, now: Duration, limit: Duration) -> Duration {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let next = now + PROBE_INTERVAL;
         let due = self.due.swap(millis(next), Ordering::Relaxed);
         let late = millis(now).saturating_sub(due);
-        let over = self.indicates_overload(Duration::from_millis(late), most);
+        let over = self.indicates_overload(Duration::from_millis(late), limit);
         self.overloaded.store(over, Ordering::Relaxed);
         self.delay_ms.store(late, Ordering::Relaxed);
         next
@@ -145,20 +145,17 @@ pub async fn watch(
     now: impl Fn() -> (Duration, usize),
     stopping: CancellationToken,
 ) {
-    let mut said = LogThrottle::new(LOG_INTERVAL);
+    let mut throttle = LogThrottle::new(LOG_INTERVAL);
     let mut last = (Instant::now(), average_busy_time());
     loop {
         let (then, before) = std::mem::replace(&mut last, (Instant::now(), average_busy_time()));
-        overload.update_utilization(
-            last.1
-                .saturating_sub(before)
-                .div_duration_f64(then.elapsed().max(PROBE_INTERVAL)),
-        );
-        let (most, transfers) = now();
-        let due = overload.origin + overload.record_probe(overload.origin.elapsed(), most);
+        let (busy, elapsed) = (last.1.saturating_sub(before), then.elapsed());
+        overload.update_utilization(busy.div_duration_f64(elapsed.max(PROBE_INTERVAL)));
+        let (limit, transfers) = now();
+        let due = overload.origin + overload.record_probe(overload.origin.elapsed(), limit);
         overload.update_clients(transfers);
-        if overload.should_reject(most)
-            && let Some(count) = said.record(Instant::now())
+        if overload.should_reject(limit)
+            && let Some(count) = throttle.record(Instant::now())
         {
             let late_ms = overload.scheduling_delay().as_millis();
             tracing::warn!(
@@ -167,11 +164,11 @@ pub async fn watch(
                 "too much to do: new downloads are answered 503 (limits.max_lateness)"
             );
         }
-        let look = async {
+        let probe = async {
             tokio::time::sleep_until(due.into()).await;
             wait_in_run_queue().await;
         };
-        if stopping.run_until_cancelled(look).await.is_none() {
+        if stopping.run_until_cancelled(probe).await.is_none() {
             return overload.reset();
         }
     }

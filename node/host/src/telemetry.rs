@@ -135,11 +135,11 @@ struct SharedLog {
 }
 
 impl SharedLog {
-    fn new(bound: usize) -> Self {
+    fn new(capacity: usize) -> Self {
         Self {
             buffer: Mutex::default(),
             changed: Condvar::new(),
-            capacity: bound,
+            capacity,
         }
     }
 
@@ -176,8 +176,8 @@ impl SharedLog {
 struct LogWriter(Arc<SharedLog>);
 
 impl LogWriter {
-    fn start(bound: usize, sink: impl Write + Send + 'static) -> (Self, FlushGuard) {
-        let shared = Arc::new(SharedLog::new(bound));
+    fn start(capacity: usize, sink: impl Write + Send + 'static) -> (Self, FlushGuard) {
+        let shared = Arc::new(SharedLog::new(capacity));
         let thread = std::thread::Builder::new().name("log".to_owned()).spawn({
             let shared = Arc::clone(&shared);
             move || write_out(&shared, sink)
@@ -273,24 +273,16 @@ pub struct FlushGuard {
 
 impl FlushGuard {
     /// Waits until everything logged so far has been written, or until the timeout expires.
-    pub fn flush(&self, patience: Duration) {
+    pub fn flush(&self, timeout: Duration) {
         if self.thread.is_none() {
             return;
         }
         let mut buffer = self.shared.buffer.lock();
         buffer.urgent = true;
         self.shared.changed.notify_all();
-        let deadline = std::time::Instant::now() + patience;
-        while buffer.writing || !buffer.lines.is_empty() {
-            if self
-                .shared
-                .changed
-                .wait_until(&mut buffer, deadline)
-                .timed_out()
-            {
-                return;
-            }
-        }
+        let is_pending = |buffer: &mut LogBuffer| buffer.writing || !buffer.lines.is_empty();
+        let changed = &self.shared.changed;
+        changed.wait_while_for(&mut buffer, is_pending, timeout);
     }
 }
 

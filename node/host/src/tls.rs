@@ -56,19 +56,7 @@ pub enum TlsError {
 /// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
 /// configuration (TLS 1.2 and 1.3, HTTP/1.1).
 fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
-    let unreadable = |path: &Path, cause| TlsError::Unreadable {
-        path: path.to_owned(),
-        cause,
-    };
-    let files = read_pem(cert)
-        .map_err(|cause| unreadable(cert, cause))
-        .and_then(|chain| {
-            Ok((
-                chain,
-                read_pem(key).map_err(|cause| unreadable(key, cause))?,
-            ))
-        });
-    let (chain, secret) = match files {
+    let (chain, secret) = match read_files(cert, key) {
         Ok(files) => files,
         Err(error) => return (blake3::hash(b""), Err(error)),
     };
@@ -88,13 +76,18 @@ pub fn read_pair(
     cert: &Path,
     key: &Path,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
+    let (chain, secret) = read_files(cert, key)?;
+    parse_pair(cert, &chain, key, &secret)
+}
+
+fn read_files(cert: &Path, key: &Path) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
     let read = |path: &Path| {
         read_pem(path).map_err(|cause| TlsError::Unreadable {
             path: path.to_owned(),
             cause,
         })
     };
-    parse_pair(cert, &read(cert)?, key, &read(key)?)
+    Ok((read(cert)?, read(key)?))
 }
 
 fn parse_pair(
@@ -156,27 +149,24 @@ struct LoadedCertificate {
 impl Certificate {
     /// Loads the certificate chain and its key from PEM files.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
-        let (seen, config) = read(cert, key);
+        let (digest, config) = read(cert, key);
         Ok(Self {
             cert: cert.to_owned(),
             key: key.to_owned(),
             current: Mutex::new(LoadedCertificate {
                 config: config?,
-                digest: seen,
+                digest,
             }),
         })
     }
 
     /// Wraps a TLS configuration that is never reloaded.
     pub fn fixed(config: Arc<ServerConfig>) -> Self {
-        let seen = blake3::hash(b"");
+        let digest = blake3::hash(b"");
         Self {
             cert: PathBuf::new(),
             key: PathBuf::new(),
-            current: Mutex::new(LoadedCertificate {
-                config,
-                digest: seen,
-            }),
+            current: Mutex::new(LoadedCertificate { config, digest }),
         }
     }
 
@@ -188,13 +178,13 @@ impl Certificate {
     /// Reloads the files for new connections; existing connections are unaffected. Unusable files change nothing, and
     /// are reported once per distinct content. Returns `None` if the files have not changed. Blocks.
     pub fn reload(&self) -> Option<Result<(), TlsError>> {
-        let (seen, read) = read(&self.cert, &self.key);
-        let mut now = self.current.lock();
-        if now.digest == seen {
+        let (digest, read) = read(&self.cert, &self.key);
+        let mut current = self.current.lock();
+        if current.digest == digest {
             return None;
         }
-        now.digest = seen;
-        Some(read.map(|config| now.config = config))
+        current.digest = digest;
+        Some(read.map(|config| current.config = config))
     }
 
     /// Calls [`Certificate::reload`] and logs the result.
@@ -212,11 +202,7 @@ impl Certificate {
 
     /// Checks the files for changes every `interval`, until `stop` is cancelled.
     pub async fn watch(self: Arc<Self>, interval: Duration, stop: CancellationToken) {
-        while stop
-            .run_until_cancelled(tokio::time::sleep(interval))
-            .await
-            .is_some()
-        {
+        while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(interval)).await {
             let this = Arc::clone(&self);
             // This fails only while the process is exiting.
             let _ = tokio::task::spawn_blocking(move || this.reload_and_say()).await;

@@ -1,7 +1,7 @@
 //! Parses and formats configuration values: sizes ("20GiB"), durations ("30s"), quotas (-1 for unlimited), optional
 //! paths ("" for none) and secrets.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -20,8 +20,7 @@ const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("K
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is no size: write it as \"20GiB\"");
     let text = text.trim();
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
+    let (number, unit) = split_while(text, char::is_ascii_digit);
     let number: u64 = number.parse().map_err(|_| wrong())?;
     let shift = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 0,
@@ -34,6 +33,11 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     number
         .checked_mul(1 << shift)
         .ok_or_else(|| format!("{text:?} is too large"))
+}
+
+/// Splits `text` before the first character that does not match.
+fn split_while(text: &str, matches: fn(&char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !matches(&c)).unwrap_or(text.len()))
 }
 
 /// Formats a size with the largest unit that divides it evenly.
@@ -57,15 +61,15 @@ const DURATION_UNITS: [(&str, u64); 5] = [
 
 /// Parses a duration: one or more integers, each with a unit (ms, s, m, h or d), such as "1h30m". Rejects zero, which
 /// is not a valid timeout.
-pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     match parse_duration_or_zero(text)? {
-        std::time::Duration::ZERO => Err("must be longer than 0".to_owned()),
+        Duration::ZERO => Err("must be longer than 0".to_owned()),
         duration => Ok(duration),
     }
 }
 
 /// Parses a duration such as "1h30m", and also accepts zero ("0s").
-fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
+fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?} is no duration: write it as \"30s\"");
     let mut rest = text.trim();
     if rest.is_empty() {
@@ -73,14 +77,9 @@ fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
     }
     let mut total = 0_u64;
     while !rest.is_empty() {
-        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (number, tail) = rest.split_at(digits);
+        let (number, tail) = split_while(rest, char::is_ascii_digit);
         let number: u64 = number.parse().map_err(|_| wrong())?;
-        let letters = tail.len()
-            - tail
-                .trim_start_matches(|c: char| c.is_ascii_alphabetic())
-                .len();
-        let (unit, tail) = tail.split_at(letters);
+        let (unit, tail) = split_while(tail, char::is_ascii_alphabetic);
         let (_, scale) = DURATION_UNITS
             .into_iter()
             .find(|(name, _)| *name == unit)
@@ -91,11 +90,11 @@ fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
             .ok_or_else(|| format!("{text:?} is too long"))?;
         rest = tail.trim_start();
     }
-    Ok(std::time::Duration::from_millis(total))
+    Ok(Duration::from_millis(total))
 }
 
 /// Formats a duration with the largest unit that divides it evenly.
-pub fn format_duration(duration: std::time::Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     if millis == 0 {
         return "0s".to_owned();
@@ -116,18 +115,9 @@ enum RawSize {
     Text(String),
 }
 
-impl RawSize {
-    fn bytes(self) -> Result<u64, String> {
-        match self {
-            Self::Bytes(bytes) => Ok(bytes),
-            Self::Text(text) => parse_size(&text),
-        }
-    }
-}
-
 /// Sizes, for `#[serde(with)]`.
 pub mod size {
-    use super::{Deserialize, Deserializer, RawSize, Serializer, format_size};
+    use super::{Deserialize, Deserializer, RawSize, Serializer, format_size, parse_size};
     use serde::de::Error as _;
 
     /// Serializes a byte count as a size with a unit.
@@ -143,9 +133,10 @@ pub mod size {
     pub fn deserialize<'de, D: Deserializer<'de>, T: TryFrom<u64>>(
         deserializer: D,
     ) -> Result<T, D::Error> {
-        let bytes = RawSize::deserialize(deserializer)?
-            .bytes()
-            .map_err(D::Error::custom)?;
+        let bytes = match RawSize::deserialize(deserializer)? {
+            RawSize::Bytes(bytes) => bytes,
+            RawSize::Text(text) => parse_size(&text).map_err(D::Error::custom)?,
+        };
         T::try_from(bytes).map_err(|_| D::Error::custom("too large for this machine"))
     }
 }
@@ -170,9 +161,7 @@ pub mod size_or_off {
 
 /// Durations, for `#[serde(with)]`.
 pub mod duration {
-    use std::time::Duration;
-
-    use super::{Deserialize, Deserializer, Serializer, format_duration, parse_duration};
+    use super::{Deserialize, Deserializer, Duration, Serializer, format_duration, parse_duration};
     use serde::de::Error as _;
 
     /// Serializes a duration as a string with a unit.
@@ -189,9 +178,7 @@ pub mod duration {
 
 /// Durations that may be 0, for `#[serde(with)]`.
 pub mod duration_or_zero {
-    use std::time::Duration;
-
-    use super::{Deserialize, Deserializer, parse_duration_or_zero};
+    use super::{Deserialize, Deserializer, Duration, parse_duration_or_zero};
     use serde::de::Error as _;
 
     pub use super::duration::serialize;
@@ -251,9 +238,7 @@ pub mod optional_path {
 
 /// Durations where "" means none, for `#[serde(with)]`.
 pub mod optional_duration {
-    use std::time::Duration;
-
-    use super::{Deserialize, Deserializer, Serializer, format_duration, parse_duration};
+    use super::{Deserialize, Deserializer, Duration, Serializer, format_duration, parse_duration};
     use serde::de::Error as _;
 
     /// Serializes an optional duration, writing `None` as an empty string.

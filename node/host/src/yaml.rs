@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
+use serde_json::{Map, Value};
 
 const MAX_DEPTH: usize = 32;
 
@@ -124,38 +125,22 @@ impl<'t> Reader<'t> {
     fn node(&mut self, first: Event<'t>, depth: usize) -> Result<Node, Error> {
         self.check_depth(depth)?;
         let line = self.line;
-        let (anchor, kind) = match first {
+        let (anchor, tag, kind) = match first {
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).cloned();
                 let node = node.ok_or_else(|| self.error("an alias refers to itself"))?;
                 self.count_copy(&node, depth)?;
                 return Ok(Node { line, ..node });
             }
-            Event::Scalar(_, _, anchor, ref tag) if !is_supported(tag.as_deref()) => {
-                (anchor, Kind::Tagged)
-            }
             Event::Scalar(text, style, anchor, tag) => {
-                let is_text =
-                    style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
-                match is_text {
-                    true => (anchor, Kind::Text(text.into_owned())),
-                    false => (anchor, resolve_unquoted(text.into_owned())),
+                let is_str = tag.as_ref().is_some_and(|tag| tag.suffix == "str");
+                match style != ScalarStyle::Plain || is_str {
+                    true => (anchor, tag, Kind::Text(text.into_owned())),
+                    false => (anchor, tag, resolve_unquoted(text.into_owned())),
                 }
             }
-            Event::SequenceStart(anchor, tag) => {
-                let items = self.items(depth + 1)?;
-                match is_supported(tag.as_deref()) {
-                    true => (anchor, Kind::List(items)),
-                    false => (anchor, Kind::Tagged),
-                }
-            }
-            Event::MappingStart(anchor, tag) => {
-                let members = self.members(depth + 1)?;
-                match is_supported(tag.as_deref()) {
-                    true => (anchor, Kind::Map(members)),
-                    false => (anchor, Kind::Tagged),
-                }
-            }
+            Event::SequenceStart(anchor, tag) => (anchor, tag, Kind::List(self.items(depth + 1)?)),
+            Event::MappingStart(anchor, tag) => (anchor, tag, Kind::Map(self.members(depth + 1)?)),
             Event::Nothing
             | Event::StreamStart
             | Event::StreamEnd
@@ -164,7 +149,10 @@ impl<'t> Reader<'t> {
             | Event::SequenceEnd
             | Event::MappingEnd => return Err(self.error("a value is missing")),
         };
-        let node = Node { line, kind };
+        let mut node = Node { line, kind };
+        if !is_supported(tag.as_deref()) {
+            node.kind = Kind::Tagged;
+        }
         if anchor > 0 {
             self.count_copy(&node, depth)?;
             self.anchors.insert(anchor, node.clone());
@@ -269,16 +257,13 @@ fn is_supported(tag: Option<&Tag>) -> bool {
 }
 
 /// Fails if `value`, a part of the result of [`Node::into_json`], had an unsupported tag.
-pub fn reject_tags(value: &serde_json::Value) -> Result<(), Error> {
+pub fn reject_tags(value: &Value) -> Result<(), Error> {
     if let Some(line) = value.as_u64() {
         let line = usize::try_from(line).unwrap_or_default();
         return Err(Error::new(line, UNSUPPORTED_TAG));
     }
     let items = value.as_array().into_iter().flatten();
-    let members = value
-        .as_object()
-        .into_iter()
-        .flat_map(serde_json::Map::values);
+    let members = value.as_object().into_iter().flat_map(Map::values);
     items.chain(members).try_for_each(reject_tags)
 }
 
@@ -299,26 +284,24 @@ impl Node {
     /// Converts the node to JSON, with every non-null scalar as a string. A boolean under one of the keys in `switches`
     /// becomes `"true"` or `"false"`; other booleans keep their spelling. A value with an unsupported tag becomes its line
     /// number, which [`reject_tags`] finds.
-    pub fn into_json(self, switches: &[&str]) -> serde_json::Value {
+    pub fn into_json(self, switches: &[&str]) -> Value {
         let member = |Member { key, value, .. }: Member| {
             if let Kind::Bool(is_on, _) = value.kind
                 && switches.contains(&key.as_str())
             {
-                return (key, serde_json::Value::String(is_on.to_string()));
+                return (key, Value::String(is_on.to_string()));
             }
             (key, value.into_json(switches))
         };
         match self.kind {
-            Kind::Null => serde_json::Value::Null,
-            Kind::Tagged => serde_json::Value::from(self.line),
-            Kind::Bool(_, text) | Kind::Text(text) => serde_json::Value::String(text),
+            Kind::Null => Value::Null,
+            Kind::Tagged => Value::from(self.line),
+            Kind::Bool(_, text) | Kind::Text(text) => Value::String(text),
             Kind::List(items) => items
                 .into_iter()
                 .map(|item| item.into_json(switches))
                 .collect(),
-            Kind::Map(members) => {
-                serde_json::Value::Object(members.into_iter().map(member).collect())
-            }
+            Kind::Map(members) => Value::Object(members.into_iter().map(member).collect()),
         }
     }
 }

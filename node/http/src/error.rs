@@ -351,11 +351,8 @@ const MAX_MESSAGE_CHARS: usize = 1024;
 fn explanation(error: &ApiError) -> &str {
     let message = error.message.as_str();
     if !message.is_empty() {
-        let end = message
-            .char_indices()
-            .nth(MAX_MESSAGE_CHARS)
-            .map(|(end, _)| end);
-        return end.and_then(|end| message.get(..end)).unwrap_or(message);
+        let end = message.char_indices().nth(MAX_MESSAGE_CHARS);
+        return end.map_or(message, |(end, _)| &message[..end]);
     }
     match error.status {
         StatusCode::UNAUTHORIZED => {
@@ -375,11 +372,8 @@ fn explanation(error: &ApiError) -> &str {
 }
 
 fn plain(error: &ApiError) -> String {
-    format!(
-        "{}\n\n{}\n\n   ",
-        status_line(error.status),
-        explanation(error)
-    )
+    let status = status_line(error.status);
+    format!("{status}\n\n{}\n\n   ", explanation(error))
 }
 
 fn html(error: &ApiError) -> String {

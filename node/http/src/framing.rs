@@ -39,11 +39,8 @@ pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
 /// links, so characters that could end or escape from a link are rejected.
 pub fn is_authority(host: &[u8]) -> bool {
     let host = match host.iter().rposition(|byte| *byte == b':') {
-        Some(colon) => match host.split_at(colon) {
-            (name, [_, port @ ..]) if port.iter().all(u8::is_ascii_digit) => name,
-            _ => host,
-        },
-        None => host,
+        Some(colon) if host[colon + 1..].iter().all(u8::is_ascii_digit) => &host[..colon],
+        _ => host,
     };
     if let Some(address) = host
         .strip_prefix(b"[")

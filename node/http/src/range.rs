@@ -39,8 +39,7 @@ pub enum RangeError {
 /// legacy `Content-Range`.
 pub fn requested_range(headers: &HeaderMap, length: u64) -> Result<RequestedRange, RangeError> {
     if let Some(value) = single_value(headers, header::RANGE)? {
-        return parse_range(value)
-            .and_then(|range| range.resolve(length))
+        return parse_range(value, length)
             .map(RequestedRange::Part)
             .ok_or(RangeError::Unsatisfiable);
     }
@@ -87,42 +86,19 @@ fn single_value(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<
         .map_err(|_| RangeError::Unsatisfiable)
 }
 
-/// A range as the client wrote it, with both ends inclusive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RangeSpec {
-    /// The forms `a-b` and `a-`.
-    From(u64, Option<u64>),
-    /// The form `-n`, which means the last `n` bytes.
-    Suffix(u64),
-}
-
-impl RangeSpec {
-    fn resolve(self, length: u64) -> Option<Range<u64>> {
-        let (start, end) = match self {
-            Self::From(first, last) => {
-                let end = last.map_or(length, |last| last.saturating_add(1).min(length));
-                (first, end)
-            }
-            Self::Suffix(count) => (length.saturating_sub(count), length),
-        };
-        (start < end).then_some(start..end)
-    }
-}
-
-fn parse_range(value: &str) -> Option<RangeSpec> {
+/// Parses `bytes=a-b`, `bytes=a-` or `bytes=-n` (the last `n` bytes). An end beyond the image is cut back to its length.
+fn parse_range(value: &str, length: u64) -> Option<Range<u64>> {
     let (unit, set) = value.split_once('=')?;
     if !unit.trim().eq_ignore_ascii_case("bytes") {
         return None;
     }
     let (first, last) = set.split_once('-')?;
-    match (first.trim(), last.trim()) {
-        ("", count) => number(count).map(RangeSpec::Suffix),
-        (first, "") => number(first).map(|first| RangeSpec::From(first, None)),
-        (first, last) => {
-            let (first, last) = (number(first)?, number(last)?);
-            (first <= last).then_some(RangeSpec::From(first, Some(last)))
-        }
-    }
+    let range = match (first.trim(), last.trim()) {
+        ("", count) => length.saturating_sub(number(count)?)..length,
+        (first, "") => number(first)?..length,
+        (first, last) => number(first)?..number(last)?.saturating_add(1).min(length),
+    };
+    (!range.is_empty()).then_some(range)
 }
 
 /// Parses `bytes a-b/*` or `bytes a-b/length`. Unlike with `Range`, an end beyond the image is rejected.
@@ -133,13 +109,8 @@ fn parse_content_range(value: &str, length: u64) -> Option<Range<u64>> {
         return None;
     }
     let (range, complete) = rest.strip_prefix([' ', '='])?.split_once('/')?;
-    match complete.trim() {
-        "*" => {}
-        text => {
-            if number(text)? != length {
-                return None;
-            }
-        }
+    if complete.trim() != "*" && number(complete.trim())? != length {
+        return None;
     }
     let (first, last) = range.split_once('-')?;
     let (first, last) = (number(first.trim())?, number(last.trim())?);

@@ -39,38 +39,32 @@ pub enum SlotsExhausted {
 impl Slots {
     /// Creates the upload slots from `limits.concurrent_uploads` and `limits.concurrent_uploads_per_project`.
     pub fn for_uploads(config: &Config) -> Arc<Self> {
-        let limits = &config.limits;
-        let (all, project) = (
-            limits.concurrent_uploads,
-            limits.concurrent_uploads_per_project,
-        );
-        Self::new(config.auth.mode, all, project)
+        let (mode, limits) = (config.auth.mode, &config.limits);
+        let per_project = limits.concurrent_uploads_per_project;
+        Self::new(mode, limits.concurrent_uploads, per_project)
     }
 
     /// Creates the download slots from `limits.concurrent_downloads` and `limits.concurrent_downloads_per_project`.
     pub fn for_downloads(config: &Config) -> Arc<Self> {
-        let limits = &config.limits;
-        let (all, project) = (
-            limits.concurrent_downloads,
-            limits.concurrent_downloads_per_project,
-        );
-        Self::new(config.auth.mode, all, project)
+        let (mode, limits) = (config.auth.mode, &config.limits);
+        let per_project = limits.concurrent_downloads_per_project;
+        Self::new(mode, limits.concurrent_downloads, per_project)
     }
 
     /// Creates the download slots of an edge. An edge does not know about projects, so each caller counts as its own
     /// project.
     pub fn for_edge(config: &Config) -> Arc<Self> {
         let limits = &config.limits;
-        let each = limits.concurrent_downloads_per_project;
-        Self::new(AuthMode::Keystone, limits.concurrent_downloads, each)
+        let per_caller = limits.concurrent_downloads_per_project;
+        Self::new(AuthMode::Keystone, limits.concurrent_downloads, per_caller)
     }
 
     /// Creates the slots. The per-project limit is ignored with `auth.mode = "none"`, where all callers belong to one
     /// project.
-    fn new(mode: AuthMode, bound: usize, per_project: usize) -> Arc<Self> {
+    fn new(mode: AuthMode, limit: usize, per_project: usize) -> Arc<Self> {
         Arc::new(Self {
-            free: Arc::new(Semaphore::new(bound.min(Semaphore::MAX_PERMITS))),
-            limit: bound,
+            free: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
+            limit,
             per_project: match mode {
                 AuthMode::None => 0,
                 AuthMode::Keystone | AuthMode::TrustedHeaders => per_project,
@@ -86,7 +80,7 @@ impl Slots {
 
     /// Takes a slot for a caller from `project`. Callers without a project share one limit.
     pub fn take(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, SlotsExhausted> {
-        let one = Arc::clone(&self.free)
+        let permit = Arc::clone(&self.free)
             .try_acquire_owned()
             .map_err(|_| SlotsExhausted::Node)?;
         let project = (self.per_project != 0).then(|| project.unwrap_or_default().to_owned());
@@ -101,7 +95,7 @@ impl Slots {
         Ok(Slot {
             slots: Arc::clone(self),
             project,
-            _permit: one,
+            _permit: permit,
         })
     }
 }

@@ -162,13 +162,9 @@ pub fn set(
         "name" => attributes.name = optional_text(name, value)?,
         "owner" => attributes.owner = optional_text(name, value)?,
         "visibility" => {
-            attributes.visibility =
-                value.as_str().and_then(Visibility::parse).ok_or_else(|| {
-                    AttributeError::schema(
-                        name,
-                        format!("{value} is not one of community, public, private, shared"),
-                    )
-                })?;
+            let reason = || format!("{value} is not one of community, public, private, shared");
+            let parsed = value.as_str().and_then(Visibility::parse);
+            attributes.visibility = parsed.ok_or_else(|| AttributeError::schema(name, reason()))?;
         }
         "protected" => attributes.protected = boolean(name, value)?,
         "os_hidden" => attributes.os_hidden = boolean(name, value)?,
@@ -253,9 +249,8 @@ pub fn check_locations(
     after: usize,
     quotas: impl Into<Quotas>,
 ) -> Result<(), AttributeError> {
-    let quotas = quotas.into();
     match after > before {
-        true => check_count("locations", after, quotas.locations),
+        true => check_count("locations", after, quotas.into().locations),
         false => Ok(()),
     }
 }
@@ -303,19 +298,15 @@ pub fn reject_4_byte_chars(text: &str) -> Result<(), AttributeError> {
 fn check_length(name: &str, text: &str) -> Result<(), AttributeError> {
     // Check the byte length first: it is cheaper, and never less than the character count.
     if text.len() > MAX_TEXT_CHARS && text.chars().count() > MAX_TEXT_CHARS {
-        Err(AttributeError::schema(
-            name,
-            format!("longer than {MAX_TEXT_CHARS} characters"),
-        ))
-    } else {
-        Ok(())
+        let reason = format!("longer than {MAX_TEXT_CHARS} characters");
+        return Err(AttributeError::schema(name, reason));
     }
+    Ok(())
 }
 
 fn text<'v>(name: &str, value: &'v Value) -> Result<&'v str, AttributeError> {
-    let text = value.as_str().ok_or_else(|| {
-        AttributeError::schema(name, format!("{} is not a string", truncate_value(value)))
-    })?;
+    let text = value.as_str();
+    let text = text.ok_or_else(|| bad_value(name, value, "is not a string"))?;
     reject_4_byte_chars(text)?;
     Ok(text)
 }
@@ -330,30 +321,22 @@ fn optional_text(name: &str, value: &Value) -> Result<Option<String>, AttributeE
 }
 
 fn boolean(name: &str, value: &Value) -> Result<bool, AttributeError> {
-    value.as_bool().ok_or_else(|| {
-        AttributeError::schema(name, format!("{} is not a boolean", truncate_value(value)))
-    })
+    value
+        .as_bool()
+        .ok_or_else(|| bad_value(name, value, "is not a boolean"))
 }
 
 fn integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
-    let whole = value.as_u64().or_else(|| {
-        value
-            .as_f64()
-            .filter(|number| number.fract() == 0.0 && (0.0..=MAX_INTEGER as f64).contains(number))
-            .map(|number| number as u64)
-    });
-    whole
-        .filter(|number| *number <= MAX_INTEGER)
-        .and_then(|number| u32::try_from(number).ok())
-        .ok_or_else(|| {
-            AttributeError::schema(
-                name,
-                format!(
-                    "{} is not an integer from 0 to {MAX_INTEGER}",
-                    truncate_value(value)
-                ),
-            )
-        })
+    // JSON Schema counts a number such as 1.0 as an integer.
+    let is_valid =
+        |number: f64| number.fract() == 0.0 && (0.0..=MAX_INTEGER as f64).contains(&number);
+    match value.as_f64() {
+        Some(number) if is_valid(number) => Ok(number as u32),
+        _ => {
+            let problem = format!("is not an integer from 0 to {MAX_INTEGER}");
+            Err(bad_value(name, value, &problem))
+        }
+    }
 }
 
 fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String>, AttributeError> {
@@ -362,21 +345,16 @@ fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String
     }
     match value.as_str() {
         Some(text) if allowed.iter().any(|format| format == text) => Ok(Some(text.to_owned())),
-        _ => Err(AttributeError::schema(
-            name,
-            format!(
-                "{} is not one of {}",
-                truncate_value(value),
-                allowed.join(", ")
-            ),
-        )),
+        _ => {
+            let problem = format!("is not one of {}", allowed.join(", "));
+            Err(bad_value(name, value, &problem))
+        }
     }
 }
 
 fn tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
-    let list = value.as_array().ok_or_else(|| {
-        AttributeError::schema("tags", format!("{} is not an array", truncate_value(value)))
-    })?;
+    let list = value.as_array();
+    let list = list.ok_or_else(|| bad_value("tags", value, "is not an array"))?;
     let mut tags = BTreeSet::new();
     for tag in list {
         let tag = text("tags", tag)?;
@@ -399,22 +377,18 @@ fn property(
     let text = text(name, value)?;
     match formats.properties.check(name, text) {
         Ok(()) => Ok(Some(text.to_owned())),
-        Err(why) => Err(AttributeError::schema(
-            name,
-            format!("{} {why}", truncate_value(value)),
-        )),
+        Err(problem) => Err(bad_value(name, value, &problem)),
     }
 }
 
-/// Formats a value for an error message, truncated to 64 bytes.
-fn truncate_value(value: &Value) -> String {
+/// Creates the error for a value that violates the schema. The message shows at most 64 bytes of the value.
+fn bad_value(name: &str, value: &Value, problem: &str) -> AttributeError {
     let mut text = value.to_string();
     if text.len() > 64 {
-        let end = (0..=64).rev().find(|at| text.is_char_boundary(*at));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(64));
         text.push('…');
     }
-    text
+    AttributeError::schema(name, format!("{text} {problem}"))
 }
 
 /// The image property that says whether the encryption key is deleted with the image.

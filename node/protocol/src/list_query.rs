@@ -117,9 +117,7 @@ pub fn parse(
                         .ok_or_else(|| unknown("visibility", value))?,
                 };
             }
-            "os_hidden" => {
-                hidden = boolean("os_hidden", &value.to_ascii_lowercase())?;
-            }
+            "os_hidden" => hidden = boolean("os_hidden", &value.to_ascii_lowercase())?,
             "changes-since" => return Err(BadQuery::ChangesSince),
             // Glance forces this to false, so deleted images are never listed.
             "deleted" => {}
@@ -127,13 +125,8 @@ pub fn parse(
             _ => filters.add(name, value)?,
         }
     }
-    let marker = match marker {
-        None => None,
-        Some(text) => Some(
-            text.parse::<ImageId>()
-                .map_err(|_| BadQuery::Marker(text))?,
-        ),
-    };
+    let parse_marker = |text: String| text.parse::<ImageId>().map_err(|_| BadQuery::Marker(text));
+    let marker = marker.map(parse_marker).transpose()?;
     let sort = sorting.finish()?;
     let query = ListQuery {
         scope,
@@ -235,11 +228,8 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC
 /// Appends `text` to `out`, percent-encoded for a query string, with `+` for a space.
 pub fn encode(out: &mut Vec<u8>, text: &str) {
     for piece in utf8_percent_encode(text, &ESCAPED) {
-        out.extend(
-            piece
-                .bytes()
-                .map(|byte| if byte == b' ' { b'+' } else { byte }),
-        );
+        let plus_for_space = |byte| if byte == b' ' { b'+' } else { byte };
+        out.extend(piece.bytes().map(plus_for_space));
     }
 }
 
@@ -262,11 +252,7 @@ fn unknown(name: &'static str, value: &str) -> BadQuery {
 }
 
 fn boolean(name: &'static str, value: &str) -> Result<bool, BadQuery> {
-    match value {
-        "true" => Ok(true),
-        "false" => Ok(false),
-        other => Err(unknown(name, other)),
-    }
+    value.parse().map_err(|_| unknown(name, value))
 }
 
 /// Parses the `limit` parameter, which must be a non-negative integer.
@@ -409,10 +395,10 @@ impl Filters {
 /// Parses one filter. Returns `None` if it matches every image.
 fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     if let Some(column) = name.strip_suffix("_min") {
-        return range(column, Some(value), None).map(Some);
+        return range(column, number(value).ok_or(BadQuery::Range)?, i128::MAX).map(Some);
     }
     if let Some(column) = name.strip_suffix("_max") {
-        return range(column, None, Some(value)).map(Some);
+        return range(column, 0, number(value).ok_or(BadQuery::Range)?).map(Some);
     }
     let text = |column| case_insensitive_filter(column, vec![value.to_owned()]);
     let equals = |column| match number(value).map(u64::try_from) {
@@ -434,12 +420,8 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
             Filter::Id(values.iter().filter_map(|id| id.parse().ok()).collect())
         })?,
         "status" => in_or_eq(value, |values| {
-            let lowered = values.iter().map(|status| status.to_ascii_lowercase());
-            Filter::Status(
-                lowered
-                    .filter_map(|status| Status::parse(&status))
-                    .collect(),
-            )
+            let parse = |status: &String| Status::parse(&status.to_ascii_lowercase());
+            Filter::Status(values.iter().filter_map(parse).collect())
         })?,
         "owner" => Filter::Text(TextColumn::Owner, vec![value.to_owned()]),
         "checksum" => text(TextColumn::Checksum),
@@ -478,13 +460,8 @@ fn has_operator(value: &str) -> bool {
     first.is_some_and(|(operator, _)| OPERATORS.contains(&operator))
 }
 
-/// Parses an `X_min=` or `X_max=` filter.
-fn range(column: &str, min: Option<&str>, max: Option<&str>) -> Result<Filter, BadQuery> {
-    let bound = |value: Option<&str>, open: i128| match value {
-        Some(value) => number(value).ok_or(BadQuery::Range),
-        None => Ok(open),
-    };
-    let (low, high) = (bound(min, 0)?, bound(max, i128::MAX)?);
+/// Builds an `X_min=` or `X_max=` filter from inclusive bounds.
+fn range(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery> {
     let column = match column {
         "size" => NumberColumn::Size,
         "virtual_size" => NumberColumn::VirtualSize,
@@ -503,9 +480,8 @@ fn range(column: &str, min: Option<&str>, max: Option<&str>) -> Result<Filter, B
 /// Splits a value into operator and operand, defaulting to `eq`. A bare timestamp is not split at its own colons.
 fn operator(value: &str) -> (&str, &str) {
     match value.split_once(':') {
-        Some(_) if timestamp::parse(value).is_some() => ("eq", value),
-        Some((operator, operand)) => (operator, operand),
-        None => ("eq", value),
+        Some(parts) if timestamp::parse(value).is_none() => parts,
+        _ => ("eq", value),
     }
 }
 
@@ -516,18 +492,8 @@ fn in_or_eq(value: &str, make: impl FnOnce(Vec<String>) -> Filter) -> Result<Fil
         ("eq", value) => make(vec![value.to_owned()]),
         (other, _) => return Err(BadQuery::Operator(other.to_owned())),
     };
-    let empty = match &filter {
-        Filter::Text(_, values) | Filter::CollatedName(values) => values.is_empty(),
-        Filter::Id(values) => values.is_empty(),
-        Filter::Status(values) => values.is_empty(),
-        Filter::Number(..)
-        | Filter::Time(..)
-        | Filter::Protected(_)
-        | Filter::Tag(_)
-        | Filter::Property(..)
-        | Filter::Nothing => false,
-    };
-    Ok(if empty { Filter::Nothing } else { filter })
+    let is_empty = value_count(&filter) == 0;
+    Ok(if is_empty { Filter::Nothing } else { filter })
 }
 
 /// Splits an `in:` list at commas. A value in double quotes may contain commas. A quote preceded by a backslash does
@@ -539,17 +505,12 @@ pub fn split(list: &str) -> Result<Vec<String>, BadQuery> {
     while !rest.is_empty() {
         let (value, after) = if let Some(quoted) = rest.strip_prefix('"') {
             let mut escaped = false;
-            let end = quoted
-                .char_indices()
-                .find(|(_, character)| {
-                    let closes = *character == '"' && !escaped;
-                    escaped = *character == '\\';
-                    closes
-                })
-                .ok_or_else(bad)?
-                .0;
-            let (value, closing) = quoted.split_at(end);
-            let after = closing.strip_prefix('"').unwrap_or(closing);
+            let closes = |character: char| {
+                let closes = character == '"' && !escaped;
+                escaped = character == '\\';
+                closes
+            };
+            let (value, after) = quoted.split_once(closes).ok_or_else(bad)?;
             if !after.is_empty() && !after.starts_with(',') {
                 return Err(bad());
             }

@@ -183,11 +183,11 @@ impl Rule {
             return Err(format!("is not one of {}", choices.join(", ")));
         }
         let characters = || text.chars().count();
-        if let Some(least) = self.min_length.filter(|least| characters() < *least) {
-            return Err(format!("is shorter than {least} characters"));
+        if let Some(min) = self.min_length.filter(|min| characters() < *min) {
+            return Err(format!("is shorter than {min} characters"));
         }
-        if let Some(most) = self.max_length.filter(|most| characters() > *most) {
-            return Err(format!("is longer than {most} characters"));
+        if let Some(max) = self.max_length.filter(|max| characters() > *max) {
+            return Err(format!("is longer than {max} characters"));
         }
         match &self.pattern {
             Some(pattern) if !pattern.is_match(text) => Err(format!("does not match {pattern}")),

@@ -11,16 +11,15 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use glimpse_config::Problem;
-use glimpse_http::admin::{error_response, json as answer};
+use glimpse_http::admin::{error_response, json};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
     store_auditor::StoreAuditor, updater::Updater,
 };
 use http::StatusCode;
-use serde_json::json;
 use tokio::sync::Semaphore;
 
-use super::{Admin, workers::is_operator};
+use super::{Admin, unavailable, workers::is_operator};
 use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
@@ -70,7 +69,7 @@ pub(crate) fn check_semaphore() -> Semaphore {
 
 pub(super) async fn list() -> Response {
     let names = Vec::from_iter(CHECKS.iter().map(|(name, _)| name));
-    answer(StatusCode::OK, &names)
+    json(StatusCode::OK, &names)
 }
 
 pub(super) async fn run_check(
@@ -79,30 +78,26 @@ pub(super) async fn run_check(
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        return error_response(
-            StatusCode::FORBIDDEN,
-            "a node is examined from its own machine only",
-        );
+        let message = "a node is examined from its own machine only";
+        return error_response(StatusCode::FORBIDDEN, message);
     }
     let Some((_, examine)) = CHECKS.iter().find(|(known, _)| *known == name) else {
         return error_response(StatusCode::NOT_FOUND, "there is no such check");
     };
-    let Ok(_place) = admin.examining.try_acquire() else {
-        return error_response(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "too many checks are running",
-        );
+    let Ok(_permit) = admin.examining.try_acquire() else {
+        return unavailable("too many checks are running");
     };
     match admin.stopping.run_until_cancelled(examine(&admin)).await {
         Some(Ok(mut findings)) => {
             let found = findings.len();
             findings.truncate(Report::MOST_FINDINGS);
-            let is_well = found == 0 || name == ADVICE;
-            let told = json!({"well": is_well, "found": found, "findings": findings});
-            answer(StatusCode::OK, &told)
+            let is_healthy = found == 0 || name == ADVICE;
+            let body =
+                serde_json::json!({"well": is_healthy, "found": found, "findings": findings});
+            json(StatusCode::OK, &body)
         }
-        Some(Err(error)) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
-        None => error_response(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping"),
+        Some(Err(error)) => unavailable(error),
+        None => unavailable("the node is stopping"),
     }
 }
 
@@ -118,13 +113,8 @@ fn check_configuration(admin: &Admin) -> Vec<Finding> {
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
 async fn check_node(admin: &Admin) -> CheckResult {
     let Found { reasons, warnings } = admin.disks.look().await;
-    let not_ready = |why| {
-        Finding::new(
-            "this node",
-            why,
-            "send it no requests until that is put right",
-        )
-    };
+    let remedy = "send it no requests until that is put right";
+    let not_ready = |why| Finding::new("this node", why, remedy);
     let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
     found.extend(problems_to_findings(
         admin.pool_problems(warnings),
@@ -149,14 +139,11 @@ async fn check_registry(admin: &Admin) -> CheckResult {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();
         let identify = move || runtime.block_on(glimpse_sql::identify(&database));
-        if let Ok(Err(glimpse_sql::Error::Schema(wrong))) =
+        if let Ok(Err(glimpse_sql::Error::Schema(problem))) =
             tokio::task::spawn_blocking(identify).await
         {
-            found.push(Finding::new(
-                "the database",
-                wrong,
-                "no node starts on it until that is put right",
-            ));
+            let remedy = "no node starts on it until that is put right";
+            found.push(Finding::new("the database", problem, remedy));
         }
     }
     Ok(found)
@@ -168,11 +155,11 @@ fn check_maintenance(admin: &Admin) -> Vec<Finding> {
 }
 
 fn worker_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
-    let those = admin
+    let workers = admin
         .workers
         .iter()
         .filter(|worker| names.contains(&worker.name));
-    those.flat_map(|it| it.status().report.findings).collect()
+    workers.flat_map(|it| it.status().report.findings).collect()
 }
 
 /// Reports workers that are paused, in dry-run mode or failing, or that have quarantined items.
@@ -184,28 +171,22 @@ fn check_workers(admin: &Admin) -> Vec<Finding> {
             Some(store) => format!("worker {name} of store {store}"),
             None => format!("worker {name}"),
         };
-        let mut tell =
-            |wrong: String, remedy: String| found.push(Finding::new(&subject, wrong, remedy));
+        let mut report =
+            |problem: String, remedy: String| found.push(Finding::new(&subject, problem, remedy));
         if notes::is_paused(registry, name) {
-            tell("is paused".into(), format!("glimpse worker resume {name}"));
+            report("is paused".into(), format!("glimpse worker resume {name}"));
         }
         if notes::settings(registry, name).dry_run {
-            tell(
-                "changes nothing: a dry run".into(),
-                format!("glimpse worker set {name} dry_run="),
-            );
+            let remedy = format!("glimpse worker set {name} dry_run=");
+            report("changes nothing: a dry run".into(), remedy);
         }
         if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
-            tell(
-                format!("has failed {times} times in a row: {error}"),
-                "it tries again".into(),
-            );
+            let problem = format!("has failed {times} times in a row: {error}");
+            report(problem, "it tries again".into());
         }
         if let count @ 1.. = status.report.quarantined {
-            tell(
-                format!("has {count} items in quarantine"),
-                format!("glimpse worker show {name}"),
-            );
+            let problem = format!("has {count} items in quarantine");
+            report(problem, format!("glimpse worker show {name}"));
         }
     }
     found

@@ -7,8 +7,10 @@ use std::{
 
 use glimpse_auth::tokens::TokenValidator;
 use glimpse_data::stores::named::Stores;
-use glimpse_host::metrics::{
-    BuildLabel, CallLabels, Metrics, MetricsSource, StoreLabel, WorkerLabels, millis,
+use glimpse_host::{
+    clock::clock_lag,
+    metrics::{BuildLabel, CallLabels, Metrics, MetricsSource, StoreLabel, WorkerLabels, millis},
+    telemetry,
 };
 use glimpse_registry::{Registry, task::TaskKind};
 use glimpse_workers::{WorkerControl, framework::notes};
@@ -20,7 +22,7 @@ const MAX_PENDING: usize = 10_000;
 
 impl MetricsSource for App {
     fn report(&self, metrics: &Metrics) {
-        let data = &self.data.counters;
+        let (data, syncs) = (&self.data.counters, self.registry.syncs());
         let now = self.registry.clock();
         let unsaved = self.data.cached.unsaved_since().unwrap_or(now);
         let seconds = now.0.saturating_sub(unsaved.0) / 1_000_000;
@@ -40,15 +42,9 @@ impl MetricsSource for App {
             (&metrics.reaper_orphans, data.orphans_reaped.get()),
             (&metrics.reaper_manifests, data.manifests_reaped.get()),
             (&metrics.http_refused_memory, self.memory.refused()),
-            (&metrics.registry_syncs, self.registry.syncs().count()),
-            (
-                &metrics.registry_sync_time,
-                millis(self.registry.syncs().total()),
-            ),
-            (
-                &metrics.log_dropped_lines,
-                glimpse_host::telemetry::dropped_lines(),
-            ),
+            (&metrics.registry_syncs, syncs.count()),
+            (&metrics.registry_sync_time, millis(syncs.total())),
+            (&metrics.log_dropped_lines, telemetry::dropped_lines()),
         ] {
             counter.inner().store(value, Ordering::Relaxed);
         }
@@ -63,27 +59,21 @@ impl MetricsSource for App {
             .map_or(0, |pending| pending.len() as u64);
         let open = view.open_tasks().unwrap_or_default();
         let oldest = open.first().map_or(Duration::ZERO, |task| {
-            let now = self.registry.clock().0;
-            Duration::from_micros(now.saturating_sub(task.created_at.0))
+            Duration::from_micros(now.0.saturating_sub(task.created_at.0))
         });
         drop(view);
         let kinds = [TaskKind::Import, TaskKind::LocationImport];
         let running: usize = kinds.map(|kind| self.data.jobs.running(kind)).iter().sum();
+        let tokens = self.auth.tokens().map_or(0, TokenValidator::remembered);
+        let (uploads, downloads) = (self.upload_slots.running(), self.download_slots.running());
+        let torn_writes = self.torn_writes().map_or(0, |files| files.len() as u64);
+        let clock_behind = clock_lag(&self.registry).as_secs();
         for (gauge, value) in [
             (&metrics.http_held, self.memory.held()),
-            (
-                &metrics.auth_cached_tokens,
-                self.auth.tokens().map_or(0, TokenValidator::remembered) as u64,
-            ),
-            (
-                &metrics.upload_transfers,
-                self.upload_slots.running() as u64,
-            ),
+            (&metrics.auth_cached_tokens, tokens as u64),
+            (&metrics.upload_transfers, uploads as u64),
             (&metrics.upload_open, self.staging.parts.count() as u64),
-            (
-                &metrics.download_transfers,
-                self.download_slots.running() as u64,
-            ),
+            (&metrics.download_transfers, downloads as u64),
             (&metrics.task_running, running as u64),
             (&metrics.task_oldest, oldest.as_secs()),
             (&metrics.registry_term, status.term),
@@ -95,18 +85,9 @@ impl MetricsSource for App {
             (&metrics.registry_voter, u64::from(votes)),
             (&metrics.registry_waiting, status.waiting as u64),
             (&metrics.registry_snapshots, status.snapshots as u64),
-            (
-                &metrics.registry_slowest_sync,
-                millis(self.registry.syncs().slowest()),
-            ),
-            (
-                &metrics.registry_clock_behind,
-                glimpse_host::clock::clock_lag(&self.registry).as_secs(),
-            ),
-            (
-                &metrics.registry_torn_writes,
-                self.torn_writes().map_or(0, |files| files.len() as u64),
-            ),
+            (&metrics.registry_slowest_sync, millis(syncs.slowest())),
+            (&metrics.registry_clock_behind, clock_behind),
+            (&metrics.registry_torn_writes, torn_writes),
             (&metrics.registry_images, images),
             (&metrics.reaper_pending_deletes, pending),
         ] {
@@ -130,9 +111,9 @@ fn observe_stores(metrics: &Metrics, stores: &Stores) {
         let label = StoreLabel {
             store: name.clone(),
         };
-        let (places, taken) = named.reads.usage();
+        let (permits, taken) = named.reads.usage();
         for (family, value) in [
-            (&metrics.store_read_places, places),
+            (&metrics.store_read_places, permits),
             (&metrics.store_reads, taken),
         ] {
             let value = i64::try_from(value).unwrap_or(i64::MAX);

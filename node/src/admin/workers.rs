@@ -15,7 +15,7 @@ use axum::{
 };
 use glimpse_host::{timestamp, values::parse_size};
 use glimpse_http::{
-    admin::{error_response, json as answer},
+    admin::{error_response, json},
     serve::Client,
 };
 use glimpse_registry::{Error, outcome::Rejection};
@@ -26,7 +26,7 @@ use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::Admin;
+use super::{Admin, unavailable};
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
     status_response(&admin, admin.workers.iter())
@@ -45,18 +45,17 @@ pub(super) async fn run_command(
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        return error_response(
-            StatusCode::FORBIDDEN,
-            "workers take orders from their own machine only",
-        );
+        let message = "workers take orders from their own machine only";
+        return error_response(StatusCode::FORBIDDEN, message);
     }
     let Some(worker) = workers_named(&admin, &name).next() else {
         return unknown_worker(&admin);
     };
     let registry = &admin.app.registry;
+    let conflict = |message: &str| error_response(StatusCode::CONFLICT, message);
     let done = match order.as_str() {
         "run" if notes::is_paused(registry, &name) => {
-            return error_response(StatusCode::CONFLICT, "it is paused: resume it first");
+            return conflict("it is paused: resume it first");
         }
         "run" => {
             workers_named(&admin, &name).for_each(|worker| worker.hurry());
@@ -67,14 +66,12 @@ pub(super) async fn run_command(
             Ok(())
         }
         "confirm" => {
-            return error_response(
-                StatusCode::CONFLICT,
+            return conflict(
                 "on this node it waits for no confirmation: `glimpse worker run reaper` on each node has it search now",
             );
         }
         "pause" if !worker.can_pause => {
-            let why = "it cannot be paused: what it has to say cannot wait";
-            return error_response(StatusCode::CONFLICT, why);
+            return conflict("it cannot be paused: what it has to say cannot wait");
         }
         "pause" => notes::set_paused(registry, &name, true).await,
         "resume" => notes::set_paused(registry, &name, false).await,
@@ -82,7 +79,7 @@ pub(super) async fn run_command(
             let query = request.uri().query().unwrap_or_default().to_owned();
             // Catch up first, so that a setting made through another node is not overwritten.
             if let Err(error) = registry.read().await {
-                return error_response(StatusCode::SERVICE_UNAVAILABLE, error);
+                return unavailable(error);
             }
             match apply_settings_query(notes::settings(registry, &name), &query, worker) {
                 Ok(settings) => notes::set_settings(registry, &name, &settings).await,
@@ -90,10 +87,8 @@ pub(super) async fn run_command(
             }
         }
         _ => {
-            return error_response(
-                StatusCode::NOT_FOUND,
-                "the orders are run, pause, resume, set and confirm",
-            );
+            let message = "the orders are run, pause, resume, set and confirm";
+            return error_response(StatusCode::NOT_FOUND, message);
         }
     };
     match done {
@@ -101,11 +96,10 @@ pub(super) async fn run_command(
             tracing::info!(worker = name, order, "a worker was given an order");
             status_response(&admin, workers_named(&admin, &name))
         }
-        Err(Error::Rejected(Rejection::NodeTooOld)) => error_response(
-            StatusCode::CONFLICT,
-            "not before all nodes of the cluster are updated",
-        ),
-        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        Err(Error::Rejected(Rejection::NodeTooOld)) => {
+            conflict("not before all nodes of the cluster are updated")
+        }
+        Err(error) => unavailable(error),
     }
 }
 
@@ -121,7 +115,7 @@ fn apply_settings_query(
         ("window", worker.can_pause),
         ("dry_run", worker.can_dry_run),
     ];
-    let heeded = Vec::from_iter(keys.iter().filter(|(_, is)| *is).map(|(key, _)| *key));
+    let supported = Vec::from_iter(keys.iter().filter(|(_, is)| *is).map(|(key, _)| *key));
     // This is not form encoding: `glimpse worker set` also escapes the `=`, and `+` is not a space.
     for pair in query.split('&') {
         let pair = percent_decode_str(pair).decode_utf8_lossy();
@@ -129,33 +123,30 @@ fn apply_settings_query(
             .split_once('=')
             .ok_or_else(|| format!("{pair:?} is not key=value"))?;
         let value = Some(value).filter(|value| !value.is_empty());
-        let wrong = |why: String| format!("{key}: {why}");
-        match heeded.iter().copied().find(|heeded| *heeded == key) {
-            Some("rate") => settings.rate = value.map(parse_size).transpose().map_err(wrong)?,
+        let invalid = |why: String| format!("{key}: {why}");
+        match supported.iter().copied().find(|name| *name == key) {
+            Some("rate") => settings.rate = value.map(parse_size).transpose().map_err(invalid)?,
             Some("items_per_second") => {
                 let count = value.map(str::parse).transpose();
-                settings.items_per_second = count.map_err(|_| wrong("no whole number".into()))?;
+                settings.items_per_second = count.map_err(|_| invalid("no whole number".into()))?;
             }
             Some("window") => {
                 let window = value.map(|value| value.to_owned().try_into());
-                settings.window = window.transpose().map_err(wrong)?;
+                settings.window = window.transpose().map_err(invalid)?;
             }
             Some("dry_run") => {
                 let is_dry = value.unwrap_or("false").parse();
-                settings.dry_run = is_dry.map_err(|_| wrong("neither true nor false".into()))?;
+                settings.dry_run = is_dry.map_err(|_| invalid("neither true nor false".into()))?;
             }
             _ if key == "dry_run" && worker.name == Importer::NAME => {
                 let why = "the importer has none: it only carries out the orders of clients, who wait for them. \
                            `glimpse task list` shows those, and a pause holds them back";
-                return Err(wrong(why.into()));
+                return Err(invalid(why.into()));
             }
-            _ if heeded.is_empty() => return Err(format!("{} has no settings", worker.name)),
+            _ if supported.is_empty() => return Err(format!("{} has no settings", worker.name)),
             _ => {
-                return Err(wrong(format!(
-                    "{} heeds only {}",
-                    worker.name,
-                    heeded.join(", ")
-                )));
+                let keys = supported.join(", ");
+                return Err(invalid(format!("{} heeds only {keys}", worker.name)));
             }
         }
     }
@@ -200,22 +191,22 @@ fn status_response<'a>(
     workers: impl Iterator<Item = &'a Arc<WorkerControl>>,
 ) -> Response {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
-    let told = workers.map(|worker| {
+    let entries = workers.map(|worker| {
         let (status, set) = (worker.status(), notes::settings(registry, worker.name));
         let pace = worker.pace.with(&set);
-        let mut told = json!(status);
-        told["report"]["backlog_age_seconds"] = json!(status.report.backlog_age(now).as_secs());
-        told["window_opens"] = json!(pace.window.opens(now).map(timestamp::text));
-        told["pace"] = json!(pace);
-        told["configured_pace"] = json!(worker.pace);
-        told["dry_run"] = json!(set.dry_run);
-        told["can_pause"] = json!(worker.can_pause);
-        told["name"] = json!(worker.name);
-        told["store"] = json!(worker.store);
-        told["paused"] = json!(notes::is_paused(registry, worker.name));
-        told
+        let mut entry = json!(status);
+        entry["report"]["backlog_age_seconds"] = json!(status.report.backlog_age(now).as_secs());
+        entry["window_opens"] = json!(pace.window.opens(now).map(timestamp::text));
+        entry["pace"] = json!(pace);
+        entry["configured_pace"] = json!(worker.pace);
+        entry["dry_run"] = json!(set.dry_run);
+        entry["can_pause"] = json!(worker.can_pause);
+        entry["name"] = json!(worker.name);
+        entry["store"] = json!(worker.store);
+        entry["paused"] = json!(notes::is_paused(registry, worker.name));
+        entry
     });
-    answer(StatusCode::OK, &Value::from_iter(told))
+    json(StatusCode::OK, &Value::from_iter(entries))
 }
 
 #[cfg(test)]

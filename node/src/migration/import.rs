@@ -62,16 +62,16 @@ pub(crate) struct Imported {
 pub(crate) async fn run(
     config: &Config,
     from: &glimpse_sql::Config,
-    wishes: ImportOptions,
+    options: ImportOptions,
 ) -> Result<Imported> {
     let (begun, mut done) = (Instant::now(), Imported::default());
-    let (data_dir, mut kept) = prepare(config, from).await?;
+    let (data_dir, mut state) = prepare(config, from).await?;
     // Use only part of the cache budget. The disk never keeps up with an import, so the buffer of unwritten changes is
     // always full.
-    let (name, memory) = (kept.name.to_string(), config.registry.table_cache / 3 * 2);
+    let (name, memory) = (state.name.to_string(), config.registry.table_cache / 3 * 2);
     let raft_id = data_dir.identity().raft_id;
     // Detect problems that would prevent the node from starting before the cut-over, not after it.
-    let myself = Cluster::open(config, &data_dir)?
+    let own_record = Cluster::open(config, &data_dir)?
         .as_ref()
         .and_then(membership_controller::own_record);
     let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
@@ -96,14 +96,14 @@ pub(crate) async fn run(
     import.catch_up().await?;
     done.times.push(("copying", begun.elapsed()));
     done.flaws = import.flaws()?;
-    if !kept.is_compared {
+    if !state.is_compared {
         let (begun, [differences, flaws]) = (Instant::now(), import.compare().await?);
         fail_on_findings(
             differences,
             "the copy is not as the rows; nothing was closed",
         )?;
-        kept.is_compared = true;
-        DataDir::keep_import(data_dir.root(), &kept)?;
+        state.is_compared = true;
+        DataDir::keep_import(data_dir.root(), &state)?;
         import.catch_up().await?;
         done.flaws = flaws;
         done.times.push(("comparing", begun.elapsed()));
@@ -111,19 +111,19 @@ pub(crate) async fn run(
     let unreached = unreachable_stores(config, &import.view())?;
     done.flaws.extend(unreached.clone());
     done.counts = import.counts()?;
-    if myself.is_none() && import.view().cluster()?.live().next().is_some() {
+    if own_record.is_none() && import.view().cluster()?.live().next().is_some() {
         let why = "the nodes on this database know each other: this one needs node.name and cluster.listen to reach them";
         return Err(Error::Refused(why.to_owned()));
     }
-    if !wishes.cut_over && !has_closed {
+    if !options.cut_over && !has_closed {
         return Ok(done);
     }
-    if !wishes.accept_flaws && !has_closed {
+    if !options.accept_flaws && !has_closed {
         let advice = "the new registry would not serve these as they are: put them right, or say --accept-flaws";
         fail_on_findings([import.flaws()?, unreached].concat(), advice)?;
     }
-    if let Some(myself) = myself.filter(|_| !has_closed) {
-        import.introduce(myself).await?;
+    if let Some(own_record) = own_record.filter(|_| !has_closed) {
+        import.introduce(own_record).await?;
     }
     let why = format!(
         "the registry has moved from the database to node {:?}: make this one replicated, and have it join that (docs/migrate.md)",
@@ -146,20 +146,16 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
     let images = view.images_from(0, config.registry.page)?;
     let mut is_found = BTreeMap::new();
     for location in images.iter().flat_map(|image| &image.locations) {
-        let Some(path) = location
-            .url
-            .strip_prefix("file://")
-            .filter(|_| location.holder().is_none())
-        else {
+        let (Some(path), None) = (location.url.strip_prefix("file://"), location.holder()) else {
             continue;
         };
         let name = Path::new(path).file_name().unwrap_or_default();
-        let is_its =
+        let is_candidate =
             |store: &&StoreConfig| location.store.is_empty() || store.name == location.store;
         let mut places = config
             .stores
             .iter()
-            .filter(is_its)
+            .filter(is_candidate)
             .flat_map(StoreConfig::places);
         *is_found.entry(&location.store).or_insert(false) |=
             places.any(|(place, _)| place.join(name).exists());
@@ -181,11 +177,12 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             root.display()
         ))
     };
-    let there = DataDir::look(root)?
+    let existing = DataDir::look(root)?
         .map(|_| DataDir::open(root, now))
         .transpose()?;
-    let kept: Option<ImportState> = there.as_ref().map(DataDir::import).transpose()?.flatten();
-    if kept.is_none() && there.as_ref().is_some_and(DataDir::has_registry) {
+    let state = existing.as_ref().map(DataDir::import::<ImportState>);
+    let state = state.transpose()?.flatten();
+    if state.is_none() && existing.as_ref().is_some_and(DataDir::has_registry) {
         return Err(refused(
             "a replicated registry already; if that is of an import, it has ended. For another one",
         ));
@@ -193,9 +190,8 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     glimpse_sql::require_glance(from).await?;
     glimpse_sql::migrate(from, false).await?;
     let cluster_id = glimpse_sql::identify(from).await?;
-    if there
-        .as_ref()
-        .is_some_and(|it| it.identity().cluster_id != cluster_id)
+    if let Some(data_dir) = &existing
+        && data_dir.identity().cluster_id != cluster_id
     {
         return Err(refused("another cluster than that of this database"));
     }
@@ -208,18 +204,16 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             owner.claimable(place, false)?;
         }
     }
-    let kept = kept.unwrap_or_else(|| ImportState {
+    let state = state.unwrap_or_else(|| ImportState {
         name: rand::random(),
         is_compared: false,
     });
-    DataDir::keep_import(root, &kept)?;
-    match there {
-        Some(data_dir) => Ok((data_dir, kept)),
-        None => Ok((
-            DataDir::open_as(root, now, Some(InitialIdentity::in_cluster(cluster_id)))?,
-            kept,
-        )),
-    }
+    DataDir::keep_import(root, &state)?;
+    let data_dir = match existing {
+        Some(data_dir) => data_dir,
+        None => DataDir::open_as(root, now, Some(InitialIdentity::in_cluster(cluster_id)))?,
+    };
+    Ok((data_dir, state))
 }
 
 /// Waits until no import into the data directory is in progress.

@@ -11,7 +11,7 @@ pub(crate) mod socket;
 use std::{io, os::unix::fs::PermissionsExt as _, path::PathBuf};
 
 use glimpse_config::Config;
-use glimpse_host::data_dir::DataDirError;
+use glimpse_host::{data_dir::DataDirError, terminal::escape_inline};
 use glimpse_registry::{OpenError, mirror::Mirror};
 use glimpse_replication::Fault;
 use glimpse_sql::Finding;
@@ -50,14 +50,9 @@ impl Error {
         let Self::Findings(findings, _) = self else {
             return self.to_string();
         };
-        let lines = findings.iter().map(|it| {
-            format!(
-                "\n{}: {}",
-                it.subject,
-                glimpse_host::terminal::escape_inline(&it.wrong)
-            )
-        });
-        format!("{self}{}", lines.collect::<String>())
+        let line =
+            |finding: &Finding| format!("\n{}: {}", finding.subject, escape_inline(&finding.wrong));
+        format!("{self}{}", findings.iter().map(line).collect::<String>())
     }
 }
 

@@ -35,9 +35,9 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use super::{Error, Result, ScratchDir};
 use crate::app::App;
 
-/// Maximum number of concurrent connections. The next constant limits the size of a request. Neither is configurable,
-/// because only the operator can connect.
+/// Maximum number of concurrent connections. It is not configurable, because only the operator can connect.
 const MAX_CONNECTIONS: usize = 4;
+/// Maximum size of a request line.
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
@@ -93,20 +93,17 @@ pub(crate) fn serve(app: Arc<App>, cluster_id: String) -> impl Future<Output = (
 }
 
 async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: String) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
-        let Ok(stream) = listener
-            .accept()
-            .await
-            .and_then(|(stream, _)| stream.into_std())
-        else {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        let accepted = listener.accept().await;
+        let Ok(stream) = accepted.and_then(|(stream, _)| stream.into_std()) else {
             tokio::time::sleep(app.config.registry.tick).await;
             continue;
         };
         if check_peer_user(&stream, &app.config.node.data_dir).is_err() {
             continue;
         }
-        let mut caller = SocketSession {
+        let mut session = SocketSession {
             app: Arc::clone(&app),
             cluster_id: cluster_id.clone(),
             runtime: Handle::current(),
@@ -114,7 +111,7 @@ async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: S
         };
         // Use a plain thread, because the runtime would wait for its own threads at shutdown.
         let thread = std::thread::Builder::new().name("registry-socket".to_owned());
-        drop(thread.spawn(move || drop((caller.serve_connection(&stream), place))));
+        drop(thread.spawn(move || drop((session.serve_connection(&stream), permit))));
     }
 }
 
@@ -130,31 +127,28 @@ impl SocketSession {
         stream.set_nonblocking(false)?;
         // Time out a client that stops reading a snapshot, because it pins an old version of the tables.
         stream.set_write_timeout(Some(self.app.config.workers.registry_auditor.max_hold))?;
-        let mut questions = BufReader::new(stream);
+        let mut requests = BufReader::new(stream);
         loop {
             let mut line = String::new();
-            (&mut questions)
+            (&mut requests)
                 .take(MAX_REQUEST_BYTES)
                 .read_line(&mut line)?;
-            let answer = self.handle_request(serde_json::from_str(&line)?);
-            let is_well = answer.is_ok();
-            let (bytes, view) = answer.unwrap_or_else(|error| (error.to_string().into(), None));
+            let response = self.handle_request(serde_json::from_str(&line)?);
+            let is_ok = response.is_ok();
+            let (bytes, view) = response.unwrap_or_else(|error| (error.to_string().into(), None));
             let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-            stream
-                .write_all(&[&[u8::from(is_well)][..], &length.to_le_bytes(), &bytes].concat())?;
+            stream.write_all(&[&[u8::from(is_ok)][..], &length.to_le_bytes(), &bytes].concat())?;
             if let Some(view) = view {
-                io::copy(
-                    &mut BufReader::with_capacity(1 << 20, view.read()?),
-                    &mut stream,
-                )?;
+                let mut snapshot = BufReader::with_capacity(1 << 20, view.read()?);
+                io::copy(&mut snapshot, &mut stream)?;
             }
         }
     }
 
-    fn handle_request(&mut self, question: SocketRequest) -> Result<(Vec<u8>, Option<View>)> {
+    fn handle_request(&mut self, request: SocketRequest) -> Result<(Vec<u8>, Option<View>)> {
         let (registry, config) = (&self.app.registry, &self.app.config.registry);
         let refused = |why: &str| Error::Refused(why.to_owned());
-        match question {
+        match request {
             SocketRequest::Snapshot => {
                 let view = self.runtime.block_on(registry.read_last())?;
                 return Ok((self.cluster_id.clone().into(), Some(view)));
@@ -166,10 +160,9 @@ impl SocketSession {
                     Some(follower.ok_or_else(|| refused("another export is under way"))?);
             }
             SocketRequest::Changes => {
-                let follower = self
-                    .follower
-                    .as_ref()
-                    .ok_or_else(|| refused("nobody follows"))?;
+                let Some(follower) = &self.follower else {
+                    return Err(refused("nobody follows"));
+                };
                 let records = follower.next(config.page).map_err(|cause| {
                     refused(&format!(
                         "{cause} (registry.history): run this again, which has less to do"
@@ -193,9 +186,8 @@ impl Client {
     /// Connects to the node that is running on `data_dir`. `timeout` applies to each read from the node.
     pub(crate) fn connect(data_dir: &Path, timeout: Duration) -> Result<Self> {
         let connect = || {
-            let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(fs::read(
-                data_dir.join(SOCKET),
-            )?)?)?;
+            let address = SocketAddr::from_abstract_name(fs::read(data_dir.join(SOCKET))?)?;
+            let stream = UnixStream::connect_addr(&address)?;
             check_peer_user(&stream, data_dir)?;
             stream.set_read_timeout(Some(timeout))?;
             Ok(Self(BufReader::new(stream)))
@@ -208,19 +200,18 @@ impl Client {
         })
     }
 
-    fn send_request(&mut self, question: &SocketRequest) -> Result<Vec<u8>> {
-        let mut ask = || {
-            self.0
-                .get_mut()
-                .write_all(format!("{}\n", serde_json::to_string(question)?).as_bytes())?;
+    fn send_request(&mut self, request: &SocketRequest) -> Result<Vec<u8>> {
+        let mut exchange = || {
+            let line = serde_json::to_string(request)? + "\n";
+            self.0.get_mut().write_all(line.as_bytes())?;
             let mut head = [0; 5];
             self.0.read_exact(&mut head)?;
-            let [is_well, length @ ..] = head;
+            let [is_ok, length @ ..] = head;
             let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
             self.0.read_exact(&mut bytes)?;
-            io::Result::Ok((is_well == 1, bytes))
+            io::Result::Ok((is_ok == 1, bytes))
         };
-        match ask() {
+        match exchange() {
             Ok((true, bytes)) => Ok(bytes),
             Ok((false, why)) => Err(Error::Refused(format!(
                 "the node says: {}",
@@ -249,9 +240,8 @@ impl Client {
 
     /// Fetches the next batch of recorded changes.
     pub(super) fn changes(&mut self) -> Result<Records> {
-        Ok(Records::decode(
-            &self.send_request(&SocketRequest::Changes)?,
-        )?)
+        let bytes = self.send_request(&SocketRequest::Changes)?;
+        Ok(Records::decode(&bytes)?)
     }
 
     /// Closes the node's registry with the reason `why`, or reopens it. See [`glimpse_registry::Registry::set_closed`].

@@ -39,7 +39,7 @@ pub(super) fn build(
     metrics: Arc<Metrics>,
     clock: SystemClock,
     certificate: Option<Arc<Certificate>>,
-    (home, data_dir): (&MetadataBackend, &DataDir),
+    (backend, data_dir): (&MetadataBackend, &DataDir),
     cluster: Option<&Arc<Cluster>>,
     opened: Option<Registry>,
 ) -> Result<Arc<App>, StartError> {
@@ -66,7 +66,7 @@ pub(super) fn build(
             })
         });
         let registry = timed("the registry: tables and replay of the log", || {
-            opened.map_or_else(|| home.open(&config, data_dir, cluster, clock), Ok)
+            opened.map_or_else(|| backend.open(&config, data_dir, cluster, clock), Ok)
         });
         (cache.join(), registry)
     });
@@ -78,10 +78,7 @@ pub(super) fn build(
     stores.attach(&registry);
     registry_slot.get_or_init(|| registry.clone());
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
-    let key_manager = KeyManager::new(
-        &config.key_manager,
-        auth.tokens().map(TokenValidator::keystone),
-    );
+    let key_manager = KeyManager::new(&config.key_manager, auth_client);
     let plane = DataPlane {
         outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
         upload_slots: Slots::for_uploads(&config),

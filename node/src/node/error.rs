@@ -82,17 +82,11 @@ pub enum StartError {
 }
 
 impl From<ListenError> for StartError {
-    fn from(
-        ListenError {
-            key,
-            address,
-            cause,
-        }: ListenError,
-    ) -> Self {
+    fn from(error: ListenError) -> Self {
         Self::Listen {
-            key,
-            address,
-            cause,
+            key: error.key,
+            address: error.address,
+            cause: error.cause,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use glimpse_config::Config;
 use glimpse_host::telemetry;
 use glimpse_http::serve::open_files;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     Node,
@@ -24,28 +24,21 @@ pub async fn serve(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
     open_files::fit_connection_limits(&mut config);
-    let (first, told) = tokio::sync::oneshot::channel();
+    let stop = CancellationToken::new();
+    let on_signal = stop.clone();
     tokio::spawn(async move {
-        let mut first = Some(first);
         loop {
             tokio::select! {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
-            match first.take() {
-                Some(first) => {
-                    let _ = first.send(());
-                }
-                None => {
-                    tracing::error!("told again: ending at once");
-                    log.flush(Duration::from_secs(1));
-                    std::process::exit(1);
-                }
+            if on_signal.is_cancelled() {
+                tracing::error!("told again: ending at once");
+                log.flush(Duration::from_secs(1));
+                std::process::exit(1);
             }
+            on_signal.cancel();
         }
-    });
-    let mut told = std::pin::pin!(async {
-        let _ = told.await;
     });
     if config.edge.is_on() {
         let edge = glimpse_edge::RunningEdge::start(config)
@@ -58,17 +51,15 @@ pub async fn serve(
             }
         }));
         let part = "the cache";
-        return Ok(edge
-            .run(told)
-            .await
-            .map_err(|cause| RunError::Stop { part, cause })?);
+        let stopped = edge.run(stop.cancelled()).await;
+        return Ok(stopped.map_err(|cause| RunError::Stop { part, cause })?);
     }
     tokio::select! {
         biased;
         () = migration::import::wait_for_import(&config) => {}
-        () = &mut told => return Ok(()),
+        () = stop.cancelled() => return Ok(()),
     }
-    let node = match Node::start_unless(config, &mut told).await {
+    let node = match Node::start_unless(config, stop.cancelled()).await {
         Err(StartError::Stopped) => return Ok(()),
         started => {
             started.inspect_err(|cause| tracing::error!(%cause, "the node does not start"))?
@@ -82,8 +73,7 @@ pub async fn serve(
             drop(tokio::task::spawn_blocking(move || reload::reload(&app)).await);
         }
     });
-    let ended = node.run(told).await;
+    let ended = node.run(stop.cancelled()).await;
     hangups.abort();
-    ended?;
-    Ok(())
+    Ok(ended?)
 }

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use super::error::DataDirError;
+use super::error::{DataDirError, damaged};
 
 const PREFIX: &str = "# crc32 ";
 
@@ -20,8 +20,6 @@ pub(super) fn verify(path: &Path, text: &str) -> Result<(), DataDirError> {
     if !text.starts_with(PREFIX) || prepend(rest) == text {
         return Ok(());
     }
-    Err(DataDirError::Damaged {
-        path: path.to_owned(),
-        cause: "it does not match the checksum in its first line (after a deliberate edit, delete that line)".to_owned(),
-    })
+    let cause = "it does not match the checksum in its first line (after a deliberate edit, delete that line)";
+    Err(damaged(path, cause))
 }

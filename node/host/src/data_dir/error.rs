@@ -86,3 +86,10 @@ pub(super) fn path_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError 
     let path = path.to_owned();
     move |cause| DataDirError::Io { path, cause }
 }
+
+pub(super) fn damaged(path: &Path, cause: impl ToString) -> DataDirError {
+    DataDirError::Damaged {
+        path: path.to_owned(),
+        cause: cause.to_string(),
+    }
+}

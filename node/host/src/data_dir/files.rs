@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     checksum,
-    error::{DataDirError, path_error},
+    error::{DataDirError, damaged, path_error},
 };
 
 /// The open flag that prevents writing through a symbolic link, which could point anywhere.
@@ -36,20 +36,18 @@ pub(super) fn read<T: DeserializeOwned>(
     let Some(text) = read_text(&path)? else {
         return Ok(None);
     };
-    let read = toml::from_str(&text).map_err(|cause| DataDirError::Damaged {
-        path: path.clone(),
-        cause: cause.message().to_owned(),
-    })?;
+    let value = parse(&path, &text)?;
     checksum::verify(&path, &text)?;
-    Ok(Some(read))
+    Ok(Some(value))
+}
+
+pub(super) fn parse<T: DeserializeOwned>(path: &Path, text: &str) -> Result<T, DataDirError> {
+    toml::from_str(text).map_err(|cause| damaged(path, cause.message()))
 }
 
 /// Writes a checksummed TOML file in the data directory, atomically and durably.
 pub(super) fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
-    let text = toml::to_string(value).map_err(|cause| DataDirError::Damaged {
-        path: root.join(name),
-        cause: cause.to_string(),
-    })?;
+    let text = toml::to_string(value).map_err(|cause| damaged(&root.join(name), cause))?;
     replace(root, name, &checksum::prepend(&text))
 }
 

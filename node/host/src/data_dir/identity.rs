@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     checksum,
-    error::{DataDirError, path_error},
-    files::read_text,
+    error::{DataDirError, damaged, path_error},
+    files::{parse, read_text},
 };
 
 /// The version of the directory layout that this build reads and writes.
@@ -72,20 +72,13 @@ impl InitialIdentity {
 
     /// Creates the IDs for the first node of a new cluster.
     pub fn of_new_cluster() -> Self {
-        Self::in_cluster(uuid::Uuid::from_bytes(random_uuid()).to_string())
+        Self::in_cluster(uuid::Uuid::new_v4().to_string())
     }
 }
 
 /// Generates a random non-zero Raft ID below 2^53, so that JSON parsers that use doubles preserve it.
 pub fn new_raft_id() -> u64 {
     rand::random_range(1..1 << 53)
-}
-
-/// Generates a version 4 UUID.
-fn random_uuid() -> [u8; 16] {
-    *uuid::Builder::from_random_bytes(rand::random())
-        .as_uuid()
-        .as_bytes()
 }
 
 /// Reads and validates `FORMAT`. Returns `None` if the file is missing.
@@ -101,12 +94,8 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
     let Some(text) = read_text(&path)? else {
         return Ok(None);
     };
-    let damaged = |cause: &toml::de::Error| DataDirError::Damaged {
-        path: path.clone(),
-        cause: cause.message().to_owned(),
-    };
     // Check the versions first, because other versions may structure the rest differently.
-    let found: Versions = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
+    let found: Versions = parse(&path, &text)?;
     let log = root.join("registry/log");
     let in_log = glimpse_replication::found_log_format(&log).map_err(path_error(&log))?;
     let unknown = unknown_formats(found.version, found.formats, in_log);
@@ -116,21 +105,14 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
             unknown,
         });
     }
-    let identity: Identity = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
+    let identity: Identity = parse(&path, &text)?;
     if identity.raft_id == 0 {
-        return Err(DataDirError::Damaged {
-            path,
-            cause: "raft_id is 0".to_owned(),
-        });
+        return Err(damaged(&path, "raft_id is 0"));
     }
-    if let Some(missing) = formats()
-        .keys()
-        .find(|name| !identity.formats.contains_key(*name))
-    {
-        return Err(DataDirError::Damaged {
-            path,
-            cause: format!("the version of {missing} is missing"),
-        });
+    for name in formats().keys() {
+        if !identity.formats.contains_key(name) {
+            return Err(damaged(&path, format!("the version of {name} is missing")));
+        }
     }
     checksum::verify(&path, &text)?;
     Ok(Some(identity))

@@ -47,11 +47,14 @@ impl Metrics {
 
     /// Copies the kernel's statistics for this process into the metrics. Reads files under `/proc`.
     pub fn observe_process(&self, overload: &OverloadDetector) {
-        let process = ProcessStats::read();
+        // Values that Linux does not provide are zero.
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let bytes = |name| status_bytes(&status, name).unwrap_or(0);
+        let open_files = std::fs::read_dir("/proc/self/fd").map_or(0, |fds| fds.count() as u64);
         for (gauge, value) in [
-            (&self.process_resident, process.resident),
-            (&self.process_anonymous, process.anonymous),
-            (&self.process_open_files, process.open_files),
+            (&self.process_resident, bytes("VmRSS:")),
+            (&self.process_anonymous, bytes("RssAnon:")),
+            (&self.process_open_files, open_files),
             (&self.process_lateness, millis(overload.scheduling_delay())),
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -64,28 +67,9 @@ impl Metrics {
     }
 }
 
-/// Resource usage of this process according to Linux. Unavailable values are zero.
-#[derive(Default)]
-struct ProcessStats {
-    resident: u64,
-    anonymous: u64,
-    open_files: u64,
-}
-
-impl ProcessStats {
-    fn read() -> Self {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let bytes = |name: &str| {
-            let kib = status
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-                .and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
-            kib.unwrap_or(0) << 10
-        };
-        Self {
-            resident: bytes("VmRSS:"),
-            anonymous: bytes("RssAnon:"),
-            open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |fds| fds.count() as u64),
-        }
-    }
+/// Returns the size in the line of `/proc/self/status` that begins with `name`.
+fn status_bytes(status: &str, name: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+    let kib: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
+    Some(kib << 10)
 }

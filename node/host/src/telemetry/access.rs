@@ -63,12 +63,12 @@ pub fn access_log() -> &'static AccessLog {
 
 /// Installs the process's access log. Later calls have no effect.
 pub(super) fn set(shared: Arc<SharedLog>, human: bool, on: bool) {
-    let on = AtomicBool::new(on);
-    let _: Result<(), AccessLog> = LOG.set(AccessLog(Some(AccessSink {
+    let sink = AccessSink {
         shared,
         human,
-        enabled: on,
-    })));
+        enabled: AtomicBool::new(on),
+    };
+    let _: Result<(), AccessLog> = LOG.set(AccessLog(Some(sink)));
 }
 
 impl AccessLog {

@@ -14,7 +14,7 @@ use glimpse_host::values::Secret;
 use glimpse_tls::Trust;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{
     dns::{Dns, FilteredResolver, SystemDns},
@@ -100,20 +100,13 @@ impl Outbound {
     /// Checks whether the filter currently allows a URL. A later fetch repeats the check.
     pub async fn check(&self, url: &str) -> Result<(), UrlRejected> {
         let url = self.filter.url(url)?;
-        let host = url.host_str().unwrap_or_default();
         // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
         // resolves.
-        if !self.proxy(url.scheme()).is_empty()
-            || host.starts_with('[')
-            || host.parse::<std::net::Ipv4Addr>().is_ok()
-        {
+        let Some(host) = url.domain().filter(|_| self.proxy(url.scheme()).is_empty()) else {
             return Ok(());
-        }
-        let looked = timeout_at(
-            Instant::now() + self.config.connect_timeout,
-            self.dns.lookup(host),
-        );
-        let Ok(Ok(found)) = looked.await else {
+        };
+        let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
+        let Ok(Ok(found)) = lookup.await else {
             return Err(UrlRejected("the host is not found"));
         };
         self.filter.addresses(host, &found).map(drop)
@@ -136,9 +129,9 @@ impl Outbound {
         check_status(&response)?;
         let headers = response.headers();
         let size = length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
-        let gives_parts = headers.get(header::ACCEPT_RANGES);
-        let gives_parts = gives_parts.is_some_and(|unit| unit.as_bytes() == b"bytes");
-        let validator = validator(headers).filter(|_| gives_parts);
+        let accepts_ranges = headers.get(header::ACCEPT_RANGES);
+        let accepts_ranges = accepts_ranges.is_some_and(|unit| unit.as_bytes() == b"bytes");
+        let validator = validator(headers).filter(|_| accepts_ranges);
         let text = |value: HeaderValue| value.to_str().ok().map(str::to_owned);
         Ok((size, validator.and_then(text)))
     }
@@ -162,12 +155,8 @@ impl Outbound {
     /// Starts fetching the source of an import. No client waits for an import, so this retries more persistently than
     /// [`Self::get`]: it honors `Retry-After`, resumes for as long as it makes progress, and can start over.
     pub async fn download(self: &Arc<Self>, url: &str, cap: u64) -> Result<Fetch, FetchError> {
-        Fetch::open(
-            self.import_source(url, HeaderMap::new(), RedirectPolicy::All),
-            None,
-            cap,
-        )
-        .await
+        let source = self.import_source(url, HeaderMap::new(), RedirectPolicy::All);
+        Fetch::open(source, None, cap).await
     }
 
     /// Starts fetching a source that requires a token. Redirects are not followed, because they could send the token to
@@ -181,12 +170,8 @@ impl Outbound {
         let mut token = token.clone();
         token.set_sensitive(true);
         let headers = HeaderMap::from_iter([(HeaderName::from_static("x-auth-token"), token)]);
-        Fetch::open(
-            self.import_source(url, headers, RedirectPolicy::Never),
-            None,
-            cap,
-        )
-        .await
+        let source = self.import_source(url, headers, RedirectPolicy::Never);
+        Fetch::open(source, None, cap).await
     }
 
     fn import_source(
@@ -232,14 +217,15 @@ impl Outbound {
                 .request(method.clone(), url.clone())
                 .headers(headers.clone())
                 .send();
-            let answered = Instant::now() + self.config.connect_timeout + self.config.idle_timeout;
-            let response = match timeout_at(deadline.min(answered), request).await {
+            let response_deadline =
+                Instant::now() + self.config.connect_timeout + self.config.idle_timeout;
+            let response = match timeout_at(deadline.min(response_deadline), request).await {
                 Ok(Ok(response)) => response,
                 Ok(Err(error)) => return Err(FetchError::no_response(error)),
                 Err(_) => return Err(FetchError::Unreachable("no answer in time".to_owned())),
             };
-            let longest = self.config.max_retry_after;
-            self.retry_after.record(&url, &response, longest);
+            let max_delay = self.config.max_retry_after;
+            self.retry_after.record(&url, &response, max_delay);
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);
@@ -270,13 +256,10 @@ impl Outbound {
         // Pass an absolute target to the filter exactly as written, so that its spelling is checked. A relative target
         // must stay on the same host.
         let first = to.split(['/', '?', '#']).next().unwrap_or_default();
-        if first.ends_with(':') || to.starts_with("//") {
-            let whole = if to.starts_with("//") {
-                format!("{}:{to}", url.scheme())
-            } else {
-                to.to_owned()
-            };
-            return Ok(self.filter.url(&whole)?);
+        if to.starts_with("//") {
+            return Ok(self.filter.url(&format!("{}:{to}", url.scheme()))?);
+        } else if first.ends_with(':') {
+            return Ok(self.filter.url(to)?);
         }
         let joined = url.join(to).map_err(|_| FetchError::Redirects)?;
         if joined.host_str() != url.host_str() {
@@ -394,11 +377,8 @@ pub(super) fn check_status(response: &Response) -> Result<(), FetchError> {
 
 /// Returns the value of `Content-Length`.
 pub(super) fn length(headers: &HeaderMap) -> Option<u64> {
-    number(headers, &header::CONTENT_LENGTH)
-}
-
-fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
-    headers.get(name)?.to_str().ok()?.trim().parse().ok()
+    let text = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
+    text.trim().parse().ok()
 }
 
 /// Returns the `ETag` if it is strong, otherwise `Last-Modified`.

@@ -31,11 +31,11 @@ static LOOKUPS: Semaphore = Semaphore::const_new(32);
 impl Dns for SystemDns {
     async fn lookup(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         let name = name.to_owned();
-        let place = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+        let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
         // Use a separate task so that the permit is held for as long as the thread is busy, even if the caller is
         // cancelled.
         let lookup = tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             let found = tokio::net::lookup_host((name, 0)).await?;
             Ok(found.map(|address| address.ip()).collect())
         });

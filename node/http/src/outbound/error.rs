@@ -1,6 +1,6 @@
 //! Errors of outbound fetches. Each has a message that is safe to show to a client, and a detailed cause for the log.
 
-use std::error::Error as _;
+use std::{error::Error, iter::successors};
 
 use super::filter::UrlRejected;
 
@@ -53,23 +53,18 @@ impl FetchError {
 
     /// Creates the error for a request that got no response.
     pub(super) fn no_response(error: reqwest::Error) -> Self {
-        if let Some(refused) = find_rejection(&error) {
-            return Self::Refused(refused);
+        // The filter's rejection is among the causes if it rejected the host's addresses.
+        let rejection =
+            causes(&error).find_map(|cause| cause.downcast_ref::<UrlRejected>().copied());
+        match rejection {
+            Some(rejection) => Self::Refused(rejection),
+            None => Self::Unreachable(format_request_error(error)),
         }
-        Self::Unreachable(format_request_error(error))
     }
 }
 
-/// Finds the filter's rejection among an error's causes. It is there if the filter rejected the host's addresses.
-fn find_rejection(error: &reqwest::Error) -> Option<UrlRejected> {
-    let mut source = error.source();
-    while let Some(error) = source {
-        if let Some(refused) = error.downcast_ref::<UrlRejected>() {
-            return Some(*refused);
-        }
-        source = error.source();
-    }
-    None
+fn causes(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    successors(error.source(), |&cause| cause.source())
 }
 
 /// Formats a request error and its causes, without the URL.
@@ -78,13 +73,6 @@ pub fn format_request_error(error: reqwest::Error) -> String {
 }
 
 /// Formats an error and its chain of causes on one line.
-pub fn format_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
+pub fn format_causes(error: &dyn Error) -> String {
+    causes(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -60,8 +60,8 @@ impl FetchSource {
     /// Returns how long an import should wait because of `Retry-After`, or `None` if the header is absent or this is
     /// not an import.
     fn requested_wait(&self, response: &Response) -> Option<Duration> {
-        let asked = retry_after(response).filter(|_| self.is_import)?;
-        Some(asked.min(self.outbound.max_import_wait()))
+        let delay = retry_after(response).filter(|_| self.is_import)?;
+        Some(delay.min(self.outbound.max_import_wait()))
     }
 }
 
@@ -76,7 +76,7 @@ pub struct Fetch {
     offset: u64,
     /// Offset at which to stop, or `None` to read until the response body ends.
     end: Option<u64>,
-    /// Number of bytes to discard before `at`, because the source ignored the range and started earlier.
+    /// Number of bytes to discard before `offset`, because the source ignored the range and started earlier.
     skip: u64,
     /// Bytes that were received beyond `end` from a source that sends all its data.
     overflow: Bytes,
@@ -149,10 +149,8 @@ impl Fetch {
         pause(backoff(self.restarts), self.deadline).await;
         self.restarts += 1;
         self.needs_restart = false;
-        let response = self
-            .source
-            .begin(self.source.headers.clone(), self.deadline)
-            .await?;
+        let headers = self.source.headers.clone();
+        let response = self.source.begin(headers, self.deadline).await?;
         let (head, _) = validate_response(&response, 0, None)?;
         if head.size.is_some_and(|size| size > self.max_bytes) {
             return Err(FetchError::TooLarge(self.max_bytes));
@@ -168,7 +166,7 @@ impl Fetch {
     /// Reuses the current response to read `range`, and returns true if that is possible. It is possible if the source
     /// ignores ranges and sends all its data, and the response has not passed the start of `range`.
     pub fn go_on(&mut self, range: &Range<u64>) -> bool {
-        if !self.comes_to(range) {
+        if !self.can_reach(range) {
             return false;
         }
         self.skip = range.start - self.offset;
@@ -182,7 +180,7 @@ impl Fetch {
     /// reused.
     pub fn rest(&self) -> Option<u64> {
         let next = self.offset..self.offset.saturating_add(1);
-        self.comes_to(&next).then_some(self.offset)
+        self.can_reach(&next).then_some(self.offset)
     }
 
     /// Returns the next bytes, or `None` once all of them have been returned.
@@ -191,27 +189,29 @@ impl Fetch {
             if self.end.is_some_and(|end| self.offset >= end) {
                 return Ok(None);
             }
-            let past = std::mem::take(&mut self.overflow);
-            if !past.is_empty() {
-                match self.take_in_range(past)? {
+            let overflow = std::mem::take(&mut self.overflow);
+            if !overflow.is_empty() {
+                match self.take_in_range(overflow)? {
                     Some(bytes) => return Ok(Some(bytes)),
                     None => continue,
                 }
             }
-            let (asked, bounds) = (Instant::now(), self.source.outbound.config());
-            let (idle, least) = (bounds.idle_timeout, bounds.min_rate);
-            let until = self.deadline.min(asked + idle);
+            let (started, config) = (Instant::now(), self.source.outbound.config());
+            let (idle, minimum) = (config.idle_timeout, config.min_rate);
+            let until = self.deadline.min(started + idle);
             let chunk = timeout_at(until, self.response.chunk()).await;
-            let waited = asked.elapsed();
+            let waited = started.elapsed();
             self.progress.time = self.progress.time.saturating_add(waited);
             let cut = match chunk {
-                Ok(Ok(Some(bytes))) => match self.min_rate.add(waited, bytes.len(), idle, least) {
-                    Err(_) => "it came too slowly".to_owned(),
-                    Ok(()) => match self.take_in_range(bytes)? {
-                        Some(bytes) => return Ok(Some(bytes)),
-                        None => continue,
-                    },
-                },
+                Ok(Ok(Some(bytes))) => {
+                    match self.min_rate.add(waited, bytes.len(), idle, minimum) {
+                        Err(_) => "it came too slowly".to_owned(),
+                        Ok(()) => match self.take_in_range(bytes)? {
+                            Some(bytes) => return Ok(Some(bytes)),
+                            None => continue,
+                        },
+                    }
+                }
                 // No length was given, and the body's framing shows that it is complete.
                 Ok(Ok(None)) if self.end.is_none() => return Ok(None),
                 Ok(Ok(None)) => "it ended too early".to_owned(),
@@ -223,7 +223,7 @@ impl Fetch {
         }
     }
 
-    fn comes_to(&self, range: &Range<u64>) -> bool {
+    fn can_reach(&self, range: &Range<u64>) -> bool {
         let sends_all = self.response.status() == StatusCode::OK;
         let holds = self.head.size.is_some_and(|size| range.end <= size);
         sends_all && holds && self.skip == 0 && self.offset <= range.start
@@ -255,21 +255,18 @@ impl Fetch {
             self.needs_restart = true;
             return Err(FetchError::Cut(cut));
         };
-        let bounds = self.source.outbound.config();
-        let max_resumes = bounds.resumes;
+        let config = self.source.outbound.config();
+        let max_resumes = config.resumes;
         // Progress that is small, or slower than `min_rate`, does not reset the resume count. Otherwise a source could
         // keep a job busy by sending a few bytes at a time.
-        let least = bounds.min_rate.saturating_mul(self.progress.time.as_secs());
-        if self.source.is_import && self.progress.bytes >= least.max(MIN_PROGRESS_BYTES) {
+        let minimum = config.min_rate.saturating_mul(self.progress.time.as_secs());
+        if self.source.is_import && self.progress.bytes >= minimum.max(MIN_PROGRESS_BYTES) {
             (self.resumes, self.progress) = (0, MinRateMeter::default());
         }
         let (began, mut wait) = (Instant::now(), Duration::ZERO);
         while self.resumes < max_resumes {
-            pause(
-                std::mem::take(&mut wait).max(backoff(self.resumes)),
-                self.deadline,
-            )
-            .await;
+            let delay = std::mem::take(&mut wait).max(backoff(self.resumes));
+            pause(delay, self.deadline).await;
             self.resumes += 1;
             let mut headers = self.source.headers.clone();
             headers.insert(header::RANGE, range_header(self.offset, self.end));
@@ -288,13 +285,13 @@ impl Fetch {
                 Err(other) => return Err(other),
             };
             let range = self.offset..self.end.unwrap_or(u64::MAX);
-            let understood = validate_response(&response, self.offset, Some(&range));
+            let validated = validate_response(&response, self.offset, Some(&range));
             // The request may have reached another mirror with a shorter file.
             self.needs_restart = matches!(
-                understood,
+                validated,
                 Err(FetchError::Status(416) | FetchError::BadAnswer(_))
             );
-            let (head, skip) = understood?;
+            let (head, skip) = validated?;
             let before = self.head.size;
             let same_size = before.is_none() || head.size.is_none() || head.size == before;
             // Not every server honors `If-Range`.
@@ -359,18 +356,18 @@ fn validate_response(
     match (response.status(), range) {
         (StatusCode::PARTIAL_CONTENT, Some(range)) => {
             let value = headers.get(header::CONTENT_RANGE);
-            let said = value
+            let parsed = value
                 .and_then(|value| value.to_str().ok())
                 .and_then(content_range);
-            let Some((first, last, total)) = said else {
+            let Some((first, last, total)) = parsed else {
                 return Err(FetchError::BadAnswer("no Content-Range"));
             };
             let end = total.map_or(range.end, |total| total.min(range.end));
-            let right = first == at
+            let is_as_requested = first == at
                 && (last.checked_add(1) == Some(end) || range.end == u64::MAX && total.is_none())
                 && length.is_none_or(|length| first.checked_add(length) == last.checked_add(1))
                 && (range.end == u64::MAX || end == range.end);
-            if !right {
+            if !is_as_requested {
                 return Err(FetchError::BadAnswer(
                     "another Content-Range than was asked for",
                 ));

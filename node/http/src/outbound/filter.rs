@@ -8,8 +8,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use glimpse_config::UriFilter;
-use reqwest::Url;
-use url_host::Host;
+use url::{Host, Url};
 
 /// The error for a URL that may not be fetched. A client sees only the generic message, and the reason is for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -44,53 +43,43 @@ impl UrlFilter {
     pub fn url(&self, text: &str) -> Result<Url, UrlRejected> {
         let url = Url::parse(text).map_err(|_| UrlRejected("it is no URL"))?;
         let spelled = RawAuthority::parse(text).ok_or(UrlRejected("it is no URL of a host"))?;
-        let rules = &self.0;
-        if !matches!(url.scheme(), "http" | "https")
-            || !passes_lists(
-                &rules.allowed_schemes,
-                &rules.disallowed_schemes,
-                url.scheme(),
-            )
+        let (rules, scheme) = (&self.0, url.scheme());
+        if !matches!(scheme, "http" | "https")
+            || !passes_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme)
         {
             return Err(UrlRejected("scheme"));
         }
-        match spelled.port {
-            None => {}
-            Some(port) => {
-                let port = port
-                    .parse()
-                    .map_err(|_| UrlRejected("it has no such port"))?;
-                if url.port_or_known_default() != Some(port)
-                    || !passes_lists(&rules.allowed_ports, &rules.disallowed_ports, &port)
-                {
-                    return Err(UrlRejected("port"));
-                }
+        if let Some(port) = spelled.port {
+            let port = port
+                .parse()
+                .map_err(|_| UrlRejected("it has no such port"))?;
+            if url.port_or_known_default() != Some(port)
+                || !passes_lists(&rules.allowed_ports, &rules.disallowed_ports, &port)
+            {
+                return Err(UrlRejected("port"));
             }
         }
-        let host = Host::from_url(&url).ok_or(UrlRejected("it names no host"))?;
-        let is_spelled = match host {
-            Host::V4(address) => spelled.host.parse() == Ok(address),
-            Host::V6(address) => {
-                let inner = spelled
-                    .host
-                    .strip_prefix('[')
-                    .and_then(|host| host.strip_suffix(']'));
+        let host = url.host().ok_or(UrlRejected("it names no host"))?;
+        let is_standard_form = match host {
+            Host::Ipv4(address) => spelled.host.parse() == Ok(address),
+            Host::Ipv6(address) => {
+                let inner = spelled.host.strip_prefix('[');
+                let inner = inner.and_then(|host| host.strip_suffix(']'));
                 inner.is_some_and(|inner| inner.parse() == Ok(address))
             }
-            Host::Name(_) => true,
+            Host::Domain(_) => true,
         };
-        if !is_spelled {
+        if !is_standard_form {
             return Err(UrlRejected("an address in an odd form"));
         }
-        let name = host.to_string();
-        if !passes_lists(
-            &rules.allowed_hosts,
-            &rules.disallowed_hosts,
-            &plain_name(&name),
-        ) {
+        // The host lists have IPv6 addresses without the brackets that `Host` would print.
+        let address = ip_address(&host);
+        let name = address.map_or_else(|| host.to_string(), |address| address.to_string());
+        let plain = plain_name(&name);
+        if !passes_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain) {
             return Err(UrlRejected("host"));
         }
-        if let Some(address) = host.address() {
+        if let Some(address) = address {
             self.addresses(&name, &[address])?;
         }
         Ok(url)
@@ -129,6 +118,14 @@ fn passes_lists<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], wha
         !disallowed.iter().any(|denied| denied == what)
     } else {
         allowed.iter().any(|allowed| allowed == what)
+    }
+}
+
+fn ip_address(host: &Host<&str>) -> Option<IpAddr> {
+    match *host {
+        Host::Ipv4(address) => Some(address.into()),
+        Host::Ipv6(address) => Some(address.into()),
+        Host::Domain(_) => None,
     }
 }
 
@@ -206,52 +203,6 @@ impl<'a> RawAuthority<'a> {
             host,
             port: port.filter(|port| !port.is_empty()),
         })
-    }
-}
-
-/// A URL's host, classified by kind. This is needed because `reqwest` does not re-export `url::Host`.
-mod url_host {
-    use std::{
-        fmt,
-        net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    };
-
-    use reqwest::Url;
-
-    #[derive(Debug, Clone, Copy)]
-    pub(super) enum Host<'a> {
-        V4(Ipv4Addr),
-        V6(Ipv6Addr),
-        Name(&'a str),
-    }
-
-    impl<'a> Host<'a> {
-        pub(super) fn from_url(url: &'a Url) -> Option<Self> {
-            let text = url.host_str()?;
-            // The URL has been normalized, so an address is in its standard form.
-            if let Some(inner) = text.strip_prefix('[') {
-                return inner.strip_suffix(']')?.parse().ok().map(Self::V6);
-            }
-            Some(text.parse().map_or(Self::Name(text), Self::V4))
-        }
-
-        pub(super) fn address(self) -> Option<IpAddr> {
-            match self {
-                Self::V4(address) => Some(IpAddr::V4(address)),
-                Self::V6(address) => Some(IpAddr::V6(address)),
-                Self::Name(_) => None,
-            }
-        }
-    }
-
-    impl fmt::Display for Host<'_> {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            match self {
-                Self::V4(address) => address.fmt(f),
-                Self::V6(address) => address.fmt(f),
-                Self::Name(name) => f.write_str(name),
-            }
-        }
     }
 }
 
@@ -439,8 +390,8 @@ mod tests {
         #[test]
         fn whatever_passes_names_a_host_that_is_not_near(text in "https?://\\PC{0,40}") {
             if let Ok(url) = any_port().url(&text) {
-                let host = Host::from_url(&url).unwrap();
-                prop_assert!(host.address().is_none_or(|address| !is_local_or_special(address)), "{}", url);
+                let host = url.host().unwrap();
+                prop_assert!(ip_address(&host).is_none_or(|address| !is_local_or_special(address)), "{}", url);
             }
         }
     }

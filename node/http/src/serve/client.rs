@@ -45,14 +45,14 @@ pub(super) struct Interim {
 }
 
 impl Client {
-    pub(super) fn new(address: SocketAddr, cut: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(address: SocketAddr, aborted: Arc<AtomicBool>) -> Self {
         let address = address.ip().to_canonical();
         Self(Arc::new(Connection {
             address,
             address_text: address.to_string(),
             slow: AtomicBool::new(false),
             unreadable: AtomicBool::new(false),
-            aborted: cut,
+            aborted,
             interim: Mutex::default(),
             has_interim: AtomicBool::new(false),
         }))

@@ -42,6 +42,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use connection::{ConnectionError, ListenerState};
+
 pub use client::Client;
 #[cfg(test)]
 pub(crate) use client::client;
@@ -172,10 +174,9 @@ struct Tls {
 impl Server {
     /// Binds to `listen`. From then on, connections queue in the kernel.
     pub fn bind(listen: SocketAddr, settings: Settings, counters: Counters) -> io::Result<Self> {
-        let socket = if listen.is_ipv4() {
-            TcpSocket::new_v4()?
-        } else {
-            TcpSocket::new_v6()?
+        let socket = match listen {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
         socket.set_reuseaddr(true)?;
         socket.bind(listen)?;
@@ -253,13 +254,8 @@ impl Server {
             tls,
         } = self;
         let speaks_tls = tls.is_some();
-        let serving = Arc::new(connection::ListenerState::new(
-            &settings,
-            service,
-            counters.clone(),
-            mappings,
-            tls,
-        ));
+        let serving = ListenerState::new(&settings, service, counters.clone(), mappings, tls);
+        let serving = Arc::new(serving);
         let mut connections = JoinSet::new();
         let mut rejector = reject::ConnectionRejector::default();
         let mut bad_request_log = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
@@ -378,12 +374,12 @@ async fn accept(
 fn record_connection_end(
     counters: &Counters,
     bad_request_log: &mut LogThrottle,
-    ended: Result<Result<(), connection::ConnectionError>, tokio::task::JoinError>,
+    ended: Result<Result<(), ConnectionError>, tokio::task::JoinError>,
 ) {
     counters.open.dec();
     match ended {
         Ok(Ok(())) => {}
-        Ok(Err(connection::ConnectionError { client, cause })) => {
+        Ok(Err(ConnectionError { client, cause })) => {
             counters.failed.inc();
             // Log it here, because such a request never reaches the API and has no access log line.
             if cause.is_wrong_protocol()

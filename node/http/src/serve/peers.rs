@@ -22,9 +22,9 @@ pub(super) struct PeerPermit {
 }
 
 impl PeerLimiter {
-    pub(super) fn new(bound: usize) -> Self {
+    pub(super) fn new(limit: usize) -> Self {
         Self {
-            limit: bound,
+            limit,
             open: Arc::default(),
         }
     }

@@ -70,11 +70,8 @@ impl ConnectionRejector {
         tokio::spawn(async move {
             let rest = async {
                 stream.shutdown().await?;
-                tokio::io::copy(
-                    &mut (&mut stream).take(MAX_DISCARD_BYTES),
-                    &mut tokio::io::sink(),
-                )
-                .await
+                let mut request = (&mut stream).take(MAX_DISCARD_BYTES);
+                tokio::io::copy(&mut request, &mut tokio::io::sink()).await
             };
             // The connection is closed whatever the result.
             let _ = tokio::time::timeout(LINGER_TIMEOUT, rest).await;

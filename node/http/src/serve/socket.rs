@@ -58,7 +58,7 @@ impl CountedStream {
         counters: &Counters,
         client: Client,
         mappings: Mappings,
-        patience: Option<Duration>,
+        write_timeout: Option<Duration>,
     ) -> Self {
         Self {
             stream,
@@ -67,7 +67,7 @@ impl CountedStream {
             sent: counters.sent.clone(),
             client,
             blocked_since: None,
-            write_timeout: patience,
+            write_timeout,
             write_timer: None,
         }
     }
@@ -80,20 +80,26 @@ impl CountedStream {
         slow_client_timeout: Duration,
     ) -> Self {
         let client = Client::new(peer, Arc::default());
-        let patience = (peer == LOCAL).then_some(slow_client_timeout);
-        Self::new(Stream::Plain(stream), counters, client, mappings, patience)
+        let write_timeout = (peer == LOCAL).then_some(slow_client_timeout);
+        Self::new(
+            Stream::Plain(stream),
+            counters,
+            client,
+            mappings,
+            write_timeout,
+        )
     }
 
     /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
     fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         self.blocked_since.get_or_insert_with(Instant::now);
-        let Some(patience) = self.write_timeout else {
+        let Some(write_timeout) = self.write_timeout else {
             return Poll::Pending;
         };
-        let cut = self
+        let timer = self
             .write_timer
-            .get_or_insert_with(|| Box::pin(sleep(patience)));
-        ready!(cut.as_mut().poll(context));
+            .get_or_insert_with(|| Box::pin(sleep(write_timeout)));
+        ready!(timer.as_mut().poll(context));
         self.record_sent(Err(ErrorKind::TimedOut.into()))
     }
 
@@ -178,7 +184,7 @@ impl AsyncWrite for CountedStream {
         let Self {
             stream,
             mappings,
-            blocked_since: waits_since,
+            blocked_since,
             ..
         } = &mut *self;
         let mut write = || match stream {
@@ -188,14 +194,14 @@ impl AsyncWrite for CountedStream {
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
             Stream::Tls(stream) => send::poll_copy(Pin::new(stream), mappings, context, slices),
         };
-        let result = match waits_since {
+        let result = match blocked_since {
             Some(since) if since.elapsed() > PAGE_OUT_THRESHOLD => run_blocking(&mut write),
             _ => write(),
         };
         let Poll::Ready(result) = result else {
             return self.wait(context);
         };
-        *waits_since = None;
+        *blocked_since = None;
         self.write_timer = None;
         self.record_sent(result)
     }

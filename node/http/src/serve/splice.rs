@@ -55,24 +55,11 @@ pub(super) fn send(
     let Some(pipe) = pipe else {
         return Ok(rustix::fs::sendfile(socket, file, Some(&mut offset), len)?);
     };
-    let held = splice(
-        file,
-        Some(&mut offset),
-        &pipe.writer,
-        None,
-        len,
-        SpliceFlags::empty(),
-    )?;
+    let (blocking, nonblocking) = (SpliceFlags::empty(), SpliceFlags::NONBLOCK);
+    let held = splice(file, Some(&mut offset), &pipe.writer, None, len, blocking)?;
     let sent = match held {
         0 => Ok(0),
-        _ => splice(
-            &pipe.reader,
-            None,
-            socket,
-            None,
-            held,
-            SpliceFlags::NONBLOCK,
-        ),
+        _ => splice(&pipe.reader, None, socket, None, held, nonblocking),
     };
     pipe.drop_bytes(held - sent.unwrap_or(0))?;
     PIPE.replace(Some(pipe));
@@ -84,25 +71,18 @@ impl Pipe {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         // This fails if the user already has too much pipe memory (`fs.pipe-user-pages-soft`).
         fcntl_setpipe_size(&writer, PIPE_BYTES)?;
-        let nowhere = File::options().write(true).open("/dev/null")?;
+        let dev_null = File::options().write(true).open("/dev/null")?;
         Ok(Self {
             reader,
             writer,
-            dev_null: nowhere,
+            dev_null,
         })
     }
 
     fn drop_bytes(&self, mut count: usize) -> io::Result<()> {
+        let flags = SpliceFlags::empty();
         while count > 0 {
-            let nowhere = &self.dev_null;
-            match splice(
-                &self.reader,
-                None,
-                nowhere,
-                None,
-                count,
-                SpliceFlags::empty(),
-            )? {
+            match splice(&self.reader, None, &self.dev_null, None, count, flags)? {
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
                 dropped => count -= dropped,
             }

@@ -221,7 +221,7 @@ impl ImageHashers {
     /// Sends the next piece to the threads, waiting if a queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
         match self {
-            Self::SinglePass(lane) => send(&lane.pieces, piece).await,
+            Self::SinglePass(hasher) => send(&hasher.pieces, piece).await,
             Self::Separate { md5, hash } => {
                 send(&md5.pieces, piece).await?;
                 send(&hash.pieces, piece).await
@@ -232,9 +232,9 @@ impl ImageHashers {
     /// Ends the input and returns the MD5 digest and the configured hash.
     pub async fn finish(self) -> Result<(Vec<u8>, Vec<u8>), HashThreadDied> {
         match self {
-            Self::SinglePass(lane) => {
-                drop(lane.pieces);
-                lane.result.await.map_err(|_| HashThreadDied)
+            Self::SinglePass(hasher) => {
+                drop(hasher.pieces);
+                hasher.result.await.map_err(|_| HashThreadDied)
             }
             Self::Separate { md5, hash } => {
                 drop((md5.pieces, hash.pieces));
@@ -244,8 +244,8 @@ impl ImageHashers {
     }
 }
 
-async fn send(lane: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), HashThreadDied> {
-    lane.send(piece.clone()).await.map_err(|_| HashThreadDied)
+async fn send(hasher: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), HashThreadDied> {
+    hasher.send(piece.clone()).await.map_err(|_| HashThreadDied)
 }
 
 /// The hashing threads of one upload.
