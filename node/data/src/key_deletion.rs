@@ -95,24 +95,24 @@ pub async fn queue_key_deletion(
     token: Option<&HeaderValue>,
 ) -> Result<Option<KeyToDelete>, Error> {
     let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
-    let goes = property(DELETION_POLICY) == Some("on_image_deletion");
+    let is_requested = property(DELETION_POLICY) == Some("on_image_deletion");
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
-    let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
+    let Some(secret) = secret.filter(|_| is_requested && !image.attributes.protected) else {
         // Cancel any entry left by a failed delete from when the image's properties were different.
         remove_pending_deletion(services, image.id).await?;
         return Ok(None);
     };
-    let mut owed = KeyToDelete {
+    let mut to_delete = KeyToDelete {
         image: image.id,
         secret,
         token: None,
     };
     if caller.project_id != image.attributes.owner {
         remove_pending_deletion(services, image.id).await?;
-        return Ok(Some(owed));
+        return Ok(Some(to_delete));
     }
     let (registry, tokens) = (&services.registry, &services.key_manager.tokens);
-    let debt = PendingKeyDeletion {
+    let pending = PendingKeyDeletion {
         right: DeletePermission::check(services, secret, caller, token).await,
         secret: secret.to_string(),
         since: registry.clock(),
@@ -121,10 +121,10 @@ pub async fn queue_key_deletion(
     };
     let mut token = token.cloned();
     token.iter_mut().for_each(|token| token.set_sensitive(true));
-    let token = owed.token.insert(Arc::new(token));
-    let _turn = tokens.record_lock.lock().await;
+    let token = to_delete.token.insert(Arc::new(token));
+    let _guard = tokens.record_lock.lock().await;
     if has_room(services, image)? {
-        let note = serde_json::to_string(&debt).ok();
+        let note = serde_json::to_string(&pending).ok();
         match registry.put_note(&key(image.id), note).await {
             Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
@@ -133,18 +133,18 @@ pub async fn queue_key_deletion(
     } else {
         remove_pending_deletion(services, image.id).await?;
     }
-    Ok(Some(owed))
+    Ok(Some(to_delete))
 }
 
 /// Returns true if the image's project may record another key deletion. A project must hold fewer entries than remain
 /// free, so one project gets at most half of them, and the next at most half of the rest.
 fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
-    let mut debts = pending_key_deletions(&services.registry.read_local())?;
-    debts.remove(&image.id);
-    let own = debts
+    let mut all_pending = pending_key_deletions(&services.registry.read_local())?;
+    all_pending.remove(&image.id);
+    let own = all_pending
         .values()
-        .filter(|debt| debt.project == image.attributes.owner);
-    Ok(own.count() + debts.len() < services.config.workers.purger.max_secrets)
+        .filter(|pending| pending.project == image.attributes.owner);
+    Ok(own.count() + all_pending.len() < services.config.workers.purger.max_secrets)
 }
 
 impl KeyToDelete {
@@ -157,20 +157,20 @@ impl KeyToDelete {
             services.metrics.purger_left_keys.inc();
             return;
         };
-        let put_off = || {
+        let defer = || {
             if !matches!(services.registry.has_note(&key(image)), Ok(true)) {
                 tracing::warn!(image.id = %image, %secret, "the image's encryption key cannot be remembered, and will stay");
                 services.metrics.purger_unremembered_keys.inc();
             }
         };
         if !matches!(services.registry.image_local(image), Ok(None)) {
-            return put_off();
+            return defer();
         }
         let deleted = delete_as(services, secret, Option::as_ref(token)).await;
         if let Err(error) = ignore_missing_key(image, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
             if matches!(error, key_manager::Error::Unavailable(_)) {
-                return put_off();
+                return defer();
             }
             services.metrics.purger_left_keys.inc();
         }
@@ -214,14 +214,14 @@ impl PendingKeyDeletion {
             let Some(own) = manager.own_token().await? else {
                 return Err(refusal);
             };
-            let has_right = match &self.right {
+            let is_permitted = match &self.right {
                 DeletePermission::Unproven => false,
                 DeletePermission::Proven => true,
                 DeletePermission::IfCreator(user) => {
                     manager.creator(secret, &own).await?.as_ref() == Some(user)
                 }
             };
-            match has_right {
+            match is_permitted {
                 true => manager.delete(secret, Some(&own)).await,
                 false => Err(key_manager::Error::Refused),
             }
@@ -280,10 +280,10 @@ mod tests {
 
     #[test]
     fn the_note_of_an_earlier_program_is_read() {
-        let debt: PendingKeyDeletion =
+        let pending: PendingKeyDeletion =
             serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
         assert_eq!(
-            (debt.right, debt.project),
+            (pending.right, pending.project),
             (DeletePermission::Unproven, None)
         );
     }

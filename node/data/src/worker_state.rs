@@ -35,12 +35,12 @@ pub struct SuspectCopy {
 }
 
 impl SharedWorkerState {
-    /// Queues a copy for an early audit. If the queue already has `most` entries, the next regular pass checks the copy
-    /// instead.
-    pub fn report_suspect_copy(&self, doubt: SuspectCopy, most: usize) {
-        let mut doubts = self.suspect_copies.lock();
-        if doubts.len() < most {
-            doubts.insert(doubt);
+    /// Queues a copy for an early audit. If the queue already has `max_queued` entries, the next regular pass checks the
+    /// copy instead.
+    pub fn report_suspect_copy(&self, copy: SuspectCopy, max_queued: usize) {
+        let mut queue = self.suspect_copies.lock();
+        if queue.len() < max_queued {
+            queue.insert(copy);
         }
     }
 

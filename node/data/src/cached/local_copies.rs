@@ -19,9 +19,9 @@ pub async fn verified_local_images(
     plane: &DataPlane,
     view: &View,
 ) -> Result<HashSet<ImageId>, glimpse_registry::Error> {
-    let mut looks = Vec::new();
-    for (id, account) in plane.data.cached.accounts() {
-        let Some(verified) = account.near else {
+    let mut checks = Vec::new();
+    for (id, stats) in plane.data.cached.accounts() {
+        let Some(verified) = stats.near else {
             continue;
         };
         let Some(image) = image_with_data(view, id)? else {
@@ -31,15 +31,15 @@ pub async fn verified_local_images(
         // The image may have moved since it was verified.
         if let Some(place) = locations.near().filter(|place| place.url == verified) {
             let store = Arc::clone(&place.store);
-            looks.push(async move {
+            checks.push(async move {
                 let found = store.stat(&verified).await.ok()?;
                 (Some(found.size) == image.size).then_some(id)
             });
         }
     }
-    let there = stream::iter(looks)
+    let present = stream::iter(checks)
         .buffer_unordered(MAX_CONCURRENT_CHECKS)
         .filter_map(ready)
         .take_until(tokio::time::sleep(plane.config.cache.fill_timeout));
-    Ok(there.collect().await)
+    Ok(present.collect().await)
 }

@@ -22,8 +22,8 @@ pub fn apply_pins(
     known: &[ImageId],
 ) -> Result<(), glimpse_registry::Error> {
     let cached = &plane.data.cached;
-    let _one = cached.pin_lock.lock();
-    let most = plane.config.cache.most_pinned();
+    let _guard = cached.pin_lock.lock();
+    let max_bytes = plane.config.cache.most_pinned();
     let mut kept: HashSet<ChunkName> = HashSet::new();
     // Total size of the pinned images whose manifest is not available yet.
     let mut unknown = 0;
@@ -43,9 +43,9 @@ pub fn apply_pins(
         let more: HashSet<ChunkName> = more.copied().collect();
         let chunks = (kept.len() + more.len()) as u64;
         let bytes = chunks * u64::from(CHUNK_SIZE) + unknown + size;
-        if bytes > most {
+        if bytes > max_bytes {
             let cause = format!(
-                "Pinned images would take {bytes} bytes of the cache, which are more than {most}."
+                "Pinned images would take {bytes} bytes of the cache, which are more than {max_bytes}."
             );
             tracing::warn!(image.id = %id, cause, "an image is not pinned any more");
             cached.pin(id, false);

@@ -107,10 +107,11 @@ impl CachedImageTracker {
         let saved = fs::read(&path)
             .and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
         let saved: StateFile = saved.unwrap_or_else(|error| {
-if error.kind() != io::ErrorKind::NotFound {
+            if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "hits and the queue of the cache begin anew");
             }
-            StateFile::default() });
+            StateFile::default()
+        });
         let pins: Vec<_> = parse_ids(&saved.pinned).take(config.accounts).collect();
         let mut queue: VecDeque<_> = parse_ids(&saved.queue).take(config.queue).collect();
         // Queue the pinned images again to restore any chunks lost meanwhile, for example because the cache was
@@ -353,7 +354,7 @@ if error.kind() != io::ErrorKind::NotFound {
 
     /// Writes the state file durably if there are unsaved changes. Blocks.
     pub fn save(&self) -> Result<(), String> {
-        let _one = self.write_lock.lock();
+        let _guard = self.write_lock.lock();
         let kept = {
             let mut state = self.state.lock();
             if !std::mem::take(&mut state.changed) {
@@ -397,11 +398,11 @@ impl TrackerState {
         &mut self,
         image: ImageId,
         manifest: Option<ManifestName>,
-        most: usize,
+        max_images: usize,
         now: Timestamp,
     ) -> &mut AccessStats {
-        if self.stats.len() >= most && !self.stats.contains_key(&image) {
-            self.make_room(most);
+        if self.stats.len() >= max_images && !self.stats.contains_key(&image) {
+            self.make_room(max_images);
         }
         let account = self.stats.entry(image).or_insert(AccessStats {
             accessed: now.0,
@@ -414,16 +415,16 @@ impl TrackerState {
 
     /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
     /// entries.
-    fn make_room(&mut self, most: usize) {
+    fn make_room(&mut self, max_images: usize) {
         let mut times: Vec<_> = self.stats.values().map(|a| a.accessed).collect();
-        let count = (most / 8).max(1).min(times.len());
+        let count = (max_images / 8).max(1).min(times.len());
         let (_, last, _) = times.select_nth_unstable(count - 1);
         let last = *last;
         let mut left = count;
         self.stats.retain(|_, account| {
-            let goes = left > 0 && account.accessed <= last;
-            left -= usize::from(goes);
-            !goes
+            let is_dropped = left > 0 && account.accessed <= last;
+            left -= usize::from(is_dropped);
+            !is_dropped
         });
     }
 

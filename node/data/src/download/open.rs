@@ -190,12 +190,12 @@ async fn open_trusted(
     chunks: &Arc<ChunkUse>,
 ) -> Option<TrustedBody> {
     let (place, image) = (locations.trusted()?, locations.image());
-    let (ours, chunks) = (Arc::clone(&services.plane), Arc::clone(chunks));
-    let body = TrustedBody::open(ours, image, place, part.clone(), chunks).await;
-    let told = body.inspect_err(|error| {
+    let (plane, chunks) = (Arc::clone(&services.plane), Arc::clone(chunks));
+    let body = TrustedBody::open(plane, image, place, part.clone(), chunks).await;
+    let opened = body.inspect_err(|error| {
         if services.data.said.first(image, "reading failed") {
             tracing::warn!(image.id = %image, store = place.name, %error, "a trusted store does not give an image");
         }
     });
-    told.ok()
+    opened.ok()
 }

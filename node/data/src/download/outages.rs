@@ -155,9 +155,9 @@ mod tests {
     }
 
     /// Simulates an outage that has lasted a day.
-    fn fail(outages: &Outages, asked: &ChunkRead, error: &StoreError) {
-        outages.record(asked, Some(error));
-        assert_eq!(outages.backoff_reason(asked), None, "after one failure");
+    fn fail(outages: &Outages, read: &ChunkRead, error: &StoreError) {
+        outages.record(read, Some(error));
+        assert_eq!(outages.backoff_reason(read), None, "after one failure");
         for (key, mut outage) in Vec::from_iter(outages.table.iter()) {
             outage.last += Duration::from_secs(86_400);
             outages.table.insert(*key, outage);

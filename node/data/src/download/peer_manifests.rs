@@ -23,11 +23,11 @@ pub(crate) async fn fetch_from_peers(
     let chunks = reference
         .length
         .div_ceil(u64::from(reference.chunk_size.max(1)));
-    let most = usize::try_from(OVERHEAD + chunks * 40).ok()?;
+    let max_bytes = usize::try_from(OVERHEAD + chunks * 40).ok()?;
     for node in cluster.others(holder) {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
-        let asked = get_body(cluster, &node, &uri, most);
-        let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, asked).await else {
+        let request = get_body(cluster, &node, &uri, max_bytes);
+        let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, request).await else {
             continue;
         };
         let Ok(manifest) = Manifest::decode(ManifestName(reference.name), &body) else {

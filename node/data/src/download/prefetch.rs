@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc, time::Instant};
 
-use glimpse_cache::{CHUNK_SIZE, ChunkRef, Turn, chunk_len};
+use glimpse_cache::{ChunkRef, Turn, chunk_len, chunk_offset};
 
 use super::{locations::Locations, sequential::SequentialStream, source::ChunkSource};
 use crate::{manifests::LoadedManifest, plane::DataPlane};
@@ -23,23 +23,23 @@ impl SequentialStream {
                 && !plane.cache.has_or_gets(name)
             {
                 // A later call fetches the remaining chunks once permits are free.
-                let Some(room) = locations.try_prefetch_permit() else {
+                let Some(permit) = locations.try_prefetch_permit() else {
                     return;
                 };
-                let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+                let offset = chunk_offset(index);
                 let source =
                     ChunkSource::from_plane(Arc::clone(plane), Arc::clone(locations), name, offset);
                 let source = Arc::new(source.into_prefetch());
                 let len = chunk_len(known.manifest.length(), index);
-                let (plane, trail) = (Arc::clone(plane), Arc::clone(self));
+                let (plane, stream) = (Arc::clone(plane), Arc::clone(self));
                 tokio::spawn(async move {
                     let began = Instant::now();
                     let fetched = plane.cache.chunk(name, len, source, Turn::Ahead).await;
                     // Errors are ignored; the client that needs the chunk fetches it again.
                     if fetched.is_ok() {
-                        trail.record_fetch_time(began.elapsed());
+                        stream.record_fetch_time(began.elapsed());
                     }
-                    drop(room);
+                    drop(permit);
                 });
             }
             let mut state = self.0.lock();

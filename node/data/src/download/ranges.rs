@@ -8,7 +8,7 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_cache::{CHUNK_SIZE, chunk_len};
+use glimpse_cache::{chunk_len, chunk_offset};
 use glimpse_store::StoreError;
 
 use super::{
@@ -49,7 +49,7 @@ async fn read_chunk(
     len: u32,
     data: &str,
 ) -> Result<Vec<Bytes>, StoreError> {
-    let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+    let offset = chunk_offset(index);
     let _place = locations.acquire_permit().await;
     let range = offset..offset + u64::from(len);
     let stream = place.store.get_part(&place.url, range, data).await?;

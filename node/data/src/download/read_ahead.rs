@@ -34,9 +34,9 @@ impl ReadAheadWindow {
         self.chunks
     }
 
-    /// Doubles the window, up to `most` chunks, because the reader has to wait.
-    pub(crate) fn grow(&mut self, most: usize) {
-        self.chunks = (2 * self.chunks).max(1).min(most);
+    /// Doubles the window, up to `max_chunks` chunks, because the reader has to wait.
+    pub(crate) fn grow(&mut self, max_chunks: usize) {
+        self.chunks = (2 * self.chunks).max(1).min(max_chunks);
     }
 
     /// Records how long a chunk took to fetch.
@@ -46,15 +46,15 @@ impl ReadAheadWindow {
 
     /// Records that the reader has requested another range.
     pub(crate) fn record_new_range(&mut self, now: Instant) {
-        let is_back = |given: &Instant| now.saturating_duration_since(*given) < IDLE_GAP;
-        self.last_sent_at = self.last_sent_at.filter(is_back);
+        let is_recent = |sent_at: &Instant| now.saturating_duration_since(*sent_at) < IDLE_GAP;
+        self.last_sent_at = self.last_sent_at.filter(is_recent);
         self.record_demand(now);
     }
 
     /// Records that the reader is ready for more data.
     pub(crate) fn record_demand(&mut self, now: Instant) {
-        if let Some(given) = self.last_sent_at.take() {
-            self.consumed.1 += now.saturating_duration_since(given);
+        if let Some(sent_at) = self.last_sent_at.take() {
+            self.consumed.1 += now.saturating_duration_since(sent_at);
         }
     }
 
@@ -67,10 +67,10 @@ impl ReadAheadWindow {
         }
         let (bytes, took) = std::mem::take(&mut self.consumed);
         let took = took.mul_f64(f64::from(CHUNK_SIZE) / bytes as f64);
-        let takes = moving_average(self.consume_time, took);
-        self.consume_time = Some(takes);
-        if let Some(comes) = self.fetch_time {
-            let needed = comes.as_nanos() / takes.as_nanos().max(1);
+        let consume_time = moving_average(self.consume_time, took);
+        self.consume_time = Some(consume_time);
+        if let Some(fetch_time) = self.fetch_time {
+            let needed = fetch_time.as_nanos() / consume_time.as_nanos().max(1);
             if self.chunks as u128 > 2 * needed + 1 {
                 self.chunks -= 1;
             }
@@ -90,13 +90,13 @@ mod tests {
 
     const MAX_WINDOW: usize = 8;
 
-    /// Simulates a reader that consumes each chunk in `takes` ms while each fetch needs `comes` ms.
-    fn read(ahead: &mut ReadAheadWindow, chunks: usize, takes: u64, comes: u64) {
+    /// Simulates a reader that consumes each chunk in `consume_time` ms while each fetch needs `fetch_time` ms.
+    fn read(ahead: &mut ReadAheadWindow, chunks: usize, consume_time: u64, fetch_time: u64) {
         let mut now = Instant::now();
         for _ in 0..chunks {
-            ahead.record_fetch_time(Duration::from_millis(comes));
+            ahead.record_fetch_time(Duration::from_millis(fetch_time));
             ahead.record_sent(CHUNK_SIZE as usize, now);
-            now += Duration::from_millis(takes);
+            now += Duration::from_millis(consume_time);
             ahead.record_demand(now);
         }
     }

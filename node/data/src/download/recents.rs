@@ -34,11 +34,11 @@ pub struct RecentDownloads {
 }
 
 impl RecentDownloads {
-    /// Creates two rings with room for `most` downloads each.
-    pub fn new(most: usize) -> Self {
+    /// Creates two rings with room for `capacity` downloads each.
+    pub fn new(capacity: usize) -> Self {
         Self {
-            waited: Ring::new(most),
-            others: Ring::new(most),
+            waited: Ring::new(capacity),
+            others: Ring::new(capacity),
         }
     }
 
@@ -52,8 +52,8 @@ impl RecentDownloads {
 
     /// Returns the downloads with this request ID, newest first. There may be several, because clients can reuse an ID.
     pub fn of(&self, request: &str) -> Vec<RecentDownload> {
-        let places = self.waited.slots.iter().chain(&self.others.slots);
-        let all = places.filter_map(|place| place.lock().clone());
+        let slots = self.waited.slots.iter().chain(&self.others.slots);
+        let all = slots.filter_map(|slot| slot.lock().clone());
         let mut found = Vec::from_iter(all.filter(|recent| recent.chunks.has_request_id(request)));
         found.sort_by_key(|recent| Reverse(recent.at));
         found
@@ -67,18 +67,18 @@ struct Ring {
 }
 
 impl Ring {
-    fn new(most: usize) -> Self {
+    fn new(capacity: usize) -> Self {
         Self {
             next: AtomicUsize::new(0),
-            slots: (0..most.max(1)).map(|_| Mutex::default()).collect(),
+            slots: (0..capacity.max(1)).map(|_| Mutex::default()).collect(),
         }
     }
 
     fn put(&self, recent: RecentDownload) {
         let next = self.next.fetch_add(1, Ordering::Relaxed) % self.slots.len();
-        if let Some(place) = self.slots.get(next) {
+        if let Some(slot) = self.slots.get(next) {
             // The previous entry is dropped after the lock is released.
-            let _before = place.lock().replace(recent);
+            let _before = slot.lock().replace(recent);
         }
     }
 }

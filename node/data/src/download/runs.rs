@@ -15,11 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use glimpse_cache::CHUNK_SIZE;
+use glimpse_cache::{CHUNK_SIZE, ChunkBuffer};
 use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
-
-use super::gather::ChunkBuffer;
 
 /// Maximum number of chunks in a run. A run never crosses a multiple of this, which aligns it with segment boundaries.
 pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
@@ -70,17 +68,19 @@ impl MultiChunkReads {
     ) -> Option<Result<Vec<Bytes>, StoreError>> {
         let offset = wanted.start;
         let run = self.join(store, url, wanted)?;
-        let mut answer = run.response.lock().await;
-        while answer.remaining.start <= offset && answer.failure.is_none() {
-            answer.failure = answer.read_chunk().await.err();
+        let mut response = run.response.lock().await;
+        while response.remaining.start <= offset && response.failure.is_none() {
+            response.failure = response.read_chunk().await.err();
         }
-        let chunk = answer.unclaimed.remove(&offset);
-        if answer.failure.is_some() || answer.remaining.is_empty() && answer.unclaimed.is_empty() {
+        let chunk = response.unclaimed.remove(&offset);
+        if response.failure.is_some()
+            || response.remaining.is_empty() && response.unclaimed.is_empty()
+        {
             self.open.lock().retain(|other| !Arc::ptr_eq(other, &run));
         }
-        match (chunk, &answer.failure) {
+        match (chunk, &response.failure) {
             (Some(chunk), _) => Some(Ok(chunk)),
-            (None, Some(away @ StoreError::Unavailable(_))) => Some(Err(away.clone())),
+            (None, Some(error @ StoreError::Unavailable(_))) => Some(Err(error.clone())),
             // Either the chunk was already taken, or the failure may concern a different chunk.
             (None, _) => None,
         }
@@ -139,18 +139,14 @@ impl RunResponse {
     }
 
     async fn read_chunk(&mut self) -> Result<(), StoreError> {
-        let len = (self.remaining.end - self.remaining.start).min(CHUNK_SIZE.into()) as usize;
-        while self.chunk.len() < len {
-            if self.piece.is_empty() {
-                let short = || StoreError::Damaged("it ends early".to_owned());
-                self.piece = self.pieces.try_next().await?.ok_or_else(short)?;
-            }
-            let fits = self.piece.len().min(len - self.chunk.len());
-            self.chunk.push(self.piece.split_to(fits));
+        let len = (self.remaining.end - self.remaining.start).min(CHUNK_SIZE.into()) as u32;
+        while !self.chunk.fill_from(&mut self.piece, len) {
+            let short = || StoreError::Damaged("it ends early".to_owned());
+            self.piece = self.pieces.try_next().await?.ok_or_else(short)?;
         }
         let pieces = mem::take(&mut self.chunk).into_pieces();
         self.unclaimed.insert(self.remaining.start, pieces);
-        self.remaining.start += len as u64;
+        self.remaining.start += u64::from(len);
         Ok(())
     }
 }

@@ -70,16 +70,16 @@ impl SequentialReadDetector {
             streams: Vec::new(),
         });
         recent.at = now;
-        let trails = &mut recent.streams;
-        let before = trails
+        let streams = &mut recent.streams;
+        let before = streams
             .iter()
             .rposition(|(last, _)| is_continuation(last, range));
-        let trail = before.map_or_else(Arc::default, |at| trails.remove(at).1);
-        if trails.len() >= MAX_STREAMS_PER_READER {
-            trails.remove(0);
+        let stream = before.map_or_else(Arc::default, |at| streams.remove(at).1);
+        if streams.len() >= MAX_STREAMS_PER_READER {
+            streams.remove(0);
         }
-        trails.push((range.clone(), Arc::clone(&trail)));
-        (trail, before.is_some())
+        streams.push((range.clone(), Arc::clone(&stream)));
+        (stream, before.is_some())
     }
 
     fn shard(&self, key: &ReaderKey) -> &Mutex<HashMap<ReaderKey, RecentReader>> {
@@ -99,8 +99,8 @@ fn forget_older_half(readers: &mut HashMap<ReaderKey, RecentReader>) {
 /// Returns whether `next` continues `last`. Some overlap is allowed, because QEMU requests the end of a range again
 /// when its guest wants those bytes together with the following ones.
 fn is_continuation(last: &Range<u64>, next: &Range<u64>) -> bool {
-    let again = (last.end - last.start) / 2;
-    (last.end - again..=last.end).contains(&next.start) && next.end > last.end
+    let overlap = (last.end - last.start) / 2;
+    (last.end - overlap..=last.end).contains(&next.start) && next.end > last.end
 }
 
 impl SequentialStream {
@@ -109,9 +109,9 @@ impl SequentialStream {
         self.0.lock().window.chunks()
     }
 
-    /// Grows the read-ahead window, up to `most` chunks, because the reader has to wait.
-    pub fn grow(&self, most: usize) {
-        self.0.lock().window.grow(most);
+    /// Grows the read-ahead window, up to `max_chunks` chunks, because the reader has to wait.
+    pub fn grow(&self, max_chunks: usize) {
+        self.0.lock().window.grow(max_chunks);
     }
 
     /// Records how long a chunk took to fetch.
@@ -141,41 +141,41 @@ mod tests {
 
     const IMAGE: ImageId = ImageId([1; 16]);
 
-    fn follows(trails: &SequentialReadDetector, range: Range<u64>) -> bool {
-        trails.of(IMAGE, None, &range).1
+    fn follows(detector: &SequentialReadDetector, range: Range<u64>) -> bool {
+        detector.of(IMAGE, None, &range).1
     }
 
     #[test]
     fn who_goes_on_where_he_left_off_is_known_and_who_jumps_is_not() {
-        let trails = SequentialReadDetector::default();
-        assert!(!follows(&trails, 0..100));
-        assert!(follows(&trails, 100..200));
-        assert!(follows(&trails, 190..290), "with its last bytes again");
+        let detector = SequentialReadDetector::default();
+        assert!(!follows(&detector, 0..100));
+        assert!(follows(&detector, 100..200));
+        assert!(follows(&detector, 190..290), "with its last bytes again");
         for elsewhere in [500..600, 700..800, 601..650, 0..100, 100..200] {
             let expected = elsewhere == (100..200);
-            assert_eq!(follows(&trails, elsewhere), expected);
+            assert_eq!(follows(&detector, elsewhere), expected);
         }
         // The original stream survives the other reads, and a read of another image does not continue it.
         let other = ImageId([2; 16]);
-        assert!(!trails.of(other, None, &(290..300)).1);
-        assert!(follows(&trails, 290..300));
-        assert!(!follows(&trails, 290..300), "the same again");
+        assert!(!detector.of(other, None, &(290..300)).1);
+        assert!(follows(&detector, 290..300));
+        assert!(!follows(&detector, 290..300), "the same again");
     }
 
     #[test]
     fn no_more_readers_and_trails_are_remembered_than_fit_and_the_latest_are() {
-        let trails = SequentialReadDetector::default();
+        let detector = SequentialReadDetector::default();
         for number in 0..3 * MAX_READERS as u128 {
             let image = ImageId(number.to_be_bytes());
-            trails.of(image, None, &(0..10));
-            assert!(trails.of(image, None, &(10..20)).1);
+            detector.of(image, None, &(0..10));
+            assert!(detector.of(image, None, &(10..20)).1);
         }
-        let remembered = trails.shards.iter().map(|table| table.lock().len());
+        let remembered = detector.shards.iter().map(|table| table.lock().len());
         assert!((1..=MAX_READERS).contains(&remembered.sum::<usize>()));
         for number in 0..3 * MAX_STREAMS_PER_READER as u64 {
-            assert!(!follows(&trails, number * 1000..number * 1000 + 10));
+            assert!(!follows(&detector, number * 1000..number * 1000 + 10));
         }
-        let kept = trails.shard(&(IMAGE, None)).lock()[&(IMAGE, None)]
+        let kept = detector.shard(&(IMAGE, None)).lock()[&(IMAGE, None)]
             .streams
             .len();
         assert_eq!(kept, MAX_STREAMS_PER_READER);

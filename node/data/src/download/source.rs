@@ -20,7 +20,7 @@ use futures_util::{
     future::{Either, select},
     stream::{BoxStream, FuturesUnordered},
 };
-use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
+use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::Peer;
 use glimpse_http::outbound::redact_url;
 use glimpse_store::StoreError;
@@ -29,7 +29,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    gather::ChunkBuffer,
     locations::{Locations, ReadLocation},
     outages::{ChunkRead, Outages},
 };
@@ -134,18 +133,18 @@ impl ChunkSource {
     async fn fetch_from_peers(
         &self,
         wanted: &chunks::ChunkRequest,
-        line: &HedgeTimer,
+        hedge: &HedgeTimer,
     ) -> Option<Vec<Bytes>> {
-        let (plane, was_learned) = (&self.plane, self.locations.has_external);
-        let asked = async {
-            match chunks::fetch_from_owners(plane, &self.owners, wanted, line).await {
-                None => chunks::fetch_from_holders(plane, wanted, was_learned, line).await,
-                given => given,
+        let (plane, has_external) = (&self.plane, self.locations.has_external);
+        let request = async {
+            match chunks::fetch_from_owners(plane, &self.owners, wanted, hedge).await {
+                None => chunks::fetch_from_holders(plane, wanted, has_external, hedge).await,
+                fetched => fetched,
             }
         };
         // A peer could take forever, for example if its disk hangs.
-        let given = timeout(self.plane.config.cache.fill_timeout, asked).await;
-        let chunk = given.ok()??;
+        let fetched = timeout(self.plane.config.cache.fill_timeout, request).await;
+        let chunk = fetched.ok()??;
         let counters = &plane.data.counters;
         counters.bytes_from_nodes.add(wanted.length.into());
         *self.supplied_by.lock() = Some(chunk.peer_name);
@@ -177,25 +176,28 @@ impl ChunkSource {
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
         loop {
-            let mut patience = None;
+            let mut time_limit = None;
             // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
             let is_worth_it =
                 |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
-            if let Some((index, place)) = order.next_if(is_worth_it) {
-                reads.push(async move { (index, place, self.read_at(index, place, len).await) });
-                pending.push(place);
-                patience = place.health.hedge_after;
+            if let Some((index, location)) = order.next_if(is_worth_it) {
+                let read = self.read_at(index, location, len);
+                reads.push(async move { (index, location, read.await) });
+                pending.push(location);
+                time_limit = location.health.hedge_after;
             }
-            match timeout(patience.unwrap_or(Duration::MAX), reads.next()).await {
-                Ok(Some((index, place, Ok(bytes)))) => {
-                    let before = pending.iter().take_while(|other| other.name != place.name);
+            match timeout(time_limit.unwrap_or(Duration::MAX), reads.next()).await {
+                Ok(Some((index, location, Ok(bytes)))) => {
+                    let before = pending
+                        .iter()
+                        .take_while(|other| other.name != location.name);
                     before.for_each(|other| other.health.note_late());
                     self.next.store(index.wrapping_add(1), Ordering::Relaxed);
                     return Ok(bytes);
                 }
-                Ok(Some((_, place, Err(cause)))) => {
-                    pending.retain(|other| other.name != place.name);
-                    failure = format!("store {}: {cause}", place.name);
+                Ok(Some((_, location, Err(cause)))) => {
+                    pending.retain(|other| other.name != location.name);
+                    failure = format!("store {}: {cause}", location.name);
                 }
                 Ok(None) => return Err(failure),
                 Err(_late) => {}
@@ -211,12 +213,12 @@ impl ChunkSource {
         let damaged = self.damaged.lock().clone();
         // The sort is stable. A copy with corruption in another chunk may be intact here, but other copies are
         // preferred.
-        order.sort_by_cached_key(|(index, place)| {
+        order.sort_by_cached_key(|(index, location)| {
             let is_suspect = self
-                .outages(place)
-                .is_some_and(|(outages, asked)| outages.is_suspect(&asked));
+                .outages(location)
+                .is_some_and(|(outages, request)| outages.is_suspect(&request));
             let is_damaged = damaged.contains(index);
-            (is_damaged, is_suspect, place.health.is_doubtful())
+            (is_damaged, is_suspect, location.health.is_doubtful())
         });
         order
     }
@@ -225,18 +227,19 @@ impl ChunkSource {
     async fn read_at(
         &self,
         index: usize,
-        place: &ReadLocation,
+        location: &ReadLocation,
         len: u32,
     ) -> Result<Vec<Bytes>, String> {
-        let (store, url) = (&place.store, &place.url);
-        let outages = self.outages(place);
+        let (store, url) = (&location.store, &location.url);
+        let outages = self.outages(location);
         // The data may have been corrupted in transit, so the fill that detected it retries without backoff.
-        let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
-        if let Some(cause) = rests.and_then(|(outages, asked)| outages.backoff_reason(&asked)) {
+        let backoff = outages.filter(|_| !self.damaged.lock().contains(&index));
+        if let Some(cause) = backoff.and_then(|(outages, request)| outages.backoff_reason(&request))
+        {
             return Err(cause);
         }
-        let (patience, began) = (self.plane.config.cache.fill_timeout, Instant::now());
-        let read = timeout(patience, async {
+        let (time_limit, began) = (self.plane.config.cache.fill_timeout, Instant::now());
+        let read = timeout(time_limit, async {
             let (runs, offset) = (&self.plane.data.runs, self.offset);
             if store.capabilities().long_ranges
                 && let Some(chunk) = runs.read(store, url, offset..self.run_end).await
@@ -246,35 +249,36 @@ impl ChunkSource {
             let stream = store.get(url, offset..offset + u64::from(len)).await?;
             collect_chunk(stream, offset, len).await
         });
-        let too_slow = || StoreError::Unavailable(format!("a chunk took longer than {patience:?}"));
+        let too_slow =
+            || StoreError::Unavailable(format!("a chunk took longer than {time_limit:?}"));
         let read = read.await.unwrap_or_else(|_| Err(too_slow()));
         // For one of our own stores, `Unavailable` indicates overload. For external locations it only means that one
         // server is down.
-        let is_strained =
+        let is_overloaded =
             store.capabilities().writable && matches!(read, Err(StoreError::Unavailable(_)));
-        if is_strained {
-            place.health.note_late();
+        if is_overloaded {
+            location.health.note_late();
         }
-        let places = self.locations.local_limiter();
+        let limiter = self.locations.local_limiter();
         // Only the first location feeds the limiter, which belongs to its store, and only full chunks have comparable
         // timings.
-        if let Some(places) = places.filter(|_| index == 0)
-            && (is_strained || read.is_ok() && len == CHUNK_SIZE)
+        if let Some(limiter) = limiter.filter(|_| index == 0)
+            && (is_overloaded || read.is_ok() && len == CHUNK_SIZE)
         {
-            places.note(read.is_ok().then(|| began.elapsed()));
+            limiter.note(read.is_ok().then(|| began.elapsed()));
         }
-        if let Some((outages, asked)) = outages.filter(|_| !is_strained) {
-            outages.record(&asked, read.as_ref().err());
+        if let Some((outages, request)) = outages.filter(|_| !is_overloaded) {
+            outages.record(&request, read.as_ref().err());
         }
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
-            self.report_suspect_copy(place);
+            self.report_suspect_copy(location);
         }
         let bytes = read.map_err(|error| {
             if self.should_log("reading failed") {
                 tracing::warn!(
                     image.id = %self.locations.image,
                     offset = self.offset,
-                    store = place.name,
+                    store = location.name,
                     location = redact_url(url),
                     %error,
                     "reading a chunk failed"
@@ -282,26 +286,27 @@ impl ChunkSource {
             }
             error.to_string()
         })?;
-        if let Some(places) = places
+        if let Some(limiter) = limiter
             && self.owners.is_empty()
             && self.locations.reader.class != ReadPriority::Prefetch
             && self.prefetch_token.is_none()
         {
-            places.note_usual(self.began.elapsed());
+            limiter.note_usual(self.began.elapsed());
         }
         Ok(bytes)
     }
 
     /// Returns the backoff table and this read's key in it, if the location is external. Other stores are tried every
     /// time.
-    fn outages<'a>(&'a self, place: &'a ReadLocation) -> Option<(&'a Outages, ChunkRead<'a>)> {
-        let asked = ChunkRead {
-            url: &place.url,
+    fn outages<'a>(&'a self, location: &'a ReadLocation) -> Option<(&'a Outages, ChunkRead<'a>)> {
+        let request = ChunkRead {
+            url: &location.url,
             version: self.locations.version,
             chunk: self.chunk,
         };
-        let can = place.store.capabilities();
-        can.is_remote().then_some((&self.plane.data.outages, asked))
+        let can = location.store.capabilities();
+        can.is_remote()
+            .then_some((&self.plane.data.outages, request))
     }
 
     /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
@@ -310,8 +315,8 @@ impl ChunkSource {
             return Some(format!("node {node}"));
         }
         let read = self.next.load(Ordering::Relaxed) > 0;
-        let place = self.last().filter(|_| read)?;
-        Some(format!("store {}", place.name))
+        let location = self.last().filter(|_| read)?;
+        Some(format!("store {}", location.name))
     }
 
     /// Returns the location that responded last.
@@ -331,24 +336,24 @@ impl ChunkSource {
             return;
         }
         damaged.push(last);
-        let Some(place) = self.last() else { return };
-        self.report_suspect_copy(place);
-        if let Some((outages, asked)) = self.outages(place) {
+        let Some(location) = self.last() else { return };
+        self.report_suspect_copy(location);
+        if let Some((outages, request)) = self.outages(location) {
             let error = StoreError::Damaged("it is not the image's data".to_owned());
-            outages.record(&asked, Some(&error));
+            outages.record(&request, Some(&error));
         }
     }
 
     /// Reports a suspect copy to the store auditor, whose regular pass might not reach it for weeks.
-    fn report_suspect_copy(&self, place: &ReadLocation) {
-        let doubt = SuspectCopy {
+    fn report_suspect_copy(&self, location: &ReadLocation) {
+        let copy = SuspectCopy {
             image: self.locations.image,
-            store: place.name.clone(),
+            store: location.name.clone(),
             holder: None,
         };
-        let most = self.plane.config.workers.store_auditor.max_findings;
+        let max_queued = self.plane.config.workers.store_auditor.max_findings;
         let workers = &self.plane.data.worker_state;
-        workers.report_suspect_copy(doubt, most);
+        workers.report_suspect_copy(copy, max_queued);
     }
 
     fn should_log(&self, what: &'static str) -> bool {
@@ -358,41 +363,41 @@ impl ChunkSource {
 
 impl Source for ChunkSource {
     async fn permit(&self, work: Work) -> Option<Permit> {
-        let places = match (work, &self.locations.limiters) {
+        let limiter = match (work, &self.locations.limiters) {
             (Work::Check, _) => &self.plane.data.checks,
             (Work::Read, None) => return None,
             // Use separate limiters, so that an owner never waits for permits held by reads that are themselves
             // waiting for an owner.
-            (Work::Read, Some((here, _))) if self.owners.is_empty() => here,
-            (Work::Read, Some((_, elsewhere))) => elsewhere,
+            (Work::Read, Some((local, _))) if self.owners.is_empty() => local,
+            (Work::Read, Some((_, remote))) => remote,
         };
         let reader = &self.locations.reader;
-        let Some(unasked) = &self.prefetch_token else {
-            return Some(Box::new(places.take(reader).await));
+        let Some(token) = &self.prefetch_token else {
+            return Some(Box::new(limiter.take(reader).await));
         };
         let of = |class| Reader {
             class,
             ..reader.clone()
         };
         let (last, first) = (of(ReadPriority::Prefetch), of(ReadPriority::Part));
-        let behind = pin!(places.take(&last));
+        let behind = pin!(limiter.take(&last));
         let before = pin!(async {
-            unasked.cancelled().await;
-            places.take(&first).await
+            token.cancelled().await;
+            limiter.take(&first).await
         });
         Some(Box::new(select(behind, before).await.factor_first().0))
     }
 
     fn joined(&self) {
-        if let Some(unasked) = &self.prefetch_token {
-            unasked.cancel();
+        if let Some(token) = &self.prefetch_token {
+            token.cancel();
         }
     }
 
     fn keep(&self) -> Keep {
         match *self.supplied_by.lock() {
             Some(_) => self.locations.keep(),
-            None => self.last().map(|place| place.keep).unwrap_or_default(),
+            None => self.last().map(|last| last.keep).unwrap_or_default(),
         }
     }
 
@@ -400,15 +405,15 @@ impl Source for ChunkSource {
         if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
             return self.read_stores(len).await;
         }
-        let places = self.locations.local_limiter().cloned();
-        let line = HedgeTimer::new(places, self.plane.config.cache.peer_timeout);
+        let limiter = self.locations.local_limiter().cloned();
+        let hedge = HedgeTimer::new(limiter, self.plane.config.cache.peer_timeout);
         let wanted = self.chunk_request(len);
-        let nodes = pin!(self.fetch_from_peers(&wanted, &line));
+        let nodes = pin!(self.fetch_from_peers(&wanted, &hedge));
         let turn = pin!(async {
             match self.owners.len() {
                 // This node is the first owner and is only looking for cached copies, so there is nothing to hedge.
                 0 => future::pending().await,
-                owners => line.wait_for_turn(owners).await,
+                owners => hedge.wait_for_turn(owners).await,
             }
         });
         let nodes = match select(nodes, turn).await {
@@ -420,7 +425,7 @@ impl Source for ChunkSource {
             Either::Left((Some(pieces), _)) => Ok(pieces),
             Either::Left((None, stores)) => stores.await,
             Either::Right((Ok(pieces), _)) => {
-                chunks::mark_slow(&self.plane, line.oldest_pending(), &wanted);
+                chunks::mark_slow(&self.plane, hedge.oldest_pending(), &wanted);
                 Ok(pieces)
             }
             Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
@@ -457,8 +462,8 @@ impl Source for ChunkSource {
                 tracing::error!(
                     image.id = %image,
                     offset = self.offset,
-                    store = from.map(|place| &place.name),
-                    location = from.map(|place| redact_url(&place.url)),
+                    store = from.map(|location| &location.name),
+                    location = from.map(|location| redact_url(&location.url)),
                     "a store gave damaged data"
                 );
             }

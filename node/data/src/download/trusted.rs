@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream as _, StreamExt as _, stream::BoxStream};
+use glimpse_cache::overlapping_chunks;
 use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::image::ImageId;
@@ -16,7 +17,7 @@ use glimpse_store::StoreError;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 
-use super::{locations::ReadLocation, overlapping_chunks, recents::RecentDownload};
+use super::{locations::ReadLocation, recents::RecentDownload};
 use crate::plane::DataPlane;
 
 /// A response body that streams a byte range directly from a store.
@@ -44,8 +45,8 @@ impl TrustedBody {
         chunks: Arc<ChunkUse>,
     ) -> Result<Self, StoreError> {
         let (left, all) = (range.end - range.start, overlapping_chunks(&range));
-        let patience = plane.config.cache.fill_timeout;
-        let begun = timeout(patience, async {
+        let time_limit = plane.config.cache.fill_timeout;
+        let begun = timeout(time_limit, async {
             let mut rest = match left {
                 0 => futures_util::stream::empty().boxed(),
                 _ => place.store.get(&place.url, range).await?,
@@ -53,7 +54,7 @@ impl TrustedBody {
             let first = rest.next().await.transpose()?;
             Ok((first, rest))
         });
-        let too_slow = |_| StoreError::Unavailable(format!("it took longer than {patience:?}"));
+        let too_slow = |_| StoreError::Unavailable(format!("it took longer than {time_limit:?}"));
         let (first, rest) = begun.await.map_err(too_slow)??;
         chunks.record_bypass(all, &place.name);
         Ok(Self {

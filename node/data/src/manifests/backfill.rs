@@ -76,13 +76,13 @@ impl HashBackfill {
                 continue;
             };
             let algorithm = algorithm(&image, plane.config.api.hashing_algorithm);
-            let judge = || Inspector::new(safety_rules(&image, plane));
+            let inspector = || Inspector::new(safety_rules(&image, plane));
             return Ok(Self {
                 location: place.clone(),
                 pieces,
                 algorithm,
                 hashers: Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?,
-                inspector: image.manifest.is_none().then(judge),
+                inspector: image.manifest.is_none().then(inspector),
                 image,
             });
         }
@@ -92,7 +92,7 @@ impl HashBackfill {
     /// Reads about `slice` more bytes, at a lower priority than the store's clients. Returns the number read, which is
     /// smaller at the end of the data.
     pub async fn read(&mut self, plane: &DataPlane, slice: u64) -> Result<u64, Error> {
-        let _place = match plane.stores.get(&self.location.name) {
+        let _permit = match plane.stores.get(&self.location.name) {
             Some(named) => Some(named.acquire_background_permit().await),
             None => None,
         };
@@ -119,8 +119,8 @@ impl HashBackfill {
         let digests = self.hashers.finish().await;
         let digests = digests.map_err(StoreError::unavailable)?;
         let now = plane.registry.read().await?.image(self.image.id)?;
-        let is_there = |now: &Arc<Image>| now.copies().any(|at| at.url == self.location.url);
-        let now = now.filter(is_there).ok_or(Error::Changed)?;
+        let has_location = |now: &Arc<Image>| now.copies().any(|at| at.url == self.location.url);
+        let now = now.filter(has_location).ok_or(Error::Changed)?;
         let length = now.size.ok_or(Error::Changed)?;
         if !matches_record(&now, now.manifest, length, &digests, self.algorithm) {
             return Err(DATA_MISMATCH);

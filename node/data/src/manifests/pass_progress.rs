@@ -43,17 +43,17 @@ impl PassProgress {
     /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         let is_last = (u64::from(index) + 1) * u64::from(CHUNK_SIZE) >= self.length;
-        let mut stage = self.state.subscribe();
-        let told = |stage: &PassState| {
-            let found = !is_last && index < stage.found.chunk_count();
-            found || stage.differs || stage.outcome.is_some()
+        let mut state = self.state.subscribe();
+        let is_ready = |state: &PassState| {
+            let found = !is_last && index < state.found.chunk_count();
+            found || state.differs || state.outcome.is_some()
         };
-        let stage = stage.wait_for(told).await.map_err(|_| gone())?;
-        match &stage.outcome {
-            _ if stage.differs => Err(ManifestError::Differs),
+        let state = state.wait_for(is_ready).await.map_err(|_| gone())?;
+        match &state.outcome {
+            _ if state.differs => Err(ManifestError::Differs),
             Some(Err(error)) => Err(error.clone()),
             Some(Ok(known)) => Ok(known.manifest.chunk(index)),
-            None => Ok(stage.found.chunk(index)),
+            None => Ok(state.found.chunk(index)),
         }
     }
 
@@ -64,29 +64,29 @@ impl PassProgress {
 
     /// Waits for the outcome of the pass.
     pub async fn outcome(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
-        let mut stage = self.state.subscribe();
-        let ended = stage.wait_for(|stage| stage.outcome.is_some()).await;
-        let stage = ended.map_err(|_| gone())?;
-        stage.outcome.clone().unwrap_or_else(|| Err(gone()))
+        let mut state = self.state.subscribe();
+        let ended = state.wait_for(|state| state.outcome.is_some()).await;
+        let state = ended.map_err(|_| gone())?;
+        state.outcome.clone().unwrap_or_else(|| Err(gone()))
     }
 
     /// Publishes the chunk at `index`, which has `len` bytes. Each location is read from the start, so a repeated index
     /// is compared with the earlier result.
     pub fn publish_chunk(&self, index: u32, chunk: ChunkRef, len: u32) {
-        self.state.send_modify(|stage| {
-            if index < stage.found.chunk_count() {
-                stage.differs |= stage.found.chunk(index) != chunk;
-            } else if stage.found.append(chunk, len).is_none() {
-                stage.differs = true;
+        self.state.send_modify(|state| {
+            if index < state.found.chunk_count() {
+                state.differs |= state.found.chunk(index) != chunk;
+            } else if state.found.append(chunk, len).is_none() {
+                state.differs = true;
             }
         });
     }
 
     /// Publishes the outcome. Only the first call sets it.
     pub fn publish_outcome(&self, outcome: Result<Arc<LoadedManifest>, ManifestError>) {
-        self.state.send_modify(|stage| {
-            stage.outcome.get_or_insert(outcome);
-            stage.found = Manifest::default();
+        self.state.send_modify(|state| {
+            state.outcome.get_or_insert(outcome);
+            state.found = Manifest::default();
         });
     }
 }
@@ -109,7 +109,7 @@ impl ChunkDigests {
     pub fn length(&self) -> u64 {
         match self {
             Self::Known(known) => known.manifest.length(),
-            Self::Coming(reading) => reading.length(),
+            Self::Coming(progress) => progress.length(),
         }
     }
 
@@ -125,7 +125,7 @@ impl ChunkDigests {
     pub fn manifest(&self) -> Option<ManifestName> {
         match self {
             Self::Known(known) => Some(known.name),
-            Self::Coming(reading) => Some(reading.ended()?.ok()?.name),
+            Self::Coming(progress) => Some(progress.ended()?.ok()?.name),
         }
     }
 
@@ -133,7 +133,7 @@ impl ChunkDigests {
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         match self {
             Self::Known(known) => Ok(known.manifest.chunk(index)),
-            Self::Coming(reading) => reading.chunk(index).await,
+            Self::Coming(progress) => progress.chunk(index).await,
         }
     }
 
@@ -156,20 +156,20 @@ mod tests {
 
     #[test]
     fn the_last_chunk_is_told_at_the_end_and_another_location_must_have_the_same() {
-        let reading = PassProgress::new(2 * u64::from(CHUNK_SIZE) + 1);
-        let told = |index| reading.chunk(index).now_or_never();
-        assert!(told(0).is_none());
+        let progress = PassProgress::new(2 * u64::from(CHUNK_SIZE) + 1);
+        let poll = |index| progress.chunk(index).now_or_never();
+        assert!(poll(0).is_none());
         for (index, len) in [(0, CHUNK_SIZE), (1, CHUNK_SIZE), (2, 1)] {
-            reading.publish_chunk(index, chunk(7), len);
+            progress.publish_chunk(index, chunk(7), len);
         }
-        assert_eq!(told(1).unwrap().unwrap(), chunk(7));
-        assert!(told(2).is_none() && reading.outcome().now_or_never().is_none());
-        reading.publish_chunk(0, chunk(7), CHUNK_SIZE);
-        assert_eq!(told(1).unwrap().unwrap(), chunk(7));
-        reading.publish_chunk(1, chunk(8), CHUNK_SIZE);
-        assert!(matches!(told(0), Some(Err(ManifestError::Differs))));
-        reading.publish_outcome(Err(ManifestError::Lost));
-        reading.publish_outcome(Err(ManifestError::Busy));
-        assert!(matches!(reading.ended(), Some(Err(ManifestError::Lost))));
+        assert_eq!(poll(1).unwrap().unwrap(), chunk(7));
+        assert!(poll(2).is_none() && progress.outcome().now_or_never().is_none());
+        progress.publish_chunk(0, chunk(7), CHUNK_SIZE);
+        assert_eq!(poll(1).unwrap().unwrap(), chunk(7));
+        progress.publish_chunk(1, chunk(8), CHUNK_SIZE);
+        assert!(matches!(poll(0), Some(Err(ManifestError::Differs))));
+        progress.publish_outcome(Err(ManifestError::Lost));
+        progress.publish_outcome(Err(ManifestError::Busy));
+        assert!(matches!(progress.ended(), Some(Err(ManifestError::Lost))));
     }
 }

@@ -26,26 +26,26 @@ impl Rebuilds {
         image: &Arc<Image>,
     ) -> Result<Arc<PassProgress>, ManifestError> {
         let reference = image.manifest;
-        let most = plane.config.cache.manifest_rebuild_queue;
+        let max_queued = plane.config.cache.manifest_rebuild_queue;
         let pause = plane.config.cache.manifest_rebuild_pause;
         let length = reference.map(|reference| reference.length).or(image.size);
         let length = length.ok_or(ManifestError::Lost)?;
         let key = (reference.map(|reference| reference.name), image.id);
         let mut table = self.table.lock();
-        let rests = |failed: Instant| failed.elapsed() < pause;
+        let is_in_backoff = |failed: Instant| failed.elapsed() < pause;
         // Without a manifest to compare, different locations must be assumed to hold different data.
         let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
         if let Some(rebuild) = table.get(&key)
-            && rebuild.failed_at.is_none_or(rests)
+            && rebuild.failed_at.is_none_or(is_in_backoff)
             && same(&rebuild.image)
         {
             return Ok(Arc::clone(&rebuild.progress));
         }
-        table.retain(|_, rebuild| rebuild.failed_at.is_none_or(rests));
-        if table.len() >= most {
+        table.retain(|_, rebuild| rebuild.failed_at.is_none_or(is_in_backoff));
+        if table.len() >= max_queued {
             // Forget recent failures to make room.
             table.retain(|_, rebuild| rebuild.failed_at.is_none());
-            if table.len() >= most {
+            if table.len() >= max_queued {
                 return Err(ManifestError::Busy);
             }
         }
@@ -149,7 +149,7 @@ impl ManifestCache {
         match reading.chunk(0).await {
             // A later location differs from chunks already published, so this client waits for the final manifest.
             Err(ManifestError::Differs) => return reading.outcome().await.map(ChunkDigests::Known),
-            told => drop(told?),
+            first => drop(first?),
         }
         Ok(match reading.ended() {
             Some(known) => ChunkDigests::Known(known?),

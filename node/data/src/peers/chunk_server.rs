@@ -23,10 +23,10 @@ pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from:
         && let Some(other) = inventories.redirect_target(wanted.name, from)
         && plane.cache.has_or_gets(wanted.name)
     {
-        let mut answer = Response::new(Body::empty());
-        *answer.status_mut() = StatusCode::SEE_OTHER;
-        answer.headers_mut().insert(REDIRECT_HEADER, other.into());
-        return answer;
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = StatusCode::SEE_OTHER;
+        response.headers_mut().insert(REDIRECT_HEADER, other.into());
+        return response;
     }
     Response::new(chunk_body(plane, wanted))
 }

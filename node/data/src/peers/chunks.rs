@@ -125,32 +125,32 @@ pub(crate) async fn fetch_from_owners(
     plane: &Arc<DataPlane>,
     owners: &[Peer],
     wanted: &ChunkRequest,
-    line: &HedgeTimer,
+    hedge: &HedgeTimer,
 ) -> Option<PeerChunk> {
     let cluster = plane.cluster.as_ref()?;
-    let asked = pin!(async {
-        let mut asked = FuturesUnordered::new();
+    let pending = pin!(async {
+        let mut pending = FuturesUnordered::new();
         let (mut left, mut tried) = (owners.iter(), 0);
         loop {
             if let Some(node) = left.next() {
-                line.record_request(node);
-                asked.push(async move { (node, request_chunk(cluster, node, wanted).await) });
+                hedge.record_request(node);
+                pending.push(async move { (node, request_chunk(cluster, node, wanted).await) });
             }
-            let told = if left.len() == 0 {
-                asked.next().await
+            let result = if left.len() == 0 {
+                pending.next().await
             } else {
-                let turn = pin!(line.wait_for_turn(owners.len() - left.len()));
-                let Either::Left((told, _)) = select(asked.next(), turn).await else {
+                let turn = pin!(hedge.wait_for_turn(owners.len() - left.len()));
+                let Either::Left((result, _)) = select(pending.next(), turn).await else {
                     continue;
                 };
-                told
+                result
             };
-            let (node, told) = told?;
-            let laggard = line.record_response(node);
-            match told {
-                Ok(Some(given)) => {
+            let (node, result) = result?;
+            let laggard = hedge.record_response(node);
+            match result {
+                Ok(Some(chunk)) => {
                     mark_slow(plane, laggard, wanted);
-                    return Some(given);
+                    return Some(chunk);
                 }
                 // The owner could not read it. The failure may be transient, so one more owner tries before each node
                 // reads for itself.
@@ -162,14 +162,14 @@ pub(crate) async fn fetch_from_owners(
             }
         }
     });
-    let another = pin!(async {
+    let from_holders = pin!(async {
         sleep(cluster.peer_timeout() / HEDGE_DIVISOR).await;
-        fetch_from_holders(plane, wanted, false, line).await
+        fetch_from_holders(plane, wanted, false, hedge).await
     });
-    match select(asked, another).await {
-        Either::Left((given, _)) => given,
-        Either::Right((Some(given), _)) => Some(given),
-        Either::Right((None, asked)) => asked.await,
+    match select(pending, from_holders).await {
+        Either::Left((chunk, _)) => chunk,
+        Either::Right((Some(chunk), _)) => Some(chunk),
+        Either::Right((None, pending)) => pending.await,
     }
 }
 
@@ -184,18 +184,18 @@ pub(crate) fn mark_slow(plane: &DataPlane, node: Option<Peer>, wanted: &ChunkReq
     }
 }
 
-/// Requests a chunk from peers that appear to have it cached. If `was_learned` is set, the image's owner is asked
+/// Requests a chunk from peers that appear to have it cached. If `has_external` is set, the image's owner is asked
 /// first, because it read the whole image and may still have it.
 pub(crate) async fn fetch_from_holders(
     plane: &Arc<DataPlane>,
     wanted: &ChunkRequest,
-    was_learned: bool,
-    line: &HedgeTimer,
+    has_external: bool,
+    hedge: &HedgeTimer,
 ) -> Option<PeerChunk> {
     let cluster = plane.cluster.as_ref()?;
     let mut nodes = Vec::new();
     if let Effort::ReadStore { image, .. } = wanted.effort
-        && was_learned
+        && has_external
     {
         nodes.extend(cluster.owners(&image.0).into_iter().next());
     }
@@ -206,10 +206,10 @@ pub(crate) async fn fetch_from_holders(
     nodes.truncate(MAX_PEERS_ASKED);
     let held = wanted.with_effort(Effort::CachedOnly);
     for node in nodes {
-        if let Ok(Ok(Some(given))) =
-            timeout(line.timeout(), request_chunk(cluster, &node, &held)).await
+        if let Ok(Ok(Some(chunk))) =
+            timeout(hedge.timeout(), request_chunk(cluster, &node, &held)).await
         {
-            return Some(given);
+            return Some(chunk);
         }
     }
     None
@@ -238,9 +238,9 @@ pub async fn find_in_caches(
     for node in cluster.others(None) {
         let request = request_chunk(cluster, &node, &wanted);
         if nodes.contains(&node.raft_id)
-            && let Ok(Ok(Some(given))) = timeout(cluster.request_timeout(), request).await
+            && let Ok(Ok(Some(chunk))) = timeout(cluster.request_timeout(), request).await
         {
-            return Some(given.pieces);
+            return Some(chunk.pieces);
         }
     }
     None
@@ -253,17 +253,17 @@ async fn request_chunk(
     node: &Peer,
     wanted: &ChunkRequest,
 ) -> io::Result<Option<PeerChunk>> {
-    let told = request_once(cluster, node, wanted).await?;
-    let ChunkResponse::Redirect(other) = told else {
-        return Ok(told.into_chunk(node));
+    let result = request_once(cluster, node, wanted).await?;
+    let ChunkResponse::Redirect(other) = result else {
+        return Ok(result.into_chunk(node));
     };
     let others = cluster.others(None);
     if let Some(other) = others.into_iter().find(|peer| peer.raft_id == other)
-        && let Ok(told) =
+        && let Ok(result) =
             request_once(cluster, &other, &wanted.with_effort(Effort::AwaitFetch)).await
-        && let Some(given) = told.into_chunk(&other)
+        && let Some(chunk) = result.into_chunk(&other)
     {
-        return Ok(Some(given));
+        return Ok(Some(chunk));
     }
     let Effort::ReadStore { image, offset, .. } = wanted.effort else {
         return Ok(None);
@@ -273,8 +273,8 @@ async fn request_chunk(
         offset,
         insists: true,
     });
-    let told = request_once(cluster, node, &insisted).await?;
-    Ok(told.into_chunk(node))
+    let result = request_once(cluster, node, &insisted).await?;
+    Ok(result.into_chunk(node))
 }
 
 /// A peer's response to a chunk request.
@@ -302,28 +302,28 @@ async fn request_once(
     node: &Peer,
     wanted: &ChunkRequest,
 ) -> io::Result<ChunkResponse> {
-    let asked = async {
-        let answer = requests::get(cluster, node, RequestPurpose::Chunk, &wanted.uri()).await?;
-        match answer.status() {
+    let pending = async {
+        let response = requests::get(cluster, node, RequestPurpose::Chunk, &wanted.uri()).await?;
+        match response.status() {
             StatusCode::OK => {}
             StatusCode::SEE_OTHER => {
-                let header = answer.headers().get(REDIRECT_HEADER);
+                let header = response.headers().get(REDIRECT_HEADER);
                 let other = header.and_then(|id| id.to_str().ok()?.parse().ok());
                 let other = other.ok_or(io::ErrorKind::InvalidData)?;
                 return Ok(ChunkResponse::Redirect(other));
             }
             _ => return Ok(ChunkResponse::Nothing),
         }
-        let mut messages = MessageReader::new(answer.into_body(), cluster.peer_timeout());
+        let mut messages = MessageReader::new(response.into_body(), cluster.peer_timeout());
         let Some(pieces) = messages.next(CHUNK_SIZE as usize).await? else {
             return Ok(ChunkResponse::Nothing);
         };
         messages.end().await?;
         io::Result::Ok(ChunkResponse::Chunk(pieces))
     };
-    let told = asked.await;
-    cluster.record_response(node, told.as_ref().err());
-    told
+    let result = pending.await;
+    cluster.record_response(node, result.as_ref().err());
+    result
 }
 
 /// Returns a chunk from this node's cache without fetching it. Unless the request is [`Effort::CachedOnly`], a fetch

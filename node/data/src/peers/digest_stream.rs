@@ -57,19 +57,19 @@ impl DigestMessage {
     }
 }
 
-/// Asks the image's owner to read it, and forwards the chunk digests to `reading`. Returns `None` if this node is the
+/// Asks the image's owner to read it, and forwards the chunk digests to `progress`. Returns `None` if this node is the
 /// owner or no owner succeeds.
 pub(crate) async fn follow_owner(
     plane: &DataPlane,
     image: &Image,
-    reading: &PassProgress,
+    progress: &PassProgress,
 ) -> Option<Arc<LoadedManifest>> {
     let cluster = plane.cluster.as_ref()?;
     let mut tried = 0;
     for node in cluster.owners(&image.id.0) {
-        let told = receive_digests(cluster, &node, image.id, reading).await;
-        cluster.record_response(&node, told.as_ref().err());
-        let followed = match told {
+        let received = receive_digests(cluster, &node, image.id, progress).await;
+        cluster.record_response(&node, received.as_ref().err());
+        let followed = match received {
             Ok(Some((found, name))) => check(plane, image.id, found, name).await,
             Ok(None) => Err("it could not be read there".to_owned()),
             // The owner is unreachable, so the next one takes over.
@@ -90,23 +90,23 @@ pub(crate) async fn follow_owner(
     None
 }
 
-/// Forwards the digests that `node` streams to `reading`. Returns the complete manifest and its digest, `None` if the
+/// Forwards the digests that `node` streams to `progress`. Returns the complete manifest and its digest, `None` if the
 /// node gives up, or an error if it does not respond.
 async fn receive_digests(
     cluster: &Arc<Cluster>,
     node: &Peer,
     image: ImageId,
-    reading: &PassProgress,
+    progress: &PassProgress,
 ) -> io::Result<Option<(Manifest, ManifestName)>> {
     let path = format!("/readings/{image}");
-    let answer = requests::get(cluster, node, RequestPurpose::Reading, &path).await?;
-    let mut messages = MessageReader::new(answer.into_body(), cluster.peer_timeout());
+    let response = requests::get(cluster, node, RequestPurpose::Reading, &path).await?;
+    let mut messages = MessageReader::new(response.into_body(), cluster.peer_timeout());
     let mut found = Manifest::default();
     while let Some(message) = messages.next(MAX_MESSAGE_BYTES).await? {
         match DigestMessage::decode(&message.concat()).ok_or(io::ErrorKind::InvalidData)? {
             DigestMessage::Chunk(chunk) => {
-                let len = chunk_len(reading.length(), found.chunk_count());
-                reading.publish_chunk(found.chunk_count(), chunk, len);
+                let len = chunk_len(progress.length(), found.chunk_count());
+                progress.publish_chunk(found.chunk_count(), chunk, len);
                 found.append(chunk, len).ok_or(io::ErrorKind::InvalidData)?;
             }
             DigestMessage::Complete(name) => {
@@ -137,7 +137,7 @@ async fn check(
 
 /// Returns the message stream that [`follow_owner`] consumes. The stream ends early if this node cannot read the image.
 pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
-    let (sender, mut told) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);
     tokio::spawn(async move {
         if let Err(error) = send_digests(&plane, id, &sender).await {
@@ -145,7 +145,7 @@ pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
             tracing::debug!(image.id = %id, error, "another node is not told an image's chunks");
         }
     });
-    messages::body(stream::poll_fn(move |cx| told.poll_recv(cx)))
+    messages::body(stream::poll_fn(move |cx| receiver.poll_recv(cx)))
 }
 
 async fn send_digests(
@@ -177,14 +177,14 @@ mod tests {
     #[test]
     fn what_is_told_is_understood_and_zeros_take_a_byte() {
         let name = [9; 32];
-        for told in [
+        for original in [
             DigestMessage::Chunk(ChunkRef::Zero),
             DigestMessage::Chunk(ChunkRef::Data(ChunkName(name))),
             DigestMessage::Complete(ManifestName(name)),
         ] {
-            let message = told.encode();
+            let message = original.encode();
             assert!(message.len() <= MAX_MESSAGE_BYTES);
-            assert_eq!(DigestMessage::decode(&message), Some(told));
+            assert_eq!(DigestMessage::decode(&message), Some(original));
         }
         assert_eq!(DigestMessage::Chunk(ChunkRef::Zero).encode().len(), 1);
         for wrong in [&b""[..], b"\x01ab", b"\x03", &[2; 34]] {

@@ -26,24 +26,25 @@ impl PeerInventories {
         self.first_round
             .get_or_init(|| self.refresh_filters(plane))
             .await;
-        let is_old = {
+        let is_stale = {
             let mut asked = self.refreshed_at.lock();
             let interval = plane.config.cache.holdings_interval;
-            let is_old = asked.is_none_or(|asked| asked.elapsed() >= interval);
-            if is_old {
+            let is_stale = asked.is_none_or(|asked| asked.elapsed() >= interval);
+            if is_stale {
                 *asked = Some(Instant::now());
             }
-            is_old
+            is_stale
         };
-        if is_old {
+        if is_stale {
             let plane = Arc::clone(plane);
             tokio::spawn(async move { plane.data.peer_inventories.refresh_filters(&plane).await });
         }
         let mut others = cluster.others(None);
-        let told = self.filters.lock();
+        let filters = self.filters.lock();
         let holds = |node: &Peer| {
-            told.get(&node.raft_id)
-                .is_some_and(|held| held.contains(name))
+            filters
+                .get(&node.raft_id)
+                .is_some_and(|filter| filter.contains(name))
         };
         others.retain(|node| holds(node) && cluster.is_peer_healthy(node));
         others
@@ -55,27 +56,27 @@ impl PeerInventories {
         };
         *self.refreshed_at.lock() = Some(Instant::now());
         let asked = cluster.others(None).into_iter().map(async |node| {
-            let answer = get_body(cluster, &node, "/holdings", MAX_FILTER_BYTES);
-            let held = timeout(cluster.request_timeout(), answer).await.ok()??;
-            Some((node.raft_id, BloomFilter(held)))
+            let response = get_body(cluster, &node, "/holdings", MAX_FILTER_BYTES);
+            let filter = timeout(cluster.request_timeout(), response).await.ok()??;
+            Some((node.raft_id, BloomFilter(filter)))
         });
-        let told = join_all(asked).await.into_iter().flatten().collect();
-        *self.filters.lock() = told;
+        let filters = join_all(asked).await.into_iter().flatten().collect();
+        *self.filters.lock() = filters;
     }
 
     /// Returns this node's filter for sending to peers, rebuilding it if it is stale.
     pub(crate) async fn local_filter(&self, plane: &DataPlane) -> Bytes {
         let mut own = self.local_filter.lock().await;
         let interval = plane.config.cache.holdings_interval / 2;
-        if let Some((made, held)) = &*own
+        if let Some((made, filter)) = &*own
             && made.elapsed() < interval
         {
-            return held.clone();
+            return filter.clone();
         }
         let cache = Arc::clone(&plane.cache);
         let made = spawn_blocking(move || BloomFilter::from_digests(&cache.names()).0).await;
-        let held = made.unwrap_or_default();
-        *own = Some((Instant::now(), held.clone()));
-        held
+        let filter = made.unwrap_or_default();
+        *own = Some((Instant::now(), filter.clone()));
+        filter
     }
 }

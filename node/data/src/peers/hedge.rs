@@ -33,18 +33,18 @@ pub(crate) struct HedgeTimer {
 
 impl HedgeTimer {
     /// Starts the timer for the first owner.
-    pub(crate) fn new(places: Option<Arc<ReadLimiter>>, least: Duration) -> Self {
+    pub(crate) fn new(limiter: Option<Arc<ReadLimiter>>, min_timeout: Duration) -> Self {
         Self {
             late: Mutex::new((0, Instant::now())),
-            limiter: places,
-            min_timeout: least,
+            limiter,
+            min_timeout,
             pending: Mutex::default(),
         }
     }
 
     /// Returns the timeout for the first owner. It doubles for each further owner.
     pub(super) fn timeout(&self) -> Duration {
-        let usual = self.limiter.as_ref().and_then(|places| places.usual());
+        let usual = self.limiter.as_ref().and_then(|limiter| limiter.usual());
         let usual = usual.unwrap_or(self.min_timeout);
         self.min_timeout.max(usual.saturating_mul(LATE_FACTOR))
     }
@@ -91,10 +91,10 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    async fn turns(line: &HedgeTimer) -> [u64; 3] {
+    async fn turns(hedge: &HedgeTimer) -> [u64; 3] {
         let (mut turns, asked) = ([0; 3], Instant::now());
         for (late, turn) in turns.iter_mut().enumerate() {
-            line.wait_for_turn(late + 1).await;
+            hedge.wait_for_turn(late + 1).await;
             *turn = asked.elapsed().as_secs();
         }
         turns
@@ -102,42 +102,42 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_in_line_has_twice_the_time_of_the_one_before_and_a_slow_store_gives_more() {
-        let places = ReadLimiter::new(1);
-        let line = || HedgeTimer::new(Some(Arc::clone(&places)), SECOND);
-        assert_eq!(turns(&line()).await, [8, 24, 56], "nothing is known");
-        places.note_usual(SECOND / 100);
-        assert_eq!(turns(&line()).await, [1, 3, 7]);
+        let limiter = ReadLimiter::new(1);
+        let hedge = || HedgeTimer::new(Some(Arc::clone(&limiter)), SECOND);
+        assert_eq!(turns(&hedge()).await, [8, 24, 56], "nothing is known");
+        limiter.note_usual(SECOND / 100);
+        assert_eq!(turns(&hedge()).await, [1, 3, 7]);
         for _ in 0..100 {
-            places.note_usual(5 * SECOND);
+            limiter.note_usual(5 * SECOND);
         }
-        let slow = turns(&line()).await;
+        let slow = turns(&hedge()).await;
         assert!(slow[0] >= 39 && slow[2] >= 7 * 39, "{slow:?}");
     }
 
     #[tokio::test]
     async fn only_the_first_who_has_not_answered_is_blamed() {
-        let line = HedgeTimer::new(None, SECOND);
+        let hedge = HedgeTimer::new(None, SECOND);
         let node = |raft_id| Peer {
             raft_id,
             name: String::new(),
         };
         for id in 1..=4 {
-            line.record_request(&node(id));
+            hedge.record_request(&node(id));
         }
-        assert_eq!(line.record_response(&node(2)), Some(node(1)));
-        assert_eq!(line.record_response(&node(4)), Some(node(1)));
-        assert_eq!(line.record_response(&node(1)), None);
-        assert_eq!(line.oldest_pending(), Some(node(3)));
+        assert_eq!(hedge.record_response(&node(2)), Some(node(1)));
+        assert_eq!(hedge.record_response(&node(4)), Some(node(1)));
+        assert_eq!(hedge.record_response(&node(1)), None);
+        assert_eq!(hedge.oldest_pending(), Some(node(3)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_becomes_known_meanwhile_counts_and_leaves_each_its_time() {
-        let places = ReadLimiter::new(1);
-        let line = HedgeTimer::new(Some(Arc::clone(&places)), SECOND);
+        let limiter = ReadLimiter::new(1);
+        let hedge = HedgeTimer::new(Some(Arc::clone(&limiter)), SECOND);
         let known = async {
             sleep(5 * SECOND - SECOND / 100).await;
-            places.note_usual(SECOND / 100);
+            limiter.note_usual(SECOND / 100);
         };
-        assert_eq!(tokio::join!(turns(&line), known).0, [5, 7, 11]);
+        assert_eq!(tokio::join!(turns(&hedge), known).0, [5, 7, 11]);
     }
 }

@@ -24,9 +24,9 @@ use crate::{
 async fn serve_data(
     plane: &Arc<DataPlane>,
     from: u64,
-    asked: &Parts,
+    request: &Parts,
 ) -> Result<Response, StoreError> {
-    let mut parts = asked.uri.path().trim_start_matches('/').split('/');
+    let mut parts = request.uri.path().trim_start_matches('/').split('/');
     let mut next = || {
         let part = percent_decode_str(parts.next()?).decode_utf8().ok()?;
         Some(part.into_owned())
@@ -57,7 +57,7 @@ async fn serve_data(
     {
         return Err(StoreError::InUse);
     }
-    serve_store(named, &kind, &what, asked).await
+    serve_store(named, &kind, &what, request).await
 }
 
 fn unknown() -> StoreError {
@@ -69,14 +69,14 @@ pub async fn serve_store(
     named: &NamedStore,
     kind: &str,
     what: &str,
-    asked: &Parts,
+    request: &Parts,
 ) -> Result<Response, StoreError> {
     let store = named.own();
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
-    match (kind, &asked.method) {
+    match (kind, &request.method) {
         ("objects", &Method::GET) => {
-            let range = asked.uri.query().and_then(|query| {
+            let range = request.uri.query().and_then(|query| {
                 let (from, to) = query.split_once('-')?;
                 Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?)
             });

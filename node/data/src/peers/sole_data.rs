@@ -126,8 +126,8 @@ async fn is_available_without(
     node: &str,
     image: &Image,
 ) -> std::result::Result<bool, String> {
-    let sound = Vec::from_iter(image.copies().filter(|copy| copy.defect().is_none()));
-    for location in &sound {
+    let healthy = Vec::from_iter(image.copies().filter(|copy| copy.defect().is_none()));
+    for location in &healthy {
         let store = plane.stores.get(&location.store);
         if let Some(parts) = store.and_then(|store| store.elsewhere.as_ref()) {
             let found = parts.is_available_without(node, &location.url).await;

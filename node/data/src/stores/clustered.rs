@@ -76,19 +76,19 @@ pub struct ClusteredFileStore {
 }
 
 impl ClusteredFileStore {
-    /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and `patience` is
-    /// the additional time allowed to reach a peer.
+    /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and `peer_timeout`
+    /// is the additional time allowed to reach a peer.
     pub fn new(
         name: &str,
         own: Arc<dyn Store>,
         cluster: Arc<dyn Peers>,
         timeout: Option<Duration>,
-        patience: Duration,
+        peer_timeout: Duration,
     ) -> Self {
         Self {
             name: name.to_owned(),
             local: own,
-            timeout: timeout.unwrap_or(DEFAULT_DISK_TIMEOUT) + patience,
+            timeout: timeout.unwrap_or(DEFAULT_DISK_TIMEOUT) + peer_timeout,
             cluster,
             holder: None,
             holder_only: false,
@@ -198,8 +198,8 @@ impl ClusteredFileStore {
         others.retain(|node| Some(&node.name) != self.skipped_node.as_ref());
         others.retain(|node| !self.holder_only || Some(&node.name) == self.holder.as_ref());
         for node in others {
-            let asked = self.send_request(node.raft_id, method.clone(), "objects", url, range);
-            match asked.await {
+            let sent = self.send_request(node.raft_id, method.clone(), "objects", url, range);
+            match sent.await {
                 Ok(response) => return Ok(response),
                 Err(StoreError::NotFound) => {}
                 Err(error) => {
@@ -227,8 +227,8 @@ impl ClusteredFileStore {
         let request = request
             .body(Body::empty())
             .map_err(|_| StoreError::BadLocation)?;
-        let asked = timeout(self.timeout, self.cluster.call(node, request));
-        let response = asked.await.unwrap_or_else(|late| Err(late.into()));
+        let sent = timeout(self.timeout, self.cluster.call(node, request));
+        let response = sent.await.unwrap_or_else(|late| Err(late.into()));
         let response = response.map_err(StoreError::unavailable)?;
         match response.status() {
             StatusCode::OK => Ok(response),
@@ -294,10 +294,10 @@ impl Store for ClusteredFileStore {
             },
         };
         let response = self.try_peers(own, Method::GET, url, Some(&range)).await?;
-        let (data, patience) = (response.into_body().into_data_stream(), self.timeout);
+        let (data, time_limit) = (response.into_body().into_data_stream(), self.timeout);
         // A truncated body yields an error, because its length was declared.
         let pieces = stream::try_unfold(data, move |mut data| async move {
-            match timeout(patience, data.next()).await {
+            match timeout(time_limit, data.next()).await {
                 Ok(Some(Ok(piece))) => Ok(Some((piece, data))),
                 Ok(Some(Err(error))) => Err(StoreError::unavailable(error)),
                 Ok(None) => Ok(None),

@@ -77,17 +77,17 @@ impl Health {
 }
 
 /// Checks once whether a store is reachable and usable.
-pub async fn probe(store: &dyn Store, patience: Duration) -> Result<(), StoreError> {
+pub async fn probe(store: &dyn Store, time_limit: Duration) -> Result<(), StoreError> {
     for url in store.urls(PROBE_KEY)? {
-        match timeout(patience, store.stat(&url)).await {
+        match timeout(time_limit, store.stat(&url)).await {
             Ok(Ok(_) | Err(StoreError::NotFound)) => {}
             Ok(Err(error)) => return Err(error),
-            Err(_) => return Err(StoreError::silent(patience)),
+            Err(_) => return Err(StoreError::silent(time_limit)),
         }
     }
     // Only "not found" is an error. Credentials that cannot inspect the bucket or container may still be able to use
     // its objects.
-    if let Ok(Err(StoreError::NotFound)) = timeout(patience, store.find_place()).await {
+    if let Ok(Err(StoreError::NotFound)) = timeout(time_limit, store.find_place()).await {
         let why = "its bucket or container is not there (create_bucket, create_container)";
         return Err(StoreError::Unavailable(why.to_owned()));
     }

@@ -57,8 +57,8 @@ struct OpenResponses(Mutex<Vec<(String, Fetch)>>);
 impl OpenResponses {
     /// Takes the open response positioned closest before `range` and advances it to that range.
     fn take(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
-        let mut standing = self.0.lock();
-        let before = standing
+        let mut responses = self.0.lock();
+        let before = responses
             .iter()
             .enumerate()
             .filter_map(|(index, (of, fetch))| {
@@ -66,19 +66,19 @@ impl OpenResponses {
                 Some((at, index))
             });
         let (_, index) = before.max()?;
-        let (_, mut fetch) = standing.remove(index);
-        drop(standing);
+        let (_, mut fetch) = responses.remove(index);
+        drop(responses);
         fetch.go_on(range).then_some(fetch)
     }
 
     fn keep(self: Arc<Self>, url: String, fetch: Fetch) {
         let Some(at) = fetch.rest() else { return };
-        let mut standing = self.0.lock();
-        if standing.len() >= MAX_OPEN_RESPONSES {
-            standing.remove(0);
+        let mut responses = self.0.lock();
+        if responses.len() >= MAX_OPEN_RESPONSES {
+            responses.remove(0);
         }
-        standing.push((url.clone(), fetch));
-        drop(standing);
+        responses.push((url.clone(), fetch));
+        drop(responses);
         tokio::spawn(async move {
             tokio::time::sleep(OPEN_RESPONSE_TTL).await;
             let stands = |(of, fetch): &(String, Fetch)| *of == url && fetch.rest() == Some(at);
@@ -119,11 +119,11 @@ impl Fetcher for HttpFetcher {
             return Err(StoreError::changed());
         }
         let reading = (fetch, url.to_owned(), Arc::clone(&self.open_responses));
-        let pieces = stream::try_unfold(reading, |(mut fetch, url, standing)| async move {
+        let pieces = stream::try_unfold(reading, |(mut fetch, url, responses)| async move {
             match fetch.next().await {
-                Ok(Some(bytes)) => Ok(Some((bytes, (fetch, url, standing)))),
+                Ok(Some(bytes)) => Ok(Some((bytes, (fetch, url, responses)))),
                 Ok(None) => {
-                    standing.keep(url, fetch);
+                    responses.keep(url, fetch);
                     Ok(None)
                 }
                 Err(error) => Err(to_store_error(&url, error)),

@@ -21,13 +21,13 @@ use crate::{
 /// Returns the image with its locations repaired, and saves the repair where that is allowed. If saving fails, the next
 /// reader tries again.
 pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
-    let Some(healed) = with_repaired_locations(&plane.stores, &image) else {
+    let Some(repaired) = with_repaired_locations(&plane.stores, &image) else {
         return image;
     };
-    if !may_save(plane, &image, &healed) {
-        return healed;
+    if !may_save(plane, &image, &repaired) {
+        return repaired;
     }
-    let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
+    let (attributes, data) = (repaired.attributes.clone(), ImageData::of(&repaired));
     let registry = &plane.registry;
     // Box the future, since otherwise this rare path would enlarge the future of every request.
     match Box::pin(registry.set_data(image.id, image.version, attributes, data, None)).await {
@@ -37,24 +37,24 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
         }
         Err(error) => {
             tracing::debug!(image.id = %image.id, %error, "healed locations were not saved");
-            healed
+            repaired
         }
     }
 }
 
 /// Returns whether a repair may be saved. With a database backend, Glance may need the locations unchanged, so the only
 /// change saved is filling in a missing store, as Glance itself does.
-pub fn may_save(plane: &DataPlane, image: &Image, healed: &Image) -> bool {
-    let mut pairs = image.locations.iter().zip(&healed.locations);
+pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
+    let mut pairs = image.locations.iter().zip(&repaired.locations);
     !plane.config.registry.is_database()
         || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
 }
 
 /// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
 pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
-    let is_right =
+    let is_valid =
         |at: &Location| stores.get(&at.store).is_some() && strip_credentials(&at.url).is_none();
-    if image.locations.iter().all(is_right)
+    if image.locations.iter().all(is_valid)
         || !matches!(image.status, Status::Active | Status::Deactivated)
     {
         return None;

@@ -32,13 +32,13 @@ pub fn classify_rejection(
         return CommitOutcome::Failed(UploadError::Gone);
     };
     let staged = image.import.as_ref().and_then(|i| i.staged.as_ref());
-    let ours = image.manifest == Some(data.manifest)
+    let is_applied = image.manifest == Some(data.manifest)
         && image
             .locations
             .iter()
             .any(|location| location.url == data.location.url)
         || staged.is_some_and(|s| s.manifest == data.manifest && s.location == data.location);
-    if ours {
+    if is_applied {
         CommitOutcome::Applied
     } else if rejection != Rejection::UploadLost
         && image.upload.as_ref().is_some_and(|u| u.id == upload)

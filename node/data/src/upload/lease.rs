@@ -73,9 +73,9 @@ impl UploadLease {
     }
 
     /// Sets the lease duration and the token that tells the upload's task about a loss.
-    pub(super) fn with_duration(self, lasts: Duration, lost: CancellationToken) -> Self {
+    pub(super) fn with_duration(self, duration: Duration, lost: CancellationToken) -> Self {
         Self {
-            duration: lasts,
+            duration,
             lost,
             ..self
         }
@@ -118,7 +118,8 @@ impl UploadLease {
             return Ok(u64::MAX);
         };
         let has = self.plane.registry.read_local().owned(owner)?;
-        let left = |most: Option<u64>, has| most.map_or(u64::MAX, |most| most.saturating_sub(has));
+        let left =
+            |limit: Option<u64>, has| limit.map_or(u64::MAX, |limit| limit.saturating_sub(has));
         let stored = left(self.quota, has.used());
         Ok(stored.min(left(self.staging_limit, has.staged)))
     }
@@ -134,7 +135,7 @@ impl UploadLease {
 
     /// Renews the lease immediately, and fails if it has been lost. A clock jump may have made it expire.
     pub(super) async fn renew(&self) -> Result<(), TransferError> {
-        let _one = self.extend_lock.lock().await;
+        let _guard = self.extend_lock.lock().await;
         self.extend(self.reserved.load(Ordering::Relaxed)).await
     }
 
@@ -162,7 +163,7 @@ impl QuotaReservation for UploadLease {
         if unbounded || total <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let _one = self.extend_lock.lock().await;
+        let _guard = self.extend_lock.lock().await;
         let ahead = self.remaining_quota()? / RESERVE_AHEAD_DIVISOR;
         let target = total.saturating_add(ahead.min(self.plane.config.limits.reserve_step));
         match self.extend(target).await {

@@ -86,8 +86,8 @@ pub enum UploadError {
 
 /// Runs the upload in its own task and waits for the outcome. The task holds `slot` until then.
 pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<(), UploadError> {
-    let (answer, outcome) = oneshot::channel();
-    let task = UploadTask::new(Arc::clone(&plane), job, answer);
+    let (sender, outcome) = oneshot::channel();
+    let task = UploadTask::new(Arc::clone(&plane), job, sender);
     plane.data.tasks.spawn(task.run(slot));
     // The sender is dropped unused only if the task panicked or the runtime is shutting down.
     outcome.await.unwrap_or(Err(UploadError::Unknown))

@@ -291,9 +291,9 @@ where
     B::Error: std::fmt::Display,
 {
     loop {
-        let asked = Instant::now();
+        let started = Instant::now();
         let frame = tokio::time::timeout(bounds.idle, body.frame()).await;
-        let waited = asked.elapsed();
+        let waited = started.elapsed();
         let Some(frame) = frame.map_err(|_| TooSlow::Silent(bounds.idle))? else {
             return Ok(None);
         };

@@ -106,13 +106,13 @@ pub async fn find(
     upload: Option<UploadId>,
 ) -> Result<Option<FoundUpload>, UploadError> {
     let parts = &plane.staging.parts;
-    let asked = |found| upload.is_none_or(|upload| upload == found);
+    let is_requested = |found| upload.is_none_or(|upload| upload == found);
     if let Some(part) = parts.get(image.id) {
         let view = plane.registry.read().await.map_err(TransferError::from)?;
         let image = view.image(part.image).map_err(TransferError::from)?;
         let row = image.as_ref().and_then(|image| image.upload.as_ref());
         if row.is_some_and(|row| row.id == part.upload) {
-            return Ok(asked(part.upload).then_some(FoundUpload::Open(part)));
+            return Ok(is_requested(part.upload).then_some(FoundUpload::Open(part)));
         }
         // The outcome was never recorded, or is being recorded right now.
         let settled = parts.settle(&part, image.as_deref()).await;
@@ -349,7 +349,7 @@ impl AppendTask {
         }
         let length = state.length.or(request.length)?;
         let end = state.offset.saturating_add(request.coming.unwrap_or(0));
-        let agree = request.length.is_none_or(|told| told == length) && end <= length;
+        let agree = request.length.is_none_or(|declared| declared == length) && end <= length;
         (!agree).then_some(AppendOutcome::Length)
     }
 
@@ -476,8 +476,8 @@ impl AppendTask {
             expects_continue: true,
             in_parts: true,
         };
-        let (answer, outcome) = oneshot::channel();
-        UploadTask::new(Arc::clone(plane), job, answer)
+        let (sender, outcome) = oneshot::channel();
+        UploadTask::new(Arc::clone(plane), job, sender)
             .run(slot)
             .await;
         match outcome.await.unwrap_or(Err(UploadError::Unknown)) {
@@ -502,11 +502,11 @@ impl AppendTask {
                 TransferError::Cut { .. } | TransferError::Idle(_) | TransferError::Lost
             )
         );
-        let told = (self.request.tell)(error);
-        if kept || told.status >= 500 {
-            return AppendOutcome::Failed(told);
+        let response = (self.request.tell)(error);
+        if kept || response.status >= 500 {
+            return AppendOutcome::Failed(response);
         }
-        state.ended = Some(told.clone());
+        state.ended = Some(response.clone());
         let (plane, part) = (&self.plane, &self.upload);
         if let Err(error) = plane.staging.parts.end(part, state).await {
             tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
@@ -515,7 +515,7 @@ impl AppendTask {
         if let Err(error) = end(plane, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "a refused upload stays for now");
         }
-        AppendOutcome::Ended(told)
+        AppendOutcome::Ended(response)
     }
 }
 
@@ -524,8 +524,8 @@ impl AppendTask {
 pub fn outcome_for_retry(request: &AppendRequest, state: &ResumableState) -> AppendOutcome {
     match &state.ended {
         _ if request.offset != state.offset => AppendOutcome::Elsewhere(state.offset),
-        Some(told) if request.complete && request.coming == Some(0) => {
-            AppendOutcome::Ended(told.clone())
+        Some(response) if request.complete && request.coming == Some(0) => {
+            AppendOutcome::Ended(response.clone())
         }
         Some(_) => AppendOutcome::Over,
         None => AppendOutcome::Gone,

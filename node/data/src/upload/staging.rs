@@ -120,8 +120,8 @@ impl Staging {
         };
         while let Ok(Some(entry)) = entries.next_entry().await {
             let (name, path) = (entry.file_name(), entry.path());
-            let ours = name.to_string_lossy().starts_with(WORK_DIR_PREFIX);
-            if ours && !self.space.holds(&path.display().to_string()) {
+            let is_work_dir = name.to_string_lossy().starts_with(WORK_DIR_PREFIX);
+            if is_work_dir && !self.space.holds(&path.display().to_string()) {
                 removed += u64::from(tokio::fs::remove_dir_all(path).await.is_ok());
             }
         }

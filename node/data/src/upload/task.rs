@@ -49,7 +49,7 @@ pub(super) struct UploadTask {
 }
 
 impl UploadTask {
-    pub(super) fn new(plane: Arc<DataPlane>, job: UploadJob, answer: ResultSender) -> Self {
+    pub(super) fn new(plane: Arc<DataPlane>, job: UploadJob, sender: ResultSender) -> Self {
         let begun = job.image.upload.as_ref().filter(|_| job.in_parts);
         let upload = begun.map_or_else(|| UploadId(rand::random()), |upload| upload.id);
         let lease = UploadLease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
@@ -59,7 +59,7 @@ impl UploadTask {
             plane,
             job,
             lease: Arc::new(lease),
-            result_sender: Some(answer),
+            result_sender: Some(sender),
             removal_failed: false,
         }
     }
@@ -101,9 +101,9 @@ impl UploadTask {
 
     /// Sends the result to the client. Only the first call has an effect.
     fn send_result(&mut self, result: Result<(), UploadError>) {
-        if let Some(answer) = self.result_sender.take() {
+        if let Some(sender) = self.result_sender.take() {
             // The client may have disconnected.
-            drop(answer.send(result));
+            drop(sender.send(result));
         }
     }
 
@@ -210,7 +210,9 @@ impl UploadTask {
         )
         .await;
         let received = received.and_then(|received| match &self.job.expected {
-            Some(told) if !told.matches(&received.digests, config.api.hashing_algorithm) => {
+            Some(expected)
+                if !expected.matches(&received.digests, config.api.hashing_algorithm) =>
+            {
                 Err(TransferError::NotExpected)
             }
             Some(_) | None => Ok(received),
