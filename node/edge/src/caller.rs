@@ -9,7 +9,7 @@ use std::{net::IpAddr, sync::Arc};
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 
-use crate::proxy::fields;
+use crate::headers::via_edges;
 
 const CREDENTIALS: [&str; 4] = [
     "x-auth-token",
@@ -58,7 +58,7 @@ impl Caller {
                 kept.push((name.clone(), value));
             }
         }
-        let hops = fields::via_edges(headers).take(MAX_HOPS);
+        let hops = via_edges(headers).take(MAX_HOPS);
         let hops = hops.filter_map(|hop| HeaderValue::try_from(format!("1.1 {hop}")).ok());
         kept.extend(hops.map(|hop| (header::VIA, hop)));
         Arc::new(Self {

@@ -7,11 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
-use crate::{Edge, EdgeError, caller::Caller};
+use crate::{caller::Caller, error::EdgeError, upstream::Upstream};
 
 const SCHEMAS: [&str; 2] = ["/v2/schemas/image", "/v2/schemas/images"];
 
@@ -38,24 +39,22 @@ impl Documents {
 
     /// Fetches the schemas from the upstream, unless this process has already done so. Without them, glanceclient, and
     /// therefore Nova, cannot read any image record.
-    pub(crate) async fn fetch_schemas(&self, edge: &Edge, caller: &Caller) {
+    pub(crate) async fn fetch_schemas(
+        &self,
+        upstream: &Upstream,
+        caller: &Caller,
+        max_bytes: usize,
+    ) {
         if self.schemas_requested.swap(true, Ordering::Relaxed) {
             return;
         }
-        let most = edge.config.limits.json_body_bytes;
-        futures_util::future::join_all(SCHEMAS.map(async |path| {
-            match edge
-                .upstream
-                .get(|| caller.request(Method::GET, path), most)
-                .await
-            {
+
+        join_all(SCHEMAS.map(async |path| {
+            let request = || caller.request(Method::GET, path);
+            match upstream.get(request, max_bytes).await {
                 Ok(schema) => self.insert(path, &schema),
-                Err(failure) => {
-                    self.schemas_requested.fetch_and(
-                        failure == EdgeError::UpstreamStatus(StatusCode::NOT_FOUND),
-                        Ordering::Relaxed,
-                    );
-                }
+                Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}
+                Err(_) => self.schemas_requested.store(false, Ordering::Relaxed),
             }
         }))
         .await;

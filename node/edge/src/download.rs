@@ -20,23 +20,18 @@ use futures_util::{
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{batch, tickets::HEADER as TICKET};
-use http::{HeaderName, HeaderValue, Method, header, request::Parts};
+use http::{HeaderValue, Method, header, request::Parts};
 use http_body::{Frame, SizeHint};
 
 use crate::{
-    Edge, EdgeError,
     authorization::Authorization,
     caller::Caller,
-    data::{ChunkStream, DownloadVerifier, Reader, VerifiedBy},
+    data::{ChunkStream, DataPlane, DownloadVerifier, Reader, VerifiedBy},
+    error::EdgeError,
+    headers::{CACHE_STATUS, VERIFIED},
     offline,
     upstream::Priority,
 };
-
-/// Response header that says what the data was verified against.
-pub(crate) const VERIFIED: HeaderName = HeaderName::from_static("glimpse-verified");
-
-/// The `Cache-Status` header (RFC 9211).
-pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
@@ -47,18 +42,13 @@ const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
 pub(crate) async fn file(
-    edge: &Arc<Edge>,
+    plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
     right: Authorization,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
     let headers = &head.headers;
-    let mut reader = Reader::new(
-        Arc::clone(edge),
-        Arc::clone(caller),
-        right.image,
-        Priority::Bulk,
-    );
+    let mut reader = Reader::new(plane, caller, right.image, Priority::Bulk);
     reader.image.touch();
     match head.method {
         Method::HEAD => reader.image.check()?,
@@ -103,7 +93,7 @@ pub(crate) async fn file(
     };
     let out = response.headers_mut();
     out.insert(VERIFIED, VerifiedBy::header_value(proof));
-    offline::add_offline_headers(edge, out, right.age, right.offline_seconds);
+    offline::add_offline_headers(plane, out, right.age, right.offline_seconds);
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, right.age.as_secs().into());
         let ticket = right
@@ -139,7 +129,7 @@ fn range_if_ready(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
 impl Reader {
     /// Adds bytes sent to a client to the metrics.
     pub(crate) fn count_served(&self, bytes: usize, was_held: bool) {
-        let metrics = &self.edge.metrics;
+        let metrics = &self.plane.metrics;
         metrics.edge_served.inc_by(bytes as u64);
         metrics
             .edge_hit
@@ -149,11 +139,11 @@ impl Reader {
     /// Takes a download slot without waiting. Each client may use only a share of the slots.
     pub(crate) fn slot(&self) -> Result<Slot, EdgeError> {
         let slot = self
-            .edge
+            .plane
             .downloads
             .take(Some(&hex::encode(&self.caller.key[..8])));
         slot.map_err(|_| {
-            self.edge.metrics.refuse_download("slots");
+            self.plane.metrics.refuse_download("slots");
             EdgeError::Busy
         })
     }
@@ -168,7 +158,7 @@ async fn streaming_body(
     let (slot, indexes) = (reader.slot()?, overlapping_chunks(&part));
     let status = match reader.count_cached(indexes.clone()) {
         all if all == indexes.len() => "edge; hit",
-        _ if reader.edge.upstream.is_offline() && reader.edge.site.is_none() => {
+        _ if reader.plane.upstream.is_offline() && reader.plane.site.is_none() => {
             return Err(EdgeError::Offline);
         }
         0 => "edge; fwd=miss",
@@ -194,7 +184,7 @@ async fn streaming_body(
             }
             let piece = slice_chunk(&chunk.bytes, chunk.index, &part);
             reader.count_served(piece.len(), chunk.was_cached);
-            let patience = reader.edge.config.edge.link.patience;
+            let patience = reader.plane.config.edge.link.patience;
             Ok(Some((piece, (run, reader, part, proof, patience))))
         },
     );
@@ -257,7 +247,7 @@ pub(crate) fn manifest(right: &Authorization) -> Result<Response, EdgeError> {
 
 /// Handles `GET .../glimpse/v1/chunks`.
 pub(crate) async fn chunks(
-    edge: &Arc<Edge>,
+    plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
     right: Authorization,
     head: &Parts,
@@ -270,12 +260,7 @@ pub(crate) async fn chunks(
     } else {
         Priority::Bulk
     };
-    let reader = Reader::new(
-        Arc::clone(edge),
-        Arc::clone(caller),
-        right.image,
-        priority.lowered(&head.headers),
-    );
+    let reader = Reader::new(plane, caller, right.image, priority.lowered(&head.headers));
     reader.image.touch();
     let state = (
         reader.slot()?,
@@ -288,7 +273,7 @@ pub(crate) async fn chunks(
         };
         reader.count_served(chunk.bytes.len(), chunk.was_cached);
         let frame = reader
-            .edge
+            .plane
             .encoder
             .frame(chunk.index, chunk.bytes)
             .await

@@ -1,4 +1,4 @@
-//! The errors that keep an edge from answering a request itself. `api/error.rs` maps them to HTTP statuses.
+//! The errors that keep an edge from answering a request itself, and their HTTP statuses.
 
 use std::time::Duration;
 
@@ -42,6 +42,11 @@ impl EdgeError {
         matches!(self, Self::UpstreamStatus(status) if matches!(status.as_u16(), 401 | 403 | 404 | 410))
     }
 
+    /// Returns true if asking the upstream again would give the same result.
+    pub(crate) fn is_lasting(&self) -> bool {
+        self.is_denial() || matches!(self, Self::Uncacheable(_))
+    }
+
     /// Returns true if the request should be proxied, so that the client gets the upstream's own response.
     pub(crate) fn should_proxy(&self) -> bool {
         matches!(self, Self::UpstreamStatus(_) | Self::Uncacheable(_))
@@ -53,9 +58,8 @@ impl EdgeError {
     }
 }
 
-impl From<crate::EdgeError> for ApiError {
-    fn from(failure: crate::EdgeError) -> Self {
-        use crate::EdgeError;
+impl From<EdgeError> for ApiError {
+    fn from(failure: EdgeError) -> Self {
         let message = failure.to_string();
         match failure {
             EdgeError::Offline | EdgeError::Busy => Self::unavailable(message),

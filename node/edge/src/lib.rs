@@ -1,67 +1,64 @@
 //! Edge mode, in which Glimpse runs as a caching proxy in front of another Image API, called the upstream. An edge has
 //! a chunk cache but no registry. See `docs/edge.md`.
 //!
+//! No module uses a module from a higher row of this table, except that the first rows share `Edge`.
+//!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `run`, `service`, `admin` | The listeners and request routing. |
-//! | `proxy` | Forwarding of every request that the edge does not answer itself. |
-//! | `upstream` | The upstream's addresses, their health, and the link to them. |
-//! | `caller`, `authorization` | Client identities and cached authorizations from the upstream. |
-//! | `data` | Known images, their chunks, and verification of images without a manifest. |
+//! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
 //! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
-//! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
-//! | `documents` | Cached version and schema documents of the upstream. |
-//! | `site` | Cooperation with the other edges of the site. |
-//! | `boots` | The chunks that a machine reads while it boots from an image. |
 //! | `persistence` | State that is persisted across restarts. |
+//! | `proxy` | Forwarding of every request that the edge does not answer itself. |
+//! | `authorization` | Checks of whether a client may download an image. |
+//! | `data` | Known images, their chunks and boot sets, verification, and the other edges of the site. |
+//! | `grants`, `documents` | Cached authorizations, version lists and schemas of the upstream. |
+//! | `upstream` | The upstream's addresses, their health, and the link to them. |
+//! | `caller` | Client identities. |
+//! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
 
 mod admin;
 mod authorization;
-mod boots;
 mod caller;
 mod clock;
 mod data;
 mod documents;
 mod download;
 mod error;
+mod grants;
+mod headers;
 pub mod nbd;
 mod nbd_exports;
 mod offline;
+mod peer_service;
 mod persistence;
 mod prefetch;
 mod proxy;
 mod run;
 mod service;
-mod site;
+mod state_file;
 mod upstream;
 
-use std::sync::Arc;
+use std::{ops::Deref, sync::Arc};
 
-use glimpse_cache::Cache;
-use glimpse_config::Config;
-use glimpse_host::{metrics::Metrics, overload::OverloadDetector};
-use glimpse_http::slots::Slots;
+use glimpse_host::overload::OverloadDetector;
 
-pub(crate) use self::error::EdgeError;
 pub use self::run::{RunningEdge, StartError};
+use self::{authorization::Authorizer, data::DataPlane};
 
-/// The shared state and components of an edge.
+/// The state of an edge's listeners. It dereferences to the [`DataPlane`].
 pub(crate) struct Edge {
-    pub(crate) config: Config,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) cache: Arc<Cache>,
+    plane: Arc<DataPlane>,
+    authorizer: Arc<Authorizer>,
     /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
-    upstream: upstream::Upstream,
-    site: Option<site::Site>,
-    authorizations: authorization::AuthorizationCache,
-    images: data::ImageTable,
-    boots: boots::BootRecorder,
-    documents: documents::Documents,
-    /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
-    offline_authorizer: Option<authorization::OfflineAuthorizer>,
-    downloads: Arc<Slots>,
-    encoder: glimpse_protocol::batch::Encoder,
     overload: OverloadDetector,
+}
+
+impl Deref for Edge {
+    type Target = DataPlane;
+
+    fn deref(&self) -> &DataPlane {
+        &self.plane
+    }
 }

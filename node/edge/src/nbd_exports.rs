@@ -18,10 +18,11 @@ use tokio::{
 };
 
 use crate::{
-    Edge, EdgeError,
+    Edge,
     authorization::Authorization,
     caller::Caller,
     data::{Image, Reader},
+    error::EdgeError,
     nbd::{Counters, Disk, DiskError, Listener, Server, spans},
     upstream::{self, Priority},
 };
@@ -106,7 +107,7 @@ impl Account {
         };
         let headers =
             headers.map_err(|_| DiskError::Failed("the edge cannot log in".to_owned()))?;
-        let caller = Caller::from_headers(&self.edge.authorizations.salt, &headers, client);
+        let caller = self.edge.caller(&headers, client);
         Ok(Session { logged_in, caller })
     }
 
@@ -152,7 +153,7 @@ impl CachedDisk {
     async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
         let (edge, mut since) = (&self.account.edge, None);
         loop {
-            match edge.authorize(caller, self.image.id).await {
+            match edge.authorizer.authorize(caller, self.image.id).await {
                 Err(failure)
                     if !failure.is_denial()
                         && since.get_or_insert_with(Instant::now).elapsed()
@@ -166,18 +167,13 @@ impl CachedDisk {
     }
 
     async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, EdgeError> {
-        let edge = &self.account.edge;
+        let plane = &self.account.edge.plane;
         if self.authorize(&caller).await?.image.tag != self.image.tag {
             return Err(EdgeError::InvalidResponse(
                 "the image has other data than when it was opened",
             ));
         }
-        let reader = Reader::new(
-            Arc::clone(edge),
-            caller,
-            Arc::clone(&self.image),
-            Priority::Boot,
-        );
+        let reader = Reader::new(plane, &caller, Arc::clone(&self.image), Priority::Boot);
         reader.ready().await?;
         Ok(reader)
     }
@@ -211,7 +207,8 @@ impl Disk for CachedDisk {
 
     async fn open(account: &Arc<Account>, id: ImageId, client: IpAddr) -> Result<Self, DiskError> {
         let session = Mutex::new(account.session(client, None).await?);
-        let ask = |caller: Arc<Caller>| async move { account.edge.authorize(&caller, id).await };
+        let authorizer = &account.edge.authorizer;
+        let ask = |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
         let right = account.with_session(&session, ask).await?;
         Ok(Self {
             account: Arc::clone(account),

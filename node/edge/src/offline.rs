@@ -14,12 +14,14 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
 use crate::{
-    Edge, EdgeError, authorization::Authorization, caller::Caller, data::Image, proxy::links::Links,
+    Edge,
+    authorization::Authorization,
+    caller::Caller,
+    data::{DataPlane, Image},
+    error::EdgeError,
+    headers::OFFLINE,
+    proxy::links::Links,
 };
-
-/// Response header that marks a response as served offline. Its value is the number of seconds for which the upstream
-/// has been unreachable.
-pub(crate) const OFFLINE: &str = "glimpse-offline";
 
 /// A property added to each image in a list, which says how much of it is cached: `all` or `part`.
 const CACHED_PROPERTY: &str = "glimpse_held";
@@ -27,16 +29,13 @@ const CACHED_PROPERTY: &str = "glimpse_held";
 /// Adds the `Age` and `Glimpse-Offline` headers if this edge or an upstream edge is offline. `age` is the age of the
 /// authorization, and `above` is the number of seconds for which the upstream edge has been offline.
 pub(crate) fn add_offline_headers(
-    edge: &Edge,
+    plane: &DataPlane,
     headers: &mut HeaderMap,
     age: Duration,
     above: Option<u64>,
 ) {
-    let here = edge
-        .upstream
-        .reachability()
-        .offline_since
-        .map(|since| since.elapsed().as_secs());
+    let offline_since = plane.upstream.reachability().offline_since;
+    let here = offline_since.map(|since| since.elapsed().as_secs());
     if let Some(away) = here.or(above) {
         headers.insert(header::AGE, age.as_secs().into());
         headers.insert(OFFLINE, away.into());
@@ -85,7 +84,7 @@ pub(crate) async fn serve_offline(
             let Ok(id) = name.parse() else {
                 return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
             };
-            let (right, record) = edge.authorize_offline(caller, id).await?;
+            let (right, record) = edge.authorizer.authorize_offline(caller, id).await?;
             age = right.age;
             record
         }
@@ -126,7 +125,7 @@ async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> 
 async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {
     // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
     // timeout.
-    let is_verified = match &edge.offline_authorizer {
+    let is_verified = match &edge.authorizer.offline {
         Some(doorman) => doorman
             .authenticate(caller, ImageId([0; 16]))
             .await
@@ -139,7 +138,7 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Byt
             .authorizations
             .cached_grant(image.id, caller, edge.grace(), is_verified)
             .is_some()
-            && let Ok(known) = edge.authorize_offline(caller, image.id).await
+            && let Ok(known) = edge.authorizer.authorize_offline(caller, image.id).await
         {
             records.push(known);
         }

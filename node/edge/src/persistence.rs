@@ -7,8 +7,8 @@
 //! edge/images/{id}   the names of its chunks, and its boot set
 //! ```
 //!
-//! `UPSTREAM` names the upstream from which the other files were learned. Each file consists of a line with a BLAKE3
-//! hash, followed by the JSON that it covers. A lost or corrupt file only costs extra requests to the upstream.
+//! `UPSTREAM` names the upstream from which the other files were learned. A lost or corrupt file only costs extra
+//! requests to the upstream.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,11 +16,12 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::data_dir;
 use parking_lot::Mutex;
-use serde::{Serialize, de::DeserializeOwned};
 
-use crate::Edge;
+use crate::{
+    data::DataPlane,
+    state_file::{read, write},
+};
 
 pub(crate) const AUTHORIZATIONS_FILE: &str = "RIGHTS";
 pub(crate) const DOCUMENTS: &str = "DOCUMENTS";
@@ -52,20 +53,6 @@ pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
     folder
 }
 
-pub(crate) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
-    let text = std::fs::read_to_string(folder.join(name)).ok()?;
-    let (hash, json) = text.split_once('\n')?;
-    serde_json::from_str(json)
-        .ok()
-        .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
-}
-
-pub(crate) fn write(folder: &Path, name: &str, what: &impl Serialize) -> Result<(), String> {
-    let json = serde_json::to_string(what).map_err(|cause| cause.to_string())?;
-    let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
-    data_dir::replace(folder, name, &text).map_err(|cause| cause.to_string())
-}
-
 /// Saves the edge's state to its directory. Only one save runs at a time.
 pub(crate) struct StateSaver {
     folder: PathBuf,
@@ -82,21 +69,23 @@ impl StateSaver {
     }
 
     /// Saves the state periodically, for as long as the edge runs.
-    pub(crate) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
+    pub(crate) async fn run(self: Arc<Self>, plane: Arc<DataPlane>) {
         loop {
-            drop(tokio::time::timeout(SAVE_INTERVAL, edge.authorizations.revoked.notified()).await);
-            let (keeper, edge) = (Arc::clone(&self), Arc::clone(&edge));
-            drop(tokio::task::spawn_blocking(move || keeper.save(&edge)).await);
+            drop(
+                tokio::time::timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await,
+            );
+            let (keeper, plane) = (Arc::clone(&self), Arc::clone(&plane));
+            drop(tokio::task::spawn_blocking(move || keeper.save(&plane)).await);
             tokio::time::sleep(MIN_SAVE_INTERVAL).await;
         }
     }
 
     /// Writes whatever has changed. Blocks on disk I/O.
-    pub(crate) fn save(&self, edge: &Edge) {
+    pub(crate) fn save(&self, plane: &DataPlane) {
         let mut failing = self.failing.lock();
-        let rights = edge
+        let rights = plane
             .authorizations
-            .to_save(edge.grace())
+            .to_save(plane.grace())
             .map_or(Ok(()), |rights| {
                 // If the write fails, for example on a full disk, delete the old file so that a revoked authorization
                 // cannot return after a restart.
@@ -104,11 +93,11 @@ impl StateSaver {
                     drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)))
                 })
             });
-        let documents = edge
+        let documents = plane
             .documents
             .to_save()
             .map_or(Ok(()), |all| write(&self.folder, DOCUMENTS, &all));
-        let saved = rights.and(documents).and(edge.images.save());
+        let saved = rights.and(documents).and(plane.images.save());
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(
                 cause,

@@ -23,11 +23,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    Edge, EdgeError,
     authorization::Authorization,
     caller::Caller,
     clock,
-    data::{ChunkStream, Reader},
+    data::{ChunkStream, DataPlane, Reader},
+    error::EdgeError,
     upstream::Priority,
 };
 
@@ -36,7 +36,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts a prefetch and returns a response that streams its progress.
 pub(crate) async fn serve_prefetch(
-    edge: &Arc<Edge>,
+    plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
     right: Authorization,
     head: &Parts,
@@ -60,12 +60,7 @@ pub(crate) async fn serve_prefetch(
             }
         }
     }
-    let reader = Reader::new(
-        Arc::clone(edge),
-        Arc::clone(caller),
-        right.image,
-        Priority::Prefetch,
-    );
+    let reader = Reader::new(plane, caller, right.image, Priority::Prefetch);
     let slot = reader.slot()?;
     reader.image.touch();
     let indexes = match only_set {
@@ -87,7 +82,7 @@ pub(crate) async fn serve_prefetch(
             ));
         }
         if !only_set {
-            reader.edge.boots.invalidate_pins();
+            reader.plane.boots.invalidate_pins();
             return reader.verify().await;
         }
         match indexes.is_empty() || reader.pin_boot_set().await {
@@ -127,7 +122,7 @@ async fn fetch(
     rate: u64,
     done: &AtomicU64,
 ) -> Result<(), EdgeError> {
-    let link = &reader.edge.config.edge.link;
+    let link = &reader.plane.config.edge.link;
     // Disable read-ahead under a rate limit, because it would exceed the rate.
     let at_once = if rate > 0 { 1 } else { usize::MAX };
     let mut free = Instant::now();

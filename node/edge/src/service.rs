@@ -23,10 +23,12 @@ use http_body::Body as _;
 use percent_encoding::percent_decode_str;
 
 use crate::{
-    Edge, EdgeError,
+    Edge,
     caller::Caller,
     data::{Tee, VerifiedBy},
-    download::{self, CACHE_STATUS},
+    download,
+    error::EdgeError,
+    headers::{CACHE_STATUS, VERIFIED, via_edges},
     offline, prefetch,
     proxy::{self, fields},
 };
@@ -119,14 +121,14 @@ impl Service for Api {
 }
 
 async fn handle_request(
-    edge: &Arc<Edge>,
+    edge: &Edge,
     request: Request<Body>,
     line: &mut AccessLogEntry,
 ) -> Result<Response, ApiError> {
     framing::check(&request)?;
     let (mut head, body) = request.into_parts();
     check_target(&head)?;
-    if fields::via_edges(&head.headers).any(|hop| hop == edge.pseudonym) {
+    if via_edges(&head.headers).any(|hop| hop == edge.pseudonym) {
         return Err(ApiError::new(
             StatusCode::LOOP_DETECTED,
             "this edge is among its own upstreams",
@@ -157,7 +159,7 @@ async fn handle_request(
         edge.metrics.refuse_download("overload");
         return Err(ApiError::busy("requests"));
     }
-    let caller = Caller::from_headers(&edge.authorizations.salt, &head.headers, address);
+    let caller = edge.caller(&head.headers, address);
     match serve(edge, &caller, local, id, &head).await {
         Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
         served => return Ok(served?),
@@ -174,7 +176,7 @@ async fn handle_request(
 
 /// Sends the upstream a CORS preflight to check whether the request's origin may send it. Glance would execute the
 /// request regardless of its origin.
-async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
+async fn upstream_allows_origin(edge: &Edge, head: &Parts) -> bool {
     let mut origins = head.headers.get_all(header::ORIGIN).iter();
     let (Some(origin), None) = (origins.next(), origins.next()) else {
         return false;
@@ -212,7 +214,7 @@ fn apply_unverified_policy(
     }
     response
         .headers_mut()
-        .insert(download::VERIFIED, VerifiedBy::header_value(None));
+        .insert(VERIFIED, VerifiedBy::header_value(None));
     Ok(response)
 }
 
@@ -232,33 +234,35 @@ fn check_target(head: &Parts) -> Result<(), ApiError> {
 }
 
 async fn serve(
-    edge: &Arc<Edge>,
+    edge: &Edge,
     caller: &Arc<Caller>,
     local: LocalRoute,
     id: ImageId,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
-    let right = edge.authorize(caller, id).await?;
+    let (plane, right) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
     match local {
-        LocalRoute::File => download::file(edge, caller, right, head).await,
+        LocalRoute::File => download::file(plane, caller, right, head).await,
         LocalRoute::Manifest => download::manifest(&right),
-        LocalRoute::Chunks => Box::pin(download::chunks(edge, caller, right, head)).await,
-        LocalRoute::Prefetch => Box::pin(prefetch::serve_prefetch(edge, caller, right, head)).await,
+        LocalRoute::Chunks => Box::pin(download::chunks(plane, caller, right, head)).await,
+        LocalRoute::Prefetch => {
+            Box::pin(prefetch::serve_prefetch(plane, caller, right, head)).await
+        }
     }
 }
 
 /// Proxies a request. After a successful write, invalidates the image's authorizations and keeps any uploaded data in
 /// the cache.
 async fn forward(
-    edge: &Arc<Edge>,
+    edge: &Edge,
     head: &Parts,
     body: Body,
     address: IpAddr,
 ) -> Result<Response, EdgeError> {
-    let caller = || Caller::from_headers(&edge.authorizations.salt, &head.headers, address);
+    let caller = || edge.caller(&head.headers, address);
     let upload = image_path(head)
         .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
-    let tee = upload.and_then(|_| Tee::new(edge));
+    let tee = upload.and_then(|_| Tee::new(&edge.plane));
     let response = match proxy::proxy_request(edge, head, body, tee.as_ref()).await {
         Err(EdgeError::Offline) => return offline::serve_offline(edge, &caller(), head).await,
         passed => passed?,
@@ -270,7 +274,9 @@ async fn forward(
         edge.authorizations.invalidate_image(id);
     }
     if let (Some(tee), Some((id, _))) = (tee, upload) {
-        tee.adopt(edge, &caller(), id).await;
+        let caller = caller();
+        let image = async { Some(edge.authorizer.authorize(&caller, id).await.ok()?.image) };
+        tee.adopt(&edge.plane, &caller, image).await;
     }
     Ok(response)
 }

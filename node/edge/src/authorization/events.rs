@@ -11,8 +11,7 @@ use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, StatusCode, header};
 use serde_json::json;
 
-use super::Ticket;
-use crate::{Edge, EdgeError, caller, upstream};
+use crate::{caller, data::DataPlane, error::EdgeError, grants::Ticket, upstream};
 
 /// How long new invalidation tokens are collected before the subscription is renewed.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
@@ -21,28 +20,28 @@ const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
 const MAX_LINE_BYTES: usize = 64;
 
 /// Subscribes to the upstream's invalidation events, for as long as the edge runs.
-pub(crate) async fn listen(edge: Arc<Edge>) {
+pub(crate) async fn listen(plane: Arc<DataPlane>) {
     loop {
-        edge.upstream.wait_until_online().await;
-        let tickets = edge.authorizations.table.lock().tickets(MAX_TICKETS);
+        plane.upstream.wait_until_online().await;
+        let tickets = plane.authorizations.table.lock().tickets(MAX_TICKETS);
         if tickets.is_empty() {
-            wait_for_new_tickets(&edge).await;
-        } else if let Err(cause) = process_events(&edge, &tickets).await {
+            wait_for_new_tickets(&plane).await;
+        } else if let Err(cause) = process_events(&plane, &tickets).await {
             tracing::debug!(%cause, "changes are not told; edge.right_ttl is the bound");
-            upstream::sleep_health_interval(&edge.config.edge).await;
+            upstream::sleep_health_interval(&plane.config.edge).await;
         }
     }
 }
 
 /// Waits until the set of invalidation tokens has changed, then briefly for further changes.
-async fn wait_for_new_tickets(edge: &Edge) {
-    edge.authorizations.tickets_changed.notified().await;
+async fn wait_for_new_tickets(plane: &DataPlane) {
+    plane.authorizations.tickets_changed.notified().await;
     tokio::time::sleep(RESUBSCRIBE_DELAY).await;
 }
 
 /// Subscribes with `tickets` and processes events until the set of tokens changes. However often that happens, the
 /// upstream always has time to report the tokens that are already outdated.
-async fn process_events(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
+async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
     let by_id: HashMap<_, _> = tickets
         .iter()
         .map(|(id, ticket)| (id.to_string(), ticket))
@@ -54,12 +53,12 @@ async fn process_events(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<()
         request.headers_mut().insert(header::CONTENT_TYPE, json);
         request.map(|_| body.clone().into())
     };
-    let (head, mut events) = edge.upstream.request(make).await?.into_parts();
+    let (head, mut events) = plane.upstream.request(make).await?.into_parts();
     if head.status != StatusCode::OK {
         return Err(EdgeError::UpstreamStatus(head.status));
     }
     let (mut line, mut has_told) = (String::new(), false);
-    let mut outdated = std::pin::pin!(wait_for_new_tickets(edge));
+    let mut outdated = std::pin::pin!(wait_for_new_tickets(plane));
     loop {
         let piece = tokio::select! {
             piece = events.next_piece() => piece?,
@@ -76,13 +75,13 @@ async fn process_events(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<()
                 line.push(byte.into());
                 continue;
             }
-            let now = |id| edge.authorizations.table.lock().ticket(id);
+            let now = |id| plane.authorizations.table.lock().ticket(id);
             if let (Ok(id), Some(told)) = (line.parse(), by_id.get(&line))
                 // Ignore the event if a later authorization has already brought a newer token.
                 && now(id).as_ref() == Some(*told)
             {
-                edge.metrics.edge_invalidations.inc();
-                edge.authorizations.invalidate_image(id);
+                plane.metrics.edge_invalidations.inc();
+                plane.authorizations.invalidate_image(id);
                 has_told = true;
             }
             line.clear();

@@ -11,12 +11,13 @@ use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 
-use super::{Authorization, Grant};
+use super::{Authorization, Authorizer};
 use crate::{
-    Edge, EdgeError,
     caller::Caller,
-    data::{self, DownloadHeaders, FetchMethod},
-    offline::OFFLINE,
+    data::{self, DataPlane, DownloadHeaders, FetchMethod},
+    error::EdgeError,
+    grants::Grant,
+    headers::OFFLINE,
 };
 
 /// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`).
@@ -25,30 +26,30 @@ const MAX_TICKET_BYTES: usize = 128;
 /// Asks the upstream and caches the result. An authorization is cached only if the image's change counter still equals
 /// `changes`.
 pub(super) async fn check_and_cache(
-    edge: Arc<Edge>,
+    authorizer: Arc<Authorizer>,
     caller: Arc<Caller>,
     id: ImageId,
     changes: u64,
 ) -> Result<Authorization, EdgeError> {
-    edge.metrics.edge_right_questions.inc();
-    let answer = request_authorization(&edge, &caller, id).await;
-    let mut table = edge.authorizations.table.lock();
+    let plane = &authorizer.plane;
+    plane.metrics.edge_right_questions.inc();
+    let answer = request_authorization(&authorizer, &caller, id).await;
+    let mut table = plane.authorizations.table.lock();
     match answer {
         Ok((right, grant)) => {
             if table.changes(id) == changes
                 && table.put(id, caller.key, grant, right.ticket.clone())
             {
-                edge.authorizations.tickets_changed.notify_one();
-                edge.authorizations.revoked.notify_one();
+                plane.authorizations.tickets_changed.notify_one();
+                plane.authorizations.revoked.notify_one();
             }
             Ok(right)
         }
         Err(failure) => {
             // Also cache that an image is uncacheable. That does not change, and finding it out may cost the start of
             // a download.
-            let lasts = failure.is_denial() || matches!(failure, EdgeError::Uncacheable(_));
-            if lasts && table.record_denial(id, caller.key, failure.clone()) {
-                edge.authorizations.revoked.notify_one();
+            if failure.is_lasting() && table.record_denial(id, caller.key, failure.clone()) {
+                plane.authorizations.revoked.notify_one();
             } else if failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT) {
                 table.invalidate_caller(id, &caller.key);
             }
@@ -58,45 +59,45 @@ pub(super) async fn check_and_cache(
 }
 
 async fn request_authorization(
-    edge: &Arc<Edge>,
+    authorizer: &Authorizer,
     caller: &Arc<Caller>,
     id: ImageId,
 ) -> Result<(Authorization, Grant), EdgeError> {
-    let began = Instant::now();
+    let (plane, began) = (&authorizer.plane, Instant::now());
     // With local token verification, other clients are authorized from the record, so the record must be refetched
     // with every authorization.
-    let before = edge
+    let before = plane
         .authorizations
         .table
         .lock()
         .grant(id, &caller.key)
         .cloned();
-    let before = before.filter(|grant| !grant.invalidated && edge.offline_authorizer.is_none());
-    let before = before.and_then(|grant| Some((edge.images.get(id, &grant.tag)?, grant)));
+    let before = before.filter(|grant| !grant.invalidated && authorizer.offline.is_none());
+    let before = before.and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
     let (offer, record, image) = match before {
-        Some((image, grant)) => match probe(edge, caller, id, image.fetch_method()).await? {
+        Some((image, grant)) => match probe(plane, caller, id, image.fetch_method()).await? {
             offer if data_fingerprint(&offer.headers) == grant.fingerprint => {
                 (offer, grant.record, Some(image))
             }
-            offer => (offer, fetch_record(edge, caller, id).await?, None),
+            offer => (offer, fetch_record(plane, caller, id).await?, None),
         },
-        None if edge.images.fetch_method(id) == Some(FetchMethod::Chunks) => {
+        None if plane.images.fetch_method(id) == Some(FetchMethod::Chunks) => {
             let (offer, record) = tokio::join!(
-                probe(edge, caller, id, FetchMethod::Chunks),
-                fetch_record(edge, caller, id)
+                probe(plane, caller, id, FetchMethod::Chunks),
+                fetch_record(plane, caller, id)
             );
             (offer?, record?, None)
         }
         None => {
             // Fetch the record first, because Glance fails on a range request for an image that has no size.
-            let record = fetch_record(edge, caller, id).await?;
+            let record = fetch_record(plane, caller, id).await?;
             if serde_json::from_slice::<serde_json::Value>(&record)
                 .is_ok_and(|record| record["size"].is_null())
             {
                 return Err(EdgeError::UpstreamStatus(StatusCode::NO_CONTENT));
             }
             (
-                probe(edge, caller, id, FetchMethod::Ranges).await?,
+                probe(plane, caller, id, FetchMethod::Ranges).await?,
                 record,
                 None,
             )
@@ -104,7 +105,7 @@ async fn request_authorization(
     };
     let image = match image {
         Some(image) => image,
-        None => data::get_or_add_image(edge, caller, id, &record, &offer).await?,
+        None => data::get_or_add_image(plane, caller, id, &record, &offer).await?,
     };
     // One response that ignored a range must not disable ranges permanently.
     if offer.has_ranges && image.fetch_method() == FetchMethod::Whole {
@@ -115,7 +116,7 @@ async fn request_authorization(
     let told = Duration::from_secs(told.unwrap_or(0));
     let asked = began
         .checked_sub(told)
-        .filter(|_| told < edge.grace())
+        .filter(|_| told < plane.grace())
         .ok_or(EdgeError::Offline)?;
     let grant = Grant {
         requested_at: asked,
@@ -128,7 +129,11 @@ async fn request_authorization(
     };
     let ticket = header_text(&offer.headers, TICKET.as_str())
         .filter(|ticket| ticket.len() <= MAX_TICKET_BYTES);
-    edge.documents.fetch_schemas(edge, caller).await;
+    let max_bytes = plane.config.limits.json_body_bytes;
+    plane
+        .documents
+        .fetch_schemas(&plane.upstream, caller, max_bytes)
+        .await;
     Ok((
         Authorization {
             image,
@@ -148,10 +153,11 @@ fn data_fingerprint(headers: &HeaderMap) -> [u8; 32] {
     blake3::hash(format!("{said:?}").as_bytes()).into()
 }
 
-async fn fetch_record(edge: &Edge, caller: &Caller, id: ImageId) -> Result<Bytes, EdgeError> {
+async fn fetch_record(plane: &DataPlane, caller: &Caller, id: ImageId) -> Result<Bytes, EdgeError> {
     let path = format!("/v2/images/{id}");
-    let most = edge.config.limits.page_bytes;
-    edge.upstream
+    let most = plane.config.limits.page_bytes;
+    plane
+        .upstream
         .get(|| caller.request(Method::GET, &path), most)
         .await
 }
@@ -159,7 +165,7 @@ async fn fetch_record(edge: &Edge, caller: &Caller, id: ImageId) -> Result<Bytes
 /// Starts a download with the cheapest request that the upstream is likely to support: `HEAD`, a one-byte range, or a
 /// full `GET`. `came` is how the image was fetched before.
 async fn probe(
-    edge: &Edge,
+    plane: &DataPlane,
     caller: &Caller,
     id: ImageId,
     came: FetchMethod,
@@ -185,7 +191,7 @@ async fn probe(
             }
             request
         };
-        let (head, body) = edge.upstream.request(make).await?.into_parts();
+        let (head, body) = plane.upstream.request(make).await?.into_parts();
         let is_part = head.status == StatusCode::PARTIAL_CONTENT;
         if head.status != StatusCode::OK {
             // Read the body to its end so that the connection can be reused.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{sweep::Sweep, verification::VerificationTask};
-use crate::{EdgeError, clock, upstream::Priority};
+use crate::{clock, error::EdgeError, upstream::Priority};
 
 /// Distinguishes an image's data from that of any earlier or later image with the same id. All edges derive the same
 /// tag from the same record.

@@ -19,8 +19,11 @@ use http::{HeaderMap, Method, header};
 use parking_lot::RwLock;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::image::{DataAttributes, DataTag, FetchMethod, Image, VerifiedBy};
-use crate::{Edge, EdgeError, caller::Caller, download::VERIFIED, persistence};
+use super::{
+    DataPlane,
+    image::{DataAttributes, DataTag, FetchMethod, Image, VerifiedBy},
+};
+use crate::{caller::Caller, error::EdgeError, headers::VERIFIED, state_file};
 
 /// Maximum number of times that the backoff after a hash mismatch is doubled.
 const MAX_BACKOFF_DOUBLINGS: u32 = 7;
@@ -54,7 +57,7 @@ impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved = file_names(&folder)
-            .filter_map(|name| Image::restore(persistence::read(&folder, &name)?));
+            .filter_map(|name| Image::restore(state_file::read(&folder, &name)?));
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
             capacity: config.edge.max_images,
@@ -84,7 +87,7 @@ impl ImageTable {
         self.all()
             .iter()
             .try_for_each(|image| match image.to_save() {
-                Some(saved) => persistence::write(&self.folder, &image.id.to_string(), &saved)
+                Some(saved) => state_file::write(&self.folder, &image.id.to_string(), &saved)
                     .inspect_err(|_| image.mark_dirty()),
                 None => Ok(()),
             })
@@ -140,7 +143,7 @@ fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
 /// Returns the edge's entry for the image that `record` describes, creating it if necessary. `offer` comes from a
 /// download that the upstream has just started for this client.
 pub(crate) async fn get_or_add_image(
-    edge: &Arc<Edge>,
+    plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
     id: ImageId,
     record: &[u8],
@@ -153,7 +156,7 @@ pub(crate) async fn get_or_add_image(
         .get(header::ETAG)
         .and_then(|etag| etag.to_str().ok());
     facts.etag = etag.filter(|_| facts.hash().is_none()).map(str::to_owned);
-    let most = edge
+    let most = plane
         .config
         .limits
         .image_size_cap
@@ -167,7 +170,7 @@ pub(crate) async fn get_or_add_image(
             "the data has another length than its record says",
         ));
     }
-    if let Some(known) = edge.images.get(id, &facts.tag(id)) {
+    if let Some(known) = plane.images.get(id, &facts.tag(id)) {
         return Ok(known);
     }
     let image = Image::new(
@@ -180,7 +183,7 @@ pub(crate) async fn get_or_add_image(
         },
     );
     if let Some(name) = etag.and_then(manifest_name)
-        && let Some(manifest) = manifest(edge, caller, &image, name).await?
+        && let Some(manifest) = manifest(plane, caller, &image, name).await?
     {
         let is_weak = offer.headers.get(VERIFIED)
             == Some(&VerifiedBy::header_value(Some(VerifiedBy::Checksum)));
@@ -198,9 +201,9 @@ pub(crate) async fn get_or_add_image(
             "it has neither a manifest nor a hash",
         ));
     } else if image.fetch_method() == FetchMethod::Whole {
-        super::sweep::check_size(edge, &image)?;
+        super::sweep::check_size(plane, &image)?;
     }
-    Ok(edge.images.add(image))
+    Ok(plane.images.add(image))
 }
 
 /// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.
@@ -212,7 +215,7 @@ fn manifest_name(etag: &str) -> Option<ManifestName> {
 /// Fetches an image's manifest, sharing one request among concurrent callers. Returns `None` if the upstream does not
 /// provide one.
 async fn manifest(
-    edge: &Arc<Edge>,
+    plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
     image: &Image,
     name: ManifestName,
@@ -221,9 +224,9 @@ async fn manifest(
     // The size limit allows for the worst case, in which each chunk is a separate run in the manifest.
     let (most, size) = (64 + 37 * image.chunk_count() as usize, image.size());
     let fetch = || {
-        let (edge, caller) = (Arc::clone(edge), Arc::clone(caller));
+        let (plane, caller) = (Arc::clone(plane), Arc::clone(caller));
         async move {
-            let body = edge
+            let body = plane
                 .upstream
                 .get(|| caller.request(Method::GET, &path), most)
                 .await;
@@ -237,7 +240,7 @@ async fn manifest(
             })
         }
     };
-    match edge
+    match plane
         .images
         .manifests
         .run(image.tag, || None, fetch)
@@ -250,7 +253,7 @@ async fn manifest(
     }
 }
 
-impl Edge {
+impl DataPlane {
     /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
     /// it is fetched again.
     pub(super) fn discard(&self, image: &Image) -> EdgeError {

@@ -4,21 +4,25 @@
 //! upstream, each chunk's digest is computed as it arrives, and the complete image is then verified against the hash in
 //! its record (see `verification`).
 
+pub(crate) mod boots;
 mod image;
 mod images;
 mod origin;
+mod plane;
 mod read_ahead;
 mod reader;
+pub(crate) mod site;
 mod splitter;
 mod sweep;
 mod tee;
 mod verification;
 
-pub(crate) use self::{image::Image, reader::Reader};
 pub(crate) use self::{
-    image::{DataTag, FetchMethod, VerifiedBy},
+    image::{FetchMethod, Image, VerifiedBy},
     images::{DownloadHeaders, ImageTable, get_or_add_image},
+    plane::DataPlane,
     read_ahead::ChunkStream,
+    reader::Reader,
     tee::Tee,
     verification::DownloadVerifier,
 };

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{FetchMethod, Reader, sweep};
 use crate::{
-    EdgeError,
+    error::EdgeError,
     upstream::{LinkPermit, UpstreamBody},
 };
 
@@ -21,7 +21,7 @@ pub(super) async fn fetch(
     index: u32,
     mut turn: Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
-    let (image, upstream) = (&reader.image, &reader.edge.upstream);
+    let (image, upstream) = (&reader.image, &reader.plane.upstream);
     if upstream.is_offline() {
         return Err(EdgeError::Offline);
     }
@@ -54,8 +54,8 @@ async fn send_upstream(
     make: impl Fn() -> Request<Body>,
     turn: &mut Option<LinkPermit>,
 ) -> Result<Response<UpstreamBody>, EdgeError> {
-    let mut asking = std::pin::pin!(reader.edge.upstream.request(make));
-    if let Ok(answered) = timeout(reader.edge.config.edge.health_timeout, &mut asking).await {
+    let mut asking = std::pin::pin!(reader.plane.upstream.request(make));
+    if let Ok(answered) = timeout(reader.plane.config.edge.health_timeout, &mut asking).await {
         return answered;
     }
     *turn = None;
@@ -142,7 +142,10 @@ pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(
         .zip(checksum)
         .is_some_and(|(said, known)| !said.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
     {
-        reader.edge.authorizations.invalidate_image(reader.image.id);
+        reader
+            .plane
+            .authorizations
+            .invalidate_image(reader.image.id);
         return Err(EdgeError::InvalidResponse(
             "it has other data than the record says",
         ));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 
 use super::Reader;
-use crate::EdgeError;
+use crate::error::EdgeError;
 
 /// A sequential read of chunks with read-ahead. Dropping it cancels the read-ahead tasks.
 pub(crate) struct ChunkStream {
@@ -40,7 +40,7 @@ impl ChunkStream {
 
     /// Returns the next chunk. If the link fails, retries for up to `edge.link.patience`.
     pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
-        self.next_within(self.reader.edge.config.edge.link.patience)
+        self.next_within(self.reader.plane.config.edge.link.patience)
             .await
     }
 
@@ -77,7 +77,7 @@ impl ChunkStream {
 
     fn start_read_ahead(&mut self) {
         while self.prefetches.try_join_next().is_some() {}
-        let config = &self.reader.edge.config;
+        let config = &self.reader.plane.config;
         // Limit the depth by the cache size, so that prefetched chunks are not evicted before they are needed.
         let depth = config
             .edge

@@ -17,10 +17,10 @@ use glimpse_config::Unverified;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{FetchMethod, Image, origin};
+use super::{DataPlane, FetchMethod, Image, origin};
 use crate::{
-    Edge, EdgeError,
     caller::Caller,
+    error::EdgeError,
     upstream::{LinkPermit, Priority},
 };
 
@@ -39,7 +39,7 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Reader {
-    pub(crate) edge: Arc<Edge>,
+    pub(crate) plane: Arc<DataPlane>,
     pub(crate) caller: Arc<Caller>,
     pub(crate) image: Arc<Image>,
     pub(crate) priority: Priority,
@@ -49,14 +49,14 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(
-        edge: Arc<Edge>,
-        caller: Arc<Caller>,
+        plane: &Arc<DataPlane>,
+        caller: &Arc<Caller>,
         image: Arc<Image>,
         priority: Priority,
     ) -> Self {
         Self {
-            edge,
-            caller,
+            plane: Arc::clone(plane),
+            caller: Arc::clone(caller),
             image,
             priority,
             for_peer: false,
@@ -75,7 +75,7 @@ impl Reader {
     /// image first.
     pub(crate) async fn ready(&self) -> Result<(), EdgeError> {
         self.image.check()?;
-        match self.edge.config.edge.unverified {
+        match self.plane.config.edge.unverified {
             Unverified::Hold if self.image.verified_by().is_none() => self.verify().await,
             Unverified::Hold | Unverified::Serve => Ok(()),
         }
@@ -83,7 +83,7 @@ impl Reader {
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
     pub(crate) fn count_cached(&self, indexes: impl Iterator<Item = u32>) -> usize {
-        self.edge.count_cached(&self.image, indexes)
+        self.plane.count_cached(&self.image, indexes)
     }
 
     /// Returns the chunk at `index` if it is available without waiting.
@@ -91,13 +91,17 @@ impl Reader {
         let len = self.image.chunk_len(index) as usize;
         match self.image.chunk(index)? {
             ChunkRef::Zero => Some(Cache::zeros(len)),
-            ChunkRef::Data(name) => self.edge.cache.get(name).filter(|bytes| bytes.len() == len),
+            ChunkRef::Data(name) => self
+                .plane
+                .cache
+                .get(name)
+                .filter(|bytes| bytes.len() == len),
         }
     }
 
     /// Returns the chunk at `index`. If the link fails, retries for up to `edge.link.patience`.
     pub(crate) async fn chunk(&self, index: u32) -> Result<Bytes, EdgeError> {
-        self.chunk_within(index, self.edge.config.edge.link.patience)
+        self.chunk_within(index, self.plane.config.edge.link.patience)
             .await
     }
 
@@ -117,7 +121,7 @@ impl Reader {
             tries += 1;
             let goes_on = match &failure {
                 EdgeError::Mismatch(_) | EdgeError::Uncacheable(_) => false,
-                EdgeError::Offline => timeout_at(deadline, self.edge.upstream.wait_until_online())
+                EdgeError::Offline => timeout_at(deadline, self.plane.upstream.wait_until_online())
                     .await
                     .is_ok(),
                 EdgeError::Timeout => Instant::now() < deadline,
@@ -129,11 +133,11 @@ impl Reader {
             };
             if !goes_on {
                 if failure.is_denial() {
-                    self.edge
+                    self.plane
                         .authorizations
                         .invalidate_caller(self.image.id, &self.caller);
                 } else if let EdgeError::InvalidResponse(_) = failure {
-                    self.edge.authorizations.invalidate_record(self.image.id);
+                    self.plane.authorizations.invalidate_record(self.image.id);
                 }
                 return Err(failure);
             }
@@ -168,13 +172,13 @@ impl Reader {
         let is_ours = || {
             self.for_peer
                 || self
-                    .edge
+                    .plane
                     .site
                     .as_ref()
                     .is_none_or(|site| site.owns_chunk(&self.image, index))
         };
-        let turn = match needs_link() && is_ours() && !self.edge.upstream.is_offline() {
-            true => Some(self.edge.upstream.link.acquire(self.priority).await),
+        let turn = match needs_link() && is_ours() && !self.plane.upstream.is_offline() {
+            true => Some(self.plane.upstream.link.acquire(self.priority).await),
             false => None,
         };
         let turn = turn.filter(|_| needs_link());
@@ -185,7 +189,7 @@ impl Reader {
                 let (reader, key) = (self.clone(), self.key(index));
                 let landed = || self.chunk_if_ready(index).map(Ok);
                 let fill = || async move { reader.fetch_unknown_chunk(index, turn).await };
-                self.edge
+                self.plane
                     .images
                     .fills
                     .run(key, landed, fill)
@@ -203,7 +207,7 @@ impl Reader {
         asked_as.filter(|theirs| self.priority < *theirs && !self.for_peer)?;
         let reader = self.clone();
         let fetch = || async move {
-            let came = reader.edge.site.as_ref()?.fetch(&reader, index).await?;
+            let came = reader.plane.site.as_ref()?.fetch(&reader, index).await?;
             reader
                 .store_chunk(index, came.clone())
                 .await
@@ -213,7 +217,7 @@ impl Reader {
         let key = blake3::keyed_hash(&self.key(index), &[self.priority as u8]);
         let landed = || self.chunk_if_ready(index).map(Ok);
         let fetch = || fetch().map(|came| came.ok_or(EdgeError::Busy));
-        let answer = self.edge.images.fills.run(key.into(), landed, fetch);
+        let answer = self.plane.images.fills.run(key.into(), landed, fetch);
         answer.await.ok()?.ok()
     }
 
@@ -226,8 +230,8 @@ impl Reader {
     fn is_cached_or_pending(&self, index: u32, known: Option<ChunkRef>) -> bool {
         match known {
             Some(ChunkRef::Zero) => true,
-            Some(ChunkRef::Data(name)) => self.edge.cache.has_or_gets(name),
-            None => self.edge.images.fills.is_in_flight(&self.key(index)),
+            Some(ChunkRef::Data(name)) => self.plane.cache.has_or_gets(name),
+            None => self.plane.images.fills.is_in_flight(&self.key(index)),
         }
     }
 
@@ -248,7 +252,7 @@ impl Reader {
         });
         let (len, now) = (self.image.chunk_len(index), glimpse_cache::Turn::Due);
         let error = match self
-            .edge
+            .plane
             .cache
             .chunk(name, len, Arc::clone(&fill), now)
             .await
@@ -262,7 +266,7 @@ impl Reader {
                 error == glimpse_cache::Error::Damaged,
                 self.image.verified_by(),
             ) {
-                (true, None) if !self.for_peer => self.edge.discard(&self.image),
+                (true, None) if !self.for_peer => self.plane.discard(&self.image),
                 (true, _) => EdgeError::InvalidResponse("a chunk is not that of its name"),
                 (false, _) => failure.unwrap_or(EdgeError::Busy),
             },
@@ -284,7 +288,7 @@ impl Reader {
     /// recorded.
     pub(super) async fn store_chunk(&self, index: u32, bytes: Bytes) -> Result<(), EdgeError> {
         let chunk = self
-            .edge
+            .plane
             .cache
             .keep(vec![bytes], Keep::Both)
             .await
@@ -297,7 +301,7 @@ impl Reader {
             self.image.verified_by(),
         ) {
             (true, _) => Ok(()),
-            (false, None) => Err(self.edge.discard(&self.image)),
+            (false, None) => Err(self.plane.discard(&self.image)),
             (false, Some(_)) => Err(EdgeError::InvalidResponse(
                 "a chunk is not that of its name",
             )),
@@ -310,7 +314,7 @@ impl Reader {
         turn: Option<LinkPermit>,
         asks_site: bool,
     ) -> Result<Bytes, EdgeError> {
-        if let Some(site) = self.edge.site.as_ref().filter(|_| asks_site) {
+        if let Some(site) = self.plane.site.as_ref().filter(|_| asks_site) {
             // A reader with a link permit owns the chunk, so it does not wait in another edge's queue.
             if turn.is_none() && self.image.fetch_method() != FetchMethod::Whole {
                 self.image
@@ -328,7 +332,7 @@ impl Reader {
     }
 }
 
-impl Edge {
+impl DataPlane {
     /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
     /// most half the cache.
     pub(super) fn has_room_for(&self, image: &Image) -> bool {

@@ -10,8 +10,8 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{Image, Reader, origin, splitter::ChunkSplitter};
-use crate::{Edge, EdgeError, upstream::Priority};
+use super::{DataPlane, Image, Reader, origin, splitter::ChunkSplitter};
+use crate::{error::EdgeError, upstream::Priority};
 
 type ChunkWaiters = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, EdgeError>>>>;
 
@@ -21,14 +21,14 @@ pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 
 /// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
 /// download.
-pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), EdgeError> {
+pub(super) fn check_size(plane: &DataPlane, image: &Image) -> Result<(), EdgeError> {
     let unfit = EdgeError::Uncacheable("it comes only whole, and is larger than half the cache");
-    edge.has_room_for(image).then_some(()).ok_or(unfit)
+    plane.has_room_for(image).then_some(()).ok_or(unfit)
 }
 
 /// Waits until a sweep reaches the chunk at `index`, starting one if necessary.
 pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
-    check_size(&reader.edge, &reader.image)?;
+    check_size(&reader.plane, &reader.image)?;
     let (give, take) = oneshot::channel();
     {
         let mut waiting = reader.image.sweep.0.lock();
@@ -49,7 +49,7 @@ pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeE
 }
 
 async fn run(reader: Reader) {
-    let _place = reader.edge.images.sweeps.acquire().await;
+    let _place = reader.plane.images.sweeps.acquire().await;
     loop {
         let passed = sweep_once(&reader).await;
         let mut waiting = reader.image.sweep.0.lock();
@@ -71,7 +71,7 @@ async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
     let image = &reader.image;
     let path = format!("/v2/images/{}/file", image.id);
     let response = reader
-        .edge
+        .plane
         .upstream
         .request(|| reader.caller.request(Method::GET, &path))
         .await?;
@@ -83,8 +83,8 @@ async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
     for index in 0..image.chunk_count() {
         // Queue for the link at bulk priority, but release the permit immediately. Limit the wait so that the upstream
         // does not close the connection.
-        let turn = reader.edge.upstream.link.acquire(Priority::Bulk);
-        drop(timeout(reader.edge.config.edge.health_timeout, turn).await);
+        let turn = reader.plane.upstream.link.acquire(Priority::Bulk);
+        drop(timeout(reader.plane.config.edge.health_timeout, turn).await);
         let chunk = cutter.next(image.chunk_len(index)).await?;
         if chunk.len() < image.chunk_len(index) as usize {
             return Err(EdgeError::InvalidResponse("it is too short"));

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, Keep, Manifest};
 use glimpse_protocol::hashes::{Algorithm, ImageHashers};
-use glimpse_registry::image::ImageId;
+
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Reader, VerifiedBy, splitter::ChunkSplitter};
-use crate::{Edge, caller::Caller, upstream::Priority};
+use super::{DataPlane, Image, Reader, VerifiedBy, splitter::ChunkSplitter};
+use crate::{caller::Caller, upstream::Priority};
 
 /// Maximum number of upload buffers that wait to be hashed and cached.
 const QUEUE_CAPACITY: usize = 16;
@@ -30,12 +30,12 @@ struct CapturedUpload {
 
 impl Tee {
     /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
-    pub(crate) fn new(edge: &Arc<Edge>) -> Option<Self> {
-        let place = Arc::clone(&edge.images.tees).try_acquire_owned().ok()?;
-        let (edge, (input, pieces)) = (Arc::clone(edge), mpsc::channel(QUEUE_CAPACITY));
+    pub(crate) fn new(plane: &Arc<DataPlane>) -> Option<Self> {
+        let place = Arc::clone(&plane.images.tees).try_acquire_owned().ok()?;
+        let (plane, (input, pieces)) = (Arc::clone(plane), mpsc::channel(QUEUE_CAPACITY));
         let task = tokio::spawn(async move {
             let _place = place;
-            capture_upload(&edge, pieces).await
+            capture_upload(&plane, pieces).await
         });
         Some(Self {
             input,
@@ -48,16 +48,20 @@ impl Tee {
         self.input.clone()
     }
 
-    /// Attaches the cached chunks to the image after the upstream has accepted the upload, if the hash matches. Staged
+    /// Attaches the cached chunks to `image` after the upstream has accepted the upload, if the hash matches. Staged
     /// data has no hash yet, but a later manifest will find its chunks in the cache by digest.
-    pub(crate) async fn adopt(self, edge: &Arc<Edge>, caller: &Arc<Caller>, id: ImageId) {
+    pub(crate) async fn adopt(
+        self,
+        plane: &Arc<DataPlane>,
+        caller: &Arc<Caller>,
+        image: impl Future<Output = Option<Arc<Image>>>,
+    ) {
         drop(self.input);
-        let taken = tokio::time::timeout(edge.config.edge.health_timeout, self.task);
-        let (Ok(Ok(Some(taken))), Ok(right)) = tokio::join!(taken, edge.authorize(caller, id))
-        else {
+        let taken = tokio::time::timeout(plane.config.edge.health_timeout, self.task);
+        let (Ok(Ok(Some(taken))), Some(image)) = tokio::join!(taken, image) else {
             return;
         };
-        let (image, [md5, hash]) = (right.image, &taken.hashes);
+        let [md5, hash] = &taken.hashes;
         let is_wanted = |(made, hash): &(Algorithm, Vec<u8>), wanted: Option<(Algorithm, &str)>| {
             let is_so = |(algorithm, text)| {
                 algorithm == *made && hex::encode(hash).eq_ignore_ascii_case(text)
@@ -77,15 +81,17 @@ impl Tee {
             for index in 0..image.chunk_count() {
                 image.record_chunk(index, taken.manifest.chunk(index));
             }
-            Reader::new(Arc::clone(edge), Arc::clone(caller), image, Priority::Bulk)
-                .verify_in_background();
+            Reader::new(plane, caller, image, Priority::Bulk).verify_in_background();
         }
     }
 }
 
-async fn capture_upload(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<CapturedUpload> {
+async fn capture_upload(
+    plane: &DataPlane,
+    mut pieces: mpsc::Receiver<Bytes>,
+) -> Option<CapturedUpload> {
     // Assume that the upstream uses this edge's algorithm. The actual one is known only after the upload.
-    let algorithm = edge.config.api.hashing_algorithm;
+    let algorithm = plane.config.api.hashing_algorithm;
     let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
     let mut cutter = ChunkSplitter::new(pieces.map(Ok::<_, Infallible>));
     let Ok(mut chunk) = cutter.next(CHUNK_SIZE).await;
@@ -98,7 +104,7 @@ async fn capture_upload(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Optio
     while !chunk.is_empty() {
         let len = chunk.len() as u32;
         hashes.update(&chunk).await.ok()?;
-        manifest.append(edge.cache.keep(vec![chunk], Keep::Both).await.ok()?, len)?;
+        manifest.append(plane.cache.keep(vec![chunk], Keep::Both).await.ok()?, len)?;
         Ok(chunk) = cutter.next(CHUNK_SIZE).await;
     }
     let (md5, hash) = hashes.finish().await.ok()?;

@@ -15,7 +15,7 @@ use tokio::task::AbortHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{ChunkStream, Reader, VerifiedBy};
-use crate::{EdgeError, upstream::Priority};
+use crate::{error::EdgeError, upstream::Priority};
 
 type VerificationFuture = BoxFuture<'static, Result<(), EdgeError>>;
 
@@ -64,7 +64,7 @@ impl Reader {
     /// Verifies the image in the background once all its chunks have arrived, because no reader may be waiting for the
     /// result. Does nothing if the image is so large that chunks might have to be fetched again.
     pub(super) fn verify_in_background(&self) {
-        if self.edge.has_room_for(&self.image) {
+        if self.plane.has_room_for(&self.image) {
             tokio::spawn(self.verify());
         }
     }
@@ -118,7 +118,7 @@ impl ImageHasher {
                 tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "an image is verified");
                 Ok(())
             }
-            Some(_) | None => Err(reader.edge.discard(image)),
+            Some(_) | None => Err(reader.plane.discard(image)),
         }
     }
 }
@@ -136,7 +136,7 @@ pub(crate) enum DownloadVerifier {
 
 impl DownloadVerifier {
     pub(crate) fn new(reader: &Reader) -> Result<Self, EdgeError> {
-        match reader.edge.has_room_for(&reader.image) {
+        match reader.plane.has_room_for(&reader.image) {
             true => Ok(Self::Shared {
                 _running: reader.verify(),
             }),

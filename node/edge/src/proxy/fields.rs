@@ -19,8 +19,6 @@ const HOP_BY_HOP: [&str; 10] = [
     "http2-settings",
 ];
 
-const PSEUDONYM: &str = "glimpse-";
-
 /// Removes the hop-by-hop headers. Also removes a `Content-Length` that accompanies a `Transfer-Encoding`, because it
 /// does not describe the message (RFC 9112 6.3).
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
@@ -78,22 +76,6 @@ pub(super) fn for_upstream(
         headers.insert("x-forwarded-for", address);
     }
     headers
-}
-
-/// Generates a random name that identifies this edge process in `Via` headers.
-pub(crate) fn pseudonym() -> String {
-    format!("{PSEUDONYM}{:016x}", rand::random::<u64>())
-}
-
-/// Returns the names, taken from `Via`, of the edges that a request has passed through.
-pub(crate) fn via_edges(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let lists = headers.get_all(header::VIA).iter();
-    let words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
-    let words = words.filter_map(|word| std::str::from_utf8(word).ok());
-    words.filter(|word| {
-        word.strip_prefix(PSEUDONYM)
-            .is_some_and(|number| number.len() == 16)
-    })
 }
 
 /// Serializes an interim (1xx) response for HTTP/1.1.

@@ -5,22 +5,22 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use serde_json::Value;
 
-use crate::{Edge, EdgeError, upstream::Endpoint};
+use crate::{data::DataPlane, error::EdgeError, upstream::Endpoint};
 
 /// Rewrites the links in the response to one request.
 pub(crate) struct Links<'a> {
-    edge: &'a Edge,
+    plane: &'a DataPlane,
     request: &'a HeaderMap,
 }
 
 impl<'a> Links<'a> {
-    pub(crate) fn new(edge: &'a Edge, request: &'a HeaderMap) -> Self {
-        Self { edge, request }
+    pub(crate) fn new(plane: &'a DataPlane, request: &'a HeaderMap) -> Self {
+        Self { plane, request }
     }
 
     /// Returns the URL of `path` on this edge, based on `api.public_endpoint` or else on the request's `Host`.
     fn edge_url(&self, path: &str) -> String {
-        let api = &self.edge.config.api;
+        let api = &self.plane.config.api;
         if !api.public_endpoint.is_empty() {
             return format!("{}{path}", api.public_endpoint.trim_end_matches('/'));
         }
@@ -67,11 +67,11 @@ impl<'a> Links<'a> {
             return Ok(());
         };
         let target = target.to_str().unwrap_or_default();
-        let endpoints = self.edge.upstream.endpoints.iter();
+        let endpoints = self.plane.upstream.endpoints.iter();
         let mut bases = endpoints
             .map(|endpoint| &endpoint.url)
             .chain([&from.prefix]);
-        let mut allowed = self.edge.config.edge.allowed_redirects.iter();
+        let mut allowed = self.plane.config.edge.allowed_redirects.iter();
         let url = match bases.find_map(|base| relative_path(target, base)) {
             Some(path) => Some(self.edge_url(path)),
             None if allowed.any(|origin| relative_path(target, origin).is_some()) => {

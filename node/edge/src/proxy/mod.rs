@@ -4,7 +4,7 @@ pub(crate) mod fields;
 pub(crate) mod links;
 mod outgoing;
 
-use std::{pin::pin, sync::Arc};
+use std::pin::pin;
 
 use axum::{body::Body, response::Response};
 use glimpse_http::serve::Client;
@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 
 use self::outgoing::OutgoingBody;
 use crate::{
-    Edge, EdgeError,
-    data::Tee,
+    data::{DataPlane, Tee},
     documents::Documents,
+    error::EdgeError,
     upstream::{PoolKind, UploadProgress, UpstreamBody},
 };
 
@@ -26,7 +26,7 @@ const MAX_QUEUED_INTERIMS: usize = 4;
 
 /// Proxies a request whose hop-by-hop headers have already been removed. The body is also copied to `tee`, if given.
 pub(crate) async fn proxy_request(
-    edge: &Arc<Edge>,
+    plane: &DataPlane,
     head: &Parts,
     body: Body,
     tee: Option<&Tee>,
@@ -36,7 +36,7 @@ pub(crate) async fn proxy_request(
     let expects = expects.is_some_and(|what| what.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     let (length, progress) = (body.size_hint().exact(), UploadProgress::default());
     let outgoing = (!body.is_end_stream())
-        .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &edge.config.limits));
+        .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &plane.config.limits));
     let is_document = head.method == Method::GET && Documents::is_cacheable(head.uri.path());
     let (tell, mut interims) = mpsc::channel(MAX_QUEUED_INTERIMS);
     let make = || {
@@ -59,7 +59,7 @@ pub(crate) async fn proxy_request(
         }
         request
     };
-    let mut sending = pin!(edge.upstream.send(make, PoolKind::Proxied(&progress)));
+    let mut sending = pin!(plane.upstream.send(make, PoolKind::Proxied(&progress)));
     let response = loop {
         tokio::select! {
             biased;
@@ -68,7 +68,7 @@ pub(crate) async fn proxy_request(
                     outgoing.iter().for_each(OutgoingBody::release);
                 } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
                     fields::remove_hop_by_hop(&mut headers);
-                    links::Links::new(edge, &head.headers).rewrite_locations(&mut headers);
+                    links::Links::new(plane, &head.headers).rewrite_locations(&mut headers);
                     client.interim(fields::interim(status, &headers)).await;
                 }
             }
@@ -77,12 +77,12 @@ pub(crate) async fn proxy_request(
     };
     let unsent = outgoing.as_ref().and_then(OutgoingBody::on_final_response);
     let response = response.map(|answer| answer.with_guard(unsent));
-    relay(edge, head, response, is_document).await
+    relay(plane, head, response, is_document).await
 }
 
 /// Converts the upstream's response into this edge's response, rewriting its headers and links.
 async fn relay(
-    edge: &Edge,
+    plane: &DataPlane,
     request: &Parts,
     response: http::Response<UpstreamBody>,
     is_document: bool,
@@ -93,8 +93,8 @@ async fn relay(
     }
     head.version = http::Version::HTTP_11;
     fields::remove_hop_by_hop(&mut head.headers);
-    head.headers.append(header::VIA, edge.upstream.via());
-    let links = links::Links::new(edge, &request.headers);
+    head.headers.append(header::VIA, plane.upstream.via());
+    let links = links::Links::new(plane, &request.headers);
     if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
         links.rewrite_redirect(&mut head.headers, answer.endpoint())?;
     } else {
@@ -106,9 +106,9 @@ async fn relay(
     if !(lists_versions || (is_document && head.status == StatusCode::OK)) {
         return Ok(Response::from_parts(head, Body::new(answer)));
     }
-    let document = answer.read_all(edge.config.limits.json_body_bytes).await?;
+    let document = answer.read_all(plane.config.limits.json_body_bytes).await?;
     if is_document && head.status == StatusCode::OK {
-        edge.documents.insert(request.uri.path(), &document);
+        plane.documents.insert(request.uri.path(), &document);
     }
     let document = links.rewrite_versions(document);
     head.headers

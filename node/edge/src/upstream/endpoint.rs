@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Link, UpstreamBody};
-use crate::{EdgeError, caller};
+use crate::{caller, error::EdgeError};
 
 /// Maximum size in bytes of the response to `GET /` that is kept.
 const MAX_PROBE_RESPONSE_BYTES: usize = 64 << 10;

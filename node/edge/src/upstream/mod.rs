@@ -14,7 +14,7 @@ use glimpse_host::metrics::Metrics;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use tokio::{sync::watch, time::Instant};
 
-use crate::EdgeError;
+use crate::error::EdgeError;
 
 pub(crate) use self::link::Priority;
 pub(crate) use self::{

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Endpoint, Link};
-use crate::EdgeError;
+use crate::error::EdgeError;
 
 pub(super) fn aborted_error() -> EdgeError {
     EdgeError::Unreachable("nothing is heard of it any more".to_owned())

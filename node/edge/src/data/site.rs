@@ -1,46 +1,31 @@
 //! Makes the edges of a site act as one cache. Each chunk has an owner, which every edge can compute on its own by
 //! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
-//! that needs it.
-//!
-//! The configured addresses are only for discovery. An edge proves that it belongs to the site with its certificate,
-//! and can then get cached chunks without a token:
-//!
-//! ```text
-//! GET /                                             the number that this edge draws with
-//! GET /v1/chunks/{image}/{tag}/{index}/{name or -}?{length}   the bytes, or 504; `Cache-Control: only-if-cached` is honoured
-//! HEAD of the same, with that field                 whether it is held
-//! ```
-//!
-//! `GET /` returns the edge's id for rendezvous hashing. `HEAD` with `only-if-cached` checks whether a chunk is cached.
+//! that needs it. `peer_service` describes the protocol.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use glimpse_cache::{Cache, ChunkName, ChunkRef, Source};
-use glimpse_http::serve::{Client, Service};
+
 use glimpse_protocol::rendezvous;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use rustls::ClientConfig;
 
+use super::{DataPlane, FetchMethod, Image, Reader};
 use crate::{
-    Edge, EdgeError,
-    caller::{self, Caller},
-    data::{FetchMethod, Image, Reader},
-    upstream::{self, Endpoint, PoolKind, Priority},
+    caller,
+    error::EdgeError,
+    upstream::{self, Endpoint, PoolKind},
 };
 
-const ONLY_IF_CACHED: &str = "only-if-cached";
+pub(crate) const ONLY_IF_CACHED: &str = "only-if-cached";
 
 /// This edge's view of its site: its own id and the other edges.
 pub(crate) struct Site {
     /// This edge's id for rendezvous hashing. It is tied to the data directory, and therefore to the cached chunks.
-    id: u64,
+    pub(crate) id: u64,
     tls: Arc<ClientConfig>,
     peers: ArcSwap<Vec<Peer>>,
 }
@@ -95,7 +80,7 @@ impl Site {
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
     pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
         let (peers, above) = self.rank_peers(&reader.image, index);
-        let (is_cut, mut came) = (reader.edge.upstream.is_offline(), None);
+        let (is_cut, mut came) = (reader.plane.upstream.is_offline(), None);
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
         for owner in peers[..above]
             .iter()
@@ -115,7 +100,7 @@ impl Site {
         }
         came.inspect(|bytes| {
             reader
-                .edge
+                .plane
                 .metrics
                 .edge_from_site
                 .inc_by(bytes.len() as u64);
@@ -172,7 +157,7 @@ async fn find_holder<'p>(
             }
         }
     };
-    tokio::time::timeout(reader.edge.config.cache.peer_timeout, first)
+    tokio::time::timeout(reader.plane.config.cache.peer_timeout, first)
         .await
         .ok()?
 }
@@ -206,8 +191,8 @@ async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool)
 }
 
 /// Periodically resolves the site's addresses and checks the health of each peer, for as long as the edge runs.
-pub(crate) async fn watch(edge: Arc<Edge>) {
-    let (Some(site), config) = (&edge.site, &edge.config.edge) else {
+pub(crate) async fn watch(plane: Arc<DataPlane>) {
+    let (Some(site), config) = (&plane.site, &plane.config.edge) else {
         return;
     };
     let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();
@@ -252,103 +237,5 @@ pub(crate) async fn watch(edge: Arc<Edge>) {
         }))
         .await;
         upstream::sleep_health_interval(config).await;
-    }
-}
-
-/// The HTTP service that answers the other edges of the site.
-pub(crate) struct PeerService(pub(super) Arc<Edge>);
-
-impl Service for PeerService {
-    async fn answer(&self, request: Request<Body>) -> Response {
-        let (edge, (head, _)) = (&self.0, request.into_parts());
-        if let ("/", Some(site)) = (head.uri.path(), &edge.site) {
-            return site.id.to_string().into_response();
-        }
-        match serve_peer_chunk(edge, &head).await {
-            Some(bytes) => {
-                edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
-                Response::new(bytes.into())
-            }
-            None => StatusCode::GATEWAY_TIMEOUT.into_response(),
-        }
-    }
-}
-
-async fn serve_peer_chunk(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
-    let parts: Vec<_> = head
-        .uri
-        .path()
-        .strip_prefix("/v1/chunks/")?
-        .split('/')
-        .collect();
-    let [id, tag, index, name] = parts[..] else {
-        return None;
-    };
-    let digest = |text| <[u8; 32]>::try_from(hex::decode(text).ok()?).ok();
-    let (id, tag, index) = (id.parse().ok()?, digest(tag)?, index.parse().ok()?);
-    let len: u32 = head.uri.query()?.parse().ok()?;
-    let known = || {
-        edge.images
-            .get(id, &tag)
-            .filter(|image| index < image.chunk_count())?
-            .chunk(index)
-    };
-    match digest(name)
-        .map(|name| ChunkRef::Data(ChunkName(name)))
-        .or_else(known)
-    {
-        Some(ChunkRef::Zero) if head.method == Method::HEAD => return Some(Bytes::new()),
-        Some(ChunkRef::Data(name)) if head.method == Method::HEAD => {
-            return (edge.cache.count_held(&[name]) == 1).then(Bytes::new);
-        }
-        Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
-        Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
-            let found = edge
-                .cache
-                .chunk(name, len, Arc::new(NoSource), glimpse_cache::Turn::Due)
-                .await;
-            if let Ok(found) = found {
-                return Some(found.bytes);
-            }
-        }
-        Some(ChunkRef::Data(_)) | None => {}
-    }
-    if head
-        .headers
-        .get(header::CACHE_CONTROL)
-        .is_some_and(|said| said == ONLY_IF_CACHED)
-    {
-        return None;
-    }
-    let caller = Caller::from_headers(
-        &edge.authorizations.salt,
-        &head.headers,
-        head.extensions.get::<Client>()?.address(),
-    );
-    let image = edge.authorize(&caller, id).await.ok()?.image;
-    if image.tag != tag || index >= image.chunk_count() {
-        return None;
-    }
-    let reader = Reader::new(
-        Arc::clone(edge),
-        caller,
-        image,
-        Priority::Boot.lowered(&head.headers),
-    );
-    Reader {
-        for_peer: true,
-        ..reader
-    }
-    .try_with_digest(index, digest(name).map(ChunkName))
-    .await
-    .ok()
-}
-
-/// A chunk source that always fails. It is used to read and verify a cached chunk without ever fetching it.
-struct NoSource;
-
-impl Source for NoSource {
-    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
-        Err("it is not held".to_owned())
     }
 }

@@ -15,10 +15,9 @@ use tokio::time::Instant;
 
 use super::Ticket;
 use crate::{
-    EdgeError,
     caller::{Caller, CallerKey},
     clock,
-    data::DataTag,
+    error::EdgeError,
 };
 
 /// Number of change counters. Each image is hashed to one of them.
@@ -29,21 +28,21 @@ const CHANGE_COUNTERS: usize = 1024;
 pub(crate) struct Grant {
     /// The time just before the request was sent to the upstream.
     pub(crate) requested_at: Instant,
-    /// Identifies the image data that the authorization applies to.
-    pub(crate) tag: DataTag,
+    /// The `DataTag` of the image data that the authorization applies to.
+    pub(crate) tag: [u8; 32],
     /// A hash of the response headers that identify the data. The record is not refetched while this stays the same.
-    pub(super) fingerprint: [u8; 32],
+    pub(crate) fingerprint: [u8; 32],
     /// The image record as this client saw it.
     pub(crate) record: Bytes,
     /// The client's credentials, for revalidation. `None` after a restart.
-    pub(super) caller: Option<Arc<Caller>>,
+    pub(crate) caller: Option<Arc<Caller>>,
     /// True if the authorization has been invalidated, for example because the image has changed.
-    pub(super) invalidated: bool,
-    pub(super) renewing: bool,
+    pub(crate) invalidated: bool,
+    pub(crate) renewing: bool,
 }
 
 impl Grant {
-    pub(super) fn is_valid(&self, within: Duration) -> bool {
+    pub(crate) fn is_valid(&self, within: Duration) -> bool {
         !self.invalidated && self.requested_at.elapsed() < within
     }
 }
@@ -55,7 +54,7 @@ struct ImageGrants {
     grants: HashMap<CallerKey, Grant>,
 }
 
-pub(super) struct GrantTable {
+pub(crate) struct GrantTable {
     images: HashMap<ImageId, ImageGrants>,
     count: usize,
     capacity: usize,
@@ -82,7 +81,7 @@ struct SavedGrant {
     image: ImageId,
     caller: CallerKey,
     age: Duration,
-    tag: DataTag,
+    tag: [u8; 32],
     record: usize,
 }
 
@@ -103,7 +102,7 @@ impl GrantTable {
         self.count
     }
 
-    pub(super) fn changes(&self, id: ImageId) -> u64 {
+    pub(crate) fn changes(&self, id: ImageId) -> u64 {
         self.changes[self.counter_index(id)]
     }
 
@@ -111,11 +110,11 @@ impl GrantTable {
         self.hasher.hash_one(id) as usize % CHANGE_COUNTERS
     }
 
-    pub(super) fn grant(&self, id: ImageId, caller: &CallerKey) -> Option<&Grant> {
+    pub(crate) fn grant(&self, id: ImageId, caller: &CallerKey) -> Option<&Grant> {
         self.images.get(&id)?.grants.get(caller)
     }
 
-    pub(super) fn grant_mut(&mut self, id: ImageId, caller: &CallerKey) -> Option<&mut Grant> {
+    pub(crate) fn grant_mut(&mut self, id: ImageId, caller: &CallerKey) -> Option<&mut Grant> {
         self.images.get_mut(&id)?.grants.get_mut(caller)
     }
 
@@ -127,16 +126,16 @@ impl GrantTable {
             .max_by_key(|grant| grant.requested_at)
     }
 
-    pub(super) fn denial(&self, id: ImageId, caller: &CallerKey) -> Option<(EdgeError, Instant)> {
+    pub(crate) fn denial(&self, id: ImageId, caller: &CallerKey) -> Option<(EdgeError, Instant)> {
         self.denials.get(&(id, *caller)).cloned()
     }
 
-    pub(super) fn ticket(&self, id: ImageId) -> Option<Ticket> {
+    pub(crate) fn ticket(&self, id: ImageId) -> Option<Ticket> {
         self.images.get(&id)?.ticket.clone()
     }
 
     /// Returns the invalidation tokens of up to `most` images, most recently authorized first.
-    pub(super) fn tickets(&self, most: usize) -> Vec<(ImageId, Ticket)> {
+    pub(crate) fn tickets(&self, most: usize) -> Vec<(ImageId, Ticket)> {
         let mut all: Vec<_> = self
             .images
             .iter()
@@ -150,7 +149,7 @@ impl GrantTable {
     }
 
     /// Caches an authorization. Returns true if the image's invalidation token changed.
-    pub(super) fn put(
+    pub(crate) fn put(
         &mut self,
         id: ImageId,
         caller: CallerKey,
@@ -204,7 +203,7 @@ impl GrantTable {
     /// Caches a denial, and returns true if it revokes an authorization. In that case a 401 means that the token is no
     /// longer valid, so all its authorizations are dropped. Any other denial suggests that the image has changed, so
     /// the image's authorizations are invalidated.
-    pub(super) fn record_denial(
+    pub(crate) fn record_denial(
         &mut self,
         id: ImageId,
         caller: CallerKey,
@@ -256,7 +255,7 @@ impl GrantTable {
         grants.for_each(|grant| grant.fingerprint = [0; 32]);
     }
 
-    pub(super) fn invalidate_caller(&mut self, id: ImageId, caller: &CallerKey) {
+    pub(crate) fn invalidate_caller(&mut self, id: ImageId, caller: &CallerKey) {
         if let Some(grant) = self.grant_mut(id, caller) {
             grant.invalidated = true;
             self.unsaved = true;
@@ -264,7 +263,7 @@ impl GrantTable {
     }
 
     /// Returns the images and clients whose authorizations need revalidation, most recent first.
-    pub(super) fn due_for_revalidation(
+    pub(crate) fn due_for_revalidation(
         &self,
         returned: Option<Instant>,
         grace: Duration,

@@ -1,5 +1,5 @@
 //! Learns and prefetches boot sets, which are the chunks that a machine reads while it boots from an image. The edge
-//! records what a client reads after it has read the first byte, merges that into the image's set (`data/boot_set.rs`),
+//! records what a client reads after it has read the first byte, merges that into the image's set  ([`BootSet`]),
 //! and shares the set through a Glimpse upstream. When the next boot starts, the set is fetched ahead of the client's
 //! reads, and it stays pinned in the cache.
 //!
@@ -25,12 +25,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{
-    Edge,
-    caller::CallerKey,
-    data::{ChunkStream, FetchMethod, Reader},
-    upstream::Priority,
-};
+use super::{ChunkStream, DataPlane, FetchMethod, Reader};
+use crate::{caller::CallerKey, upstream::Priority};
 
 /// Minimum number of chunks in a boot. A client that reads fewer is only inspecting the image's header.
 const MIN_BOOT_CHUNKS: usize = 3;
@@ -94,8 +90,8 @@ impl Reader {
     /// the boot set.
     pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
-        let mut watched = self.edge.boots.recordings.lock();
-        let has_room = watched.len() < self.edge.config.edge.boot_sets.max_boots;
+        let mut watched = self.plane.boots.recordings.lock();
+        let has_room = watched.len() < self.plane.config.edge.boot_sets.max_boots;
         let boot = match watched.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
             Entry::Vacant(place) if bytes.start == 0 && has_room => {
@@ -120,16 +116,16 @@ impl Reader {
         // Include cached chunks too, because they may have to be read from disk and verified.
         let mut run = ChunkStream::new(self.clone(), self.boot_set().await);
         while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
-        self.edge.boots.invalidate_pins();
+        self.plane.boots.invalidate_pins();
     }
 
     /// Updates the pins immediately. Returns true if this image's boot set fits within the pinning budget.
     pub(crate) async fn pin_boot_set(&self) -> bool {
-        let edge = Arc::clone(&self.edge);
+        let plane = Arc::clone(&self.plane);
         let id = self.image.id;
         let pinned = tokio::task::spawn_blocking(move || {
-            pin(&edge);
-            edge.boots.pinned.lock().contains(&id)
+            pin(&plane);
+            plane.boots.pinned.lock().contains(&id)
         });
         pinned.await.unwrap_or(false)
     }
@@ -159,7 +155,7 @@ impl Reader {
             }
         };
         let told = self
-            .edge
+            .plane
             .upstream
             .get(make, MAX_BOOT_SET_BYTES)
             .await
@@ -175,25 +171,25 @@ impl Reader {
             && std::mem::replace(&mut *self.image.boot_set.lock(), set.clone()) != set
         {
             self.image.mark_dirty();
-            self.edge.boots.invalidate_pins();
+            self.plane.boots.invalidate_pins();
         }
     }
 }
 
 /// Periodically closes expired recording windows and updates the pins, for as long as the edge runs.
-pub(crate) async fn watch(edge: Arc<Edge>) {
+pub(crate) async fn watch(plane: Arc<DataPlane>) {
     loop {
-        learn(&edge, false).await;
+        learn(&plane, false).await;
         tokio::time::sleep(TICK).await;
     }
 }
 
 /// Adds to the boot sets each recorded boot whose window has expired, or every recorded boot if `all` is true. Returns
 /// the number of boots added.
-pub(crate) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
-    let window = edge.config.edge.boot_sets.window;
+pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
+    let window = plane.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
-    let mut over: Vec<_> = edge
+    let mut over: Vec<_> = plane
         .boots
         .recordings
         .lock()
@@ -212,23 +208,23 @@ pub(crate) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
     let learned = over.len();
     for BootRecording { reader, order, .. } in over {
         reader.image.mark_dirty();
-        edge.boots.invalidate_pins();
+        plane.boots.invalidate_pins();
         reader.exchange(Some(order)).await;
     }
-    if !edge.boots.pins_are_current.swap(true, Ordering::Relaxed) {
-        let edge = Arc::clone(edge);
-        drop(tokio::task::spawn_blocking(move || pin(&edge)).await);
+    if !plane.boots.pins_are_current.swap(true, Ordering::Relaxed) {
+        let plane = Arc::clone(plane);
+        drop(tokio::task::spawn_blocking(move || pin(&plane)).await);
     }
     learned
 }
 
 /// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
-fn pin(edge: &Edge) {
-    let most = (edge.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
+fn pin(plane: &DataPlane) {
+    let most = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
     // Hold the lock throughout, so that of two concurrent calls, the one that saw the later state wins.
-    let (mut names, mut pinned) = (HashSet::new(), edge.boots.pinned.lock());
+    let (mut names, mut pinned) = (HashSet::new(), plane.boots.pinned.lock());
     pinned.clear();
-    for image in edge.images.all() {
+    for image in plane.images.all() {
         let chunks = image.boot_set.lock().chunks();
         let more: HashSet<_> = chunks
             .iter()
@@ -240,16 +236,16 @@ fn pin(edge: &Edge) {
             pinned.insert(image.id);
         }
     }
-    edge.cache.pin(names);
+    plane.cache.pin(names);
 }
 
 /// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
-pub(crate) fn list(edge: &Edge) -> Vec<(Value, bool)> {
-    let pinned = edge.boots.pinned.lock().clone();
-    let listed = edge.images.all().into_iter().filter_map(|image| {
+pub(crate) fn list(plane: &DataPlane) -> Vec<(Value, bool)> {
+    let pinned = plane.boots.pinned.lock().clone();
+    let listed = plane.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
         let chunks = set.chunks();
-        let held = edge.count_cached(&image, chunks.iter().copied());
+        let held = plane.count_cached(&image, chunks.iter().copied());
         let row = json!({
             "image": image.id.to_string(),
             "boots": set.boots.len(),

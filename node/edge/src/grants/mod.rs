@@ -1,0 +1,99 @@
+//! Remembers the upstream's authorizations and denials. `authorization` fills this cache, and `data` invalidates its
+//! entries when the upstream's responses contradict them.
+
+mod table;
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_registry::image::ImageId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+pub(crate) use self::table::Grant;
+use self::table::{GrantTable, SavedGrants};
+use crate::caller::Caller;
+
+/// An invalidation token, which identifies an image's state at the time of an authorization.
+pub(crate) type Ticket = Arc<str>;
+
+/// The cache of authorizations.
+pub(crate) struct AuthorizationCache {
+    /// Salt for the hashes that identify clients.
+    pub(crate) salt: [u8; 32],
+    pub(crate) table: Mutex<GrantTable>,
+    /// Notified when the set of invalidation tokens changes.
+    pub(crate) tickets_changed: Notify,
+    /// Notified when an authorization is revoked, so that this is saved and a restart cannot bring it back.
+    pub(crate) revoked: Notify,
+}
+
+impl AuthorizationCache {
+    /// Creates the cache, restoring the authorizations that the previous process saved, if any.
+    pub(crate) fn new(config: &glimpse_config::Config, saved: Option<SavedGrants>) -> Self {
+        let mut table = GrantTable::new(config.edge.max_rights);
+        let salt = saved.map_or_else(rand::random, |saved| table.restore(saved));
+        Self {
+            salt,
+            table: Mutex::new(table),
+            tickets_changed: Notify::new(),
+            revoked: Notify::new(),
+        }
+    }
+
+    /// Returns the number of cached authorizations.
+    pub(crate) fn count(&self) -> usize {
+        self.table.lock().count()
+    }
+
+    /// Drops the authorizations that are older than `grace`, then returns the state to persist, or `None` if it has not
+    /// changed.
+    pub(crate) fn to_save(&self, grace: Duration) -> Option<SavedGrants> {
+        self.table.lock().save(self.salt, grace)
+    }
+
+    /// Invalidates all authorizations for an image that has changed. Each client must be checked with the upstream
+    /// again.
+    pub(crate) fn invalidate_image(&self, id: ImageId) {
+        self.table.lock().invalidate_image(id);
+        self.revoked.notify_one();
+    }
+
+    /// Forces the image's record to be refetched with the next authorization. Call this when data does not match the
+    /// record, because the record may be what was wrong.
+    pub(crate) fn invalidate_record(&self, id: ImageId) {
+        self.table.lock().invalidate_record(id);
+    }
+
+    /// Invalidates one client's authorization after the upstream has denied it a chunk.
+    pub(crate) fn invalidate_caller(&self, id: ImageId, caller: &Caller) {
+        self.table.lock().invalidate_caller(id, &caller.key);
+        self.revoked.notify_one();
+    }
+
+    /// Clears a cached denial after the upstream has served the client after all.
+    pub(crate) fn clear_denial(&self, id: ImageId, caller: &Caller) {
+        let mut table = self.table.lock();
+        let denial = table.denial(id, &caller.key);
+        if denial.is_some_and(|(failure, _)| failure.is_denial()) {
+            table.clear_denial(id, &caller.key);
+        }
+    }
+
+    /// Returns this client's cached authorization if it is valid and younger than `grace`. If `others` is true and the
+    /// client has neither an authorization nor a cached denial, uses the latest authorization of any client instead.
+    pub(crate) fn cached_grant(
+        &self,
+        id: ImageId,
+        caller: &Caller,
+        grace: Duration,
+        others: bool,
+    ) -> Option<Grant> {
+        let table = self.table.lock();
+        let own = table.grant(id, &caller.key);
+        let grant = match own {
+            None if others && table.denial(id, &caller.key).is_none() => table.latest(id),
+            own => own,
+        };
+        grant.filter(|grant| grant.is_valid(grace)).cloned()
+    }
+}

@@ -1,0 +1,98 @@
+//! Answers the other edges of the site.
+//!
+//! The configured addresses are only for discovery. An edge proves that it belongs to the site with its certificate,
+//! and can then get cached chunks without a token.
+//!
+//! - `GET /` returns this edge's id for rendezvous hashing.
+//! - `GET /v1/chunks/{image}/{tag}/{index}/{digest or -}?{length}` returns the chunk, or 504. With
+//!   `Cache-Control: only-if-cached`, the chunk is not fetched, and `HEAD` checks whether it is cached.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use glimpse_cache::{Cache, ChunkName, ChunkRef, Source, Turn};
+use glimpse_http::serve::{Client, Service};
+use http::{Method, Request, StatusCode, header, request::Parts};
+
+use crate::{
+    Edge,
+    data::{Reader, site::ONLY_IF_CACHED},
+    upstream::Priority,
+};
+
+/// The HTTP service that answers the other edges of the site.
+pub(crate) struct PeerService(pub(super) Arc<Edge>);
+
+impl Service for PeerService {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        let (edge, (head, _)) = (&self.0, request.into_parts());
+        if let ("/", Some(site)) = (head.uri.path(), &edge.site) {
+            return site.id.to_string().into_response();
+        }
+        match serve_peer_chunk(edge, &head).await {
+            Some(bytes) => {
+                edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
+                Response::new(bytes.into())
+            }
+            None => StatusCode::GATEWAY_TIMEOUT.into_response(),
+        }
+    }
+}
+
+async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
+    let path = head.uri.path().strip_prefix("/v1/chunks/")?;
+    let parts: Vec<_> = path.split('/').collect();
+    let [id, tag, index, name] = parts[..] else {
+        return None;
+    };
+    let digest = |text| <[u8; 32]>::try_from(hex::decode(text).ok()?).ok();
+    let (id, tag, index) = (id.parse().ok()?, digest(tag)?, index.parse().ok()?);
+    let len: u32 = head.uri.query()?.parse().ok()?;
+    let name = digest(name).map(ChunkName);
+    let known = || {
+        let image = edge.images.get(id, &tag);
+        image
+            .filter(|image| index < image.chunk_count())?
+            .chunk(index)
+    };
+    match name.map(ChunkRef::Data).or_else(known) {
+        Some(ChunkRef::Zero) if head.method == Method::HEAD => return Some(Bytes::new()),
+        Some(ChunkRef::Data(name)) if head.method == Method::HEAD => {
+            return (edge.cache.count_held(&[name]) == 1).then(Bytes::new);
+        }
+        Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
+        Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
+            let found = edge.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
+            if let Ok(found) = found.await {
+                return Some(found.bytes);
+            }
+        }
+        Some(ChunkRef::Data(_)) | None => {}
+    }
+    let cache_control = head.headers.get(header::CACHE_CONTROL);
+    if cache_control.is_some_and(|value| value == ONLY_IF_CACHED) {
+        return None;
+    }
+    let caller = edge.caller(&head.headers, head.extensions.get::<Client>()?.address());
+    let image = edge.authorizer.authorize(&caller, id).await.ok()?.image;
+    if image.tag != tag || index >= image.chunk_count() {
+        return None;
+    }
+    let priority = Priority::Boot.lowered(&head.headers);
+    let mut reader = Reader::new(&edge.plane, &caller, image, priority);
+    reader.for_peer = true;
+    reader.try_with_digest(index, name).await.ok()
+}
+
+/// A chunk source that always fails. It is used to read and verify a cached chunk without ever fetching it.
+struct NoSource;
+
+impl Source for NoSource {
+    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
+        Err("it is not held".to_owned())
+    }
+}
