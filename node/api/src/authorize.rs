@@ -18,24 +18,19 @@ use glimpse_registry::{
     query::Scope,
 };
 
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 /// Returns the caller's visibility scope for registry queries.
 pub(crate) fn scope(context: &Context) -> Scope {
-    if context.is_admin {
-        Scope::Admin {
-            project: context.project_id.clone(),
-        }
-    } else {
-        match &context.project_id {
-            Some(project) => Scope::Project(project.clone()),
-            None => Scope::Anonymous,
-        }
+    match context.project_id.clone() {
+        project if context.is_admin => Scope::Admin { project },
+        Some(project) => Scope::Project(project),
+        None => Scope::Anonymous,
     }
 }
 
 /// Looks up the image named in the path. Fails with 404 unless it is visible to the caller.
-pub(crate) fn find(view: &View, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
+pub(crate) fn find(view: &View, context: &Context, id: &str) -> ApiResult<Arc<Image>> {
     let found = match id.parse::<ImageId>() {
         Ok(id) => view.image(id)?,
         Err(_) => None,
@@ -51,25 +46,32 @@ pub(crate) async fn find_current(
     app: &ApiState,
     context: &Context,
     id: &str,
-) -> Result<Arc<Image>, ApiError> {
+) -> ApiResult<Arc<Image>> {
     let now = app.registry.confirm().await?;
-    let image = match near(app, context, id) {
+    let image = match find_local(app, context, id) {
         Some(image) => image,
         None => find(&app.registry.read_at(now)?, context, id)?,
     };
     Ok(location_repair::repair_and_save(app, image).await)
 }
 
-/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
-/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
-pub(crate) fn near(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
-    let image = app.registry.image_local(id.parse().ok()?).ok()??;
-    visible_without_membership(context, &image).then_some(image)
+/// Returns the up-to-date record of the image in the path if it is visible to the caller and the policy allows `rule`.
+pub(crate) async fn find_allowed(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    rule: &str,
+) -> ApiResult<Arc<Image>> {
+    let image = find_current(app, context, id).await?;
+    check(&app.policy, rule, context, &image)?;
+    Ok(image)
 }
 
-/// Returns whether the image is visible to the caller regardless of its member list.
-pub(crate) fn visible_without_membership(context: &Context, image: &Image) -> bool {
-    !image.is_deleted() && image.is_open_to(&scope(context))
+/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
+/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
+pub(crate) fn find_local(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
+    let image = app.registry.image_local(id.parse().ok()?).ok()??;
+    (!image.is_deleted() && image.is_open_to(&scope(context))).then_some(image)
 }
 
 /// Whether the policy allows `rule` on an image that [`find`] or a listing returned.

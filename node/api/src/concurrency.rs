@@ -4,7 +4,7 @@ use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
 use tokio::{sync::Mutex, time::timeout};
 
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 /// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
 /// rare, and a lock costs only a few bytes.
@@ -20,11 +20,8 @@ impl RetryLocks {
     }
 
     pub(crate) fn lock_for(&self, id: ImageId) -> &Mutex<()> {
-        let Self([first, ..]) = self;
         let [.., last] = id.0;
-        self.0
-            .get(usize::from(last) % RETRY_LOCK_COUNT)
-            .unwrap_or(first)
+        &self.0[usize::from(last) % RETRY_LOCK_COUNT]
     }
 }
 
@@ -32,25 +29,21 @@ impl RetryLocks {
 pub(crate) async fn acquire_with_timeout<T>(
     app: &ApiState,
     waiting: impl Future<Output = T>,
-) -> Result<T, ApiError> {
-    match timeout(app.config.limits.turn_timeout, waiting).await {
-        Ok(turn) => Ok(turn),
-        Err(_) => {
-            app.metrics.http_refused_turns.inc();
-            Err(ApiError::busy("requests of this kind"))
-        }
-    }
+) -> ApiResult<T> {
+    let acquired = timeout(app.config.limits.turn_timeout, waiting).await;
+    acquired.map_err(|_| {
+        app.metrics.http_refused_turns.inc();
+        ApiError::busy("requests of this kind")
+    })
 }
 
 /// Runs `work` on the blocking thread pool. A panic in it is propagated to the request handler.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done),
-        Err(broken) => match broken.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(_) => Err(ApiError::unavailable("The node is stopping.")),
-        },
-    }
+) -> ApiResult<T> {
+    let joined = tokio::task::spawn_blocking(work).await;
+    joined.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => ApiError::unavailable("The node is stopping."),
+    })
 }

@@ -15,7 +15,7 @@ use http::StatusCode;
 use moka::{policy::EvictionPolicy, sync::Cache};
 use parking_lot::Mutex;
 
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 /// Maximum number of buckets to track. Beyond this the least recently used bucket is dropped, which refills it.
 const MAX_BUCKETS: u64 = 16 << 10;
@@ -34,7 +34,7 @@ impl Default for CreateRateLimiter {
 impl CreateRateLimiter {
     /// Takes a token from the bucket of the caller's project, or fails with 429. Admins and services are exempt,
     /// because they act for many projects at once.
-    pub(crate) fn check(app: &ApiState, context: &Context) -> Result<(), ApiError> {
+    pub(crate) fn check(app: &ApiState, context: &Context) -> ApiResult<()> {
         if context.is_admin || context.roles.iter().any(|role| role == "service") {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::Body as _;
 
 use crate::{
-    concurrency,
+    ApiResult, concurrency,
     memory::{self, MemoryBudget},
 };
 
@@ -46,7 +46,7 @@ pub(crate) async fn encode(
     memory: &Arc<MemoryBudget>,
     mut response: Response,
     is_accepted: bool,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     if !is_compressible(&response) {
         return Ok(response);
     }
@@ -64,13 +64,13 @@ pub(crate) async fn encode(
         let plain = plain.clone();
         concurrency::run_blocking(move || compress(&plain)).await?
     };
-    let mut room = memory.reservation();
+    let mut reserved = memory.reservation();
     let body = match compressed {
-        Ok(compressed) if room.resize(compressed.len()).is_ok() => {
+        Ok(compressed) if reserved.resize(compressed.len()).is_ok() => {
             head.headers.remove(header::CONTENT_LENGTH);
             let gzip = HeaderValue::from_static("gzip");
             head.headers.insert(header::CONTENT_ENCODING, gzip);
-            room.attach(compressed)
+            reserved.attach(compressed)
         }
         Ok(_) | Err(_) => plain,
     };

@@ -16,10 +16,7 @@ pub(crate) mod tags;
 
 use std::sync::Arc;
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::body::Body;
 use glimpse_auth::{
     Context,
     policy::{self, image::check_project},
@@ -31,16 +28,17 @@ use glimpse_protocol::{
     list_query::{self, BadQuery, Listing},
 };
 use glimpse_registry::{
-    Error as RegistryError, View,
+    Error::Rejected,
+    View,
     command::ImageData,
     image::{Attributes, Image, ImageId, Visibility},
     outcome::Rejection,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use serde_json::{Map, Value};
 
 use crate::{
-    authorize,
+    ApiResult, authorize,
     concurrency::{RetryLocks, acquire_with_timeout, run_blocking},
     create_rate::CreateRateLimiter,
     discovery::info,
@@ -52,10 +50,11 @@ use crate::{
     memory::MemoryReservation,
     request::{
         body,
+        forwarded::header_text,
         precondition::{self, ReadOutcome},
-        staleness,
+        staleness::{self, Age},
     },
-    responses::{budgeted_json, no_content},
+    responses::{budgeted_json, created_at, no_content},
     service::Api,
     state::ApiState,
 };
@@ -74,22 +73,17 @@ pub(crate) async fn create(
     context: &Context,
     request: Request<Body>,
     base: &str,
-) -> Result<Response, ApiError> {
-    let config = &app.config;
-    let (Value::Object(members), _room) = body::json(request, app).await? else {
+) -> ApiResult {
+    let (Value::Object(members), _reserved) = body::json(request, app).await? else {
         return Err(ApiError::bad_request(
             "Request body must be a JSON object of image attributes.",
         ));
     };
-    let (image, room) = create_image(app, context, &members).await?;
-    let id = image.id;
-    let mut response = show_response(app, context, &image, room)?;
-    *response.status_mut() = StatusCode::CREATED;
+    let (image, reserved) = create_image(app, context, &members).await?;
+    let response = show_response(app, context, &image, reserved)?;
+    let mut response = created_at(response, format!("{base}/v2/images/{}", image.id));
     let headers = response.headers_mut();
-    if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/images/{id}")) {
-        headers.insert(header::LOCATION, location);
-    }
-    let methods = config.import.methods.join(",");
+    let methods = app.config.import.methods.join(",");
     if !methods.is_empty()
         && let Ok(methods) = HeaderValue::try_from(methods)
     {
@@ -108,36 +102,27 @@ pub(crate) async fn create_image(
     app: &ApiState,
     context: &Context,
     members: &Map<String, Value>,
-) -> Result<(Image, MemoryReservation), ApiError> {
-    let config = &app.config;
-    let new = new_image::parse(
-        members,
-        context.project_id.as_deref(),
-        &config.image_format,
-        &config.limits,
-    )?;
+) -> ApiResult<(Image, MemoryReservation)> {
+    let (config, project) = (&app.config, context.project_id.as_deref());
+    let new = new_image::parse(members, project, &config.image_format, &config.limits)?;
     may_create(app, context, &new)?;
     protection::check_create(&app.policy, context, new.attributes.properties.keys())?;
     let id = new
         .id
         .unwrap_or_else(|| ImageId::from_random(rand::random()));
-    let room = reserve_response(app, &new.attributes)?;
+    let reserved = reserve_response(app, &new.attributes)?;
     CreateRateLimiter::check(app, context)?;
     let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
     let registry = app.registry.within(allowed.bounds);
     match registry.create_image(id, new.attributes).await {
-        Err(RegistryError::Rejected(Rejection::IdTaken)) => {
+        Err(Rejected(Rejection::IdTaken)) => {
             Err(ApiError::conflict(format!("Image ID {id} already exists!")))
         }
-        made => Ok((made?, room)),
+        created => Ok((created?, reserved)),
     }
 }
 
-fn may_create(
-    app: &ApiState,
-    context: &Context,
-    new: &new_image::NewImage,
-) -> Result<(), ApiError> {
+fn may_create(app: &ApiState, context: &Context, new: &new_image::NewImage) -> ApiResult<()> {
     let owner = new.attributes.owner.as_deref();
     let visibility = new.visibility.unwrap_or(Visibility::Private);
     policy::image::check_create(&app.policy, context, owner, visibility).map_err(|denied| {
@@ -158,13 +143,10 @@ pub(crate) async fn list(
     context: Arc<Context>,
     query: Option<&str>,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let app = &api.app;
-    let mut listing = list_query::parse(
-        query.unwrap_or_default(),
-        authorize::scope(&context),
-        &app.config.limits,
-    )?;
+    let scope = authorize::scope(&context);
+    let mut listing = list_query::parse(query.unwrap_or_default(), scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
     protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
@@ -173,26 +155,21 @@ pub(crate) async fn list(
         return Ok(age.add_header(list_page(app, &context, &view, &listing)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
-    let one = acquire_with_timeout(app, Arc::clone(&api.page_limiter).acquire_owned()).await?;
+    let permit = acquire_with_timeout(app, Arc::clone(&api.page_limiter).acquire_owned()).await?;
     let (view, age) = staleness::read(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permit.
-        let _one = one;
+        let _permit = permit;
         list_page(&app, &context, &view, &listing)
     });
     Ok(age.add_header(page.await??))
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
-fn list_page(
-    app: &ApiState,
-    context: &Context,
-    view: &View,
-    listing: &Listing,
-) -> Result<Response, ApiError> {
+fn list_page(app: &ApiState, context: &Context, view: &View, listing: &Listing) -> ApiResult {
     let page = match view.list(&listing.query) {
-        Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
+        Err(Rejected(Rejection::ImageNotFound)) => {
             let marker = listing.query.marker.map(|id| id.to_string());
             return Err(BadQuery::Marker(marker.unwrap_or_default()).into());
         }
@@ -237,28 +214,22 @@ pub(crate) async fn show(
     context: &Context,
     id: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
-    let (image, age) = match staleness::allowed_staleness(headers, app.config.limits.max_staleness)
-    {
+) -> ApiResult {
+    let max_age = staleness::allowed_staleness(headers, app.config.limits.max_staleness);
+    let (image, age) = match max_age {
         None => (
             authorize::find_current(app, context, id).await?,
-            staleness::Age::default(),
+            Age::default(),
         ),
-        Some(most) => {
-            let (view, age) = staleness::read_within(&app.registry, most).await?;
+        Some(max_age) => {
+            let (view, age) = staleness::read_within(&app.registry, max_age).await?;
             (authorize::find(&view, context, id)?, age)
         }
     };
     authorize::check(&app.policy, "get_image", context, &image)?;
     let response = match precondition::check_read(headers, image.version)? {
         ReadOutcome::Modified => show_response(app, context, &image, app.memory.reservation())?,
-        ReadOutcome::NotModified => {
-            let mut response = StatusCode::NOT_MODIFIED.into_response();
-            response
-                .headers_mut()
-                .insert(header::ETAG, precondition::etag(image.version));
-            response
-        }
+        ReadOutcome::NotModified => precondition::not_modified(image.version),
     };
     Ok(age.add_header(response))
 }
@@ -267,56 +238,47 @@ pub(crate) async fn show(
 /// update is lost. The client's preconditions are checked again on each attempt.
 pub(crate) async fn update(
     app: &ApiState,
-    turns: &RetryLocks,
+    locks: &RetryLocks,
     context: &Context,
     id: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let headers = request.headers().clone();
-    let content_type = headers
-        .get(header::CONTENT_TYPE)
-        .and_then(|value| value.to_str().ok());
-    let media = patch::MediaType::parse(content_type)?;
-    let (document, _room) = body::json(request, app).await?;
+    let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
+    let (document, _reserved) = body::json(request, app).await?;
     let changes = patch::parse(media, document, &app.config.image_format)?;
     if changes.is_empty() {
-        let image = authorize::find_current(app, context, id).await?;
-        authorize::check(&app.policy, "get_image", context, &image)?;
+        let image = authorize::find_allowed(app, context, id, "get_image").await?;
         precondition::check_write(&headers, image.version)?;
         return show_response(app, context, &image, app.memory.reservation());
     }
     let mut queued = None;
-    let mut placement = LocationPatcher::default();
+    let mut patcher = LocationPatcher::default();
     for _ in 0..MAX_ATTEMPTS {
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
         // stale data, so in that case repeat the checks after an up-to-date read.
-        let near = match authorize::near(app, context, id) {
-            Some(image) => {
-                let changed =
-                    apply_changes(app, context, &headers, &image, &changes, &mut placement);
-                match changed.await {
-                    Ok(changed) => Some((image, changed)),
-                    Err(error) if error.status.is_server_error() => return Err(error),
-                    Err(_) => None,
-                }
+        let mut prepared = None;
+        if let Some(image) = authorize::find_local(app, context, id) {
+            match apply_changes(app, context, &headers, &image, &changes, &mut patcher).await {
+                Ok(changed) => prepared = Some((image, changed)),
+                Err(error) if error.status.is_server_error() => return Err(error),
+                Err(_) => {}
             }
-            None => None,
-        };
-        let (image, (attributes, data, room)) = match near {
-            Some(near) => near,
+        }
+        let (image, (attributes, data, reserved)) = match prepared {
+            Some(prepared) => prepared,
             None => {
                 let image = authorize::find_current(app, context, id).await?;
                 let changed =
-                    apply_changes(app, context, &headers, &image, &changes, &mut placement);
-                let changed = changed.await?;
+                    apply_changes(app, context, &headers, &image, &changes, &mut patcher).await?;
                 (image, changed)
             }
         };
         let (key, version) = (image.id, image.version);
-        let placed = data != ImageData::of(&image);
+        let data_changed = data != ImageData::of(&image);
         let registry = &app.registry;
-        let updated = match placed {
+        let updated = match data_changed {
             true => {
                 let allowed = app.allowed(attributes.owner.as_deref()).await?;
                 registry
@@ -327,43 +289,34 @@ pub(crate) async fn update(
             false => registry.update_image(key, version, attributes).await,
         };
         match updated {
-            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {
+            Err(Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
-                    queued =
-                        Some(acquire_with_timeout(app, turns.lock_for(image.id).lock()).await?);
+                    let lock = locks.lock_for(image.id).lock();
+                    queued = Some(acquire_with_timeout(app, lock).await?);
                 }
             }
-            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
-                return Err(ApiError::no_image(id));
-            }
+            Err(Rejected(Rejection::ImageNotFound)) => return Err(ApiError::no_image(id)),
             result => {
                 let image = result?;
-                if placed {
+                if data_changed {
                     // A location may have been removed, leaving data to delete.
                     app.data.reaper_wake.send_replace(());
                 }
-                return show_response(app, context, &image, room);
+                return show_response(app, context, &image, reserved);
             }
         }
     }
     Err(contention_error())
 }
 
-fn may_change(
-    app: &ApiState,
-    context: &Context,
-    image: &Image,
-    change: &Change,
-) -> Result<(), ApiError> {
+fn may_change(app: &ApiState, context: &Context, image: &Image, change: &Change) -> ApiResult<()> {
     let policy = &app.policy;
     match change.name() {
         "locations" => {
-            let rule = match change {
-                Change::Locations(LocationChange::Remove(_)) => "delete_image_location",
-                Change::Add { .. }
-                | Change::Replace { .. }
-                | Change::Remove { .. }
-                | Change::Locations(_) => "set_image_location",
+            let is_removal = matches!(change, Change::Locations(LocationChange::Remove(_)));
+            let rule = match is_removal {
+                true => "delete_image_location",
+                false => "set_image_location",
             };
             return Ok(authorize::check(policy, rule, context, image)?);
         }
@@ -371,11 +324,8 @@ fn may_change(
             return Err(ApiError::forbidden("Owner can't be updated by non admin."));
         }
         "visibility" => {
-            let wanted = change
-                .value()
-                .and_then(Value::as_str)
-                .and_then(Visibility::parse);
-            if let Some(wanted) = wanted {
+            let wanted = change.value().and_then(Value::as_str);
+            if let Some(wanted) = wanted.and_then(Visibility::parse) {
                 authorize::check_visibility(policy, context, image, wanted)?;
             }
         }
@@ -390,27 +340,20 @@ pub(crate) async fn delete(
     context: &Context,
     id: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let conditional = precondition::is_conditional(headers);
     for _ in 0..MAX_ATTEMPTS {
-        let image = authorize::find_current(app, context, id).await?;
-        authorize::check(&app.policy, "delete_image", context, &image)?;
+        let image = authorize::find_allowed(app, context, id, "delete_image").await?;
         precondition::check_write(headers, image.version)?;
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
         }
-        if let Some(host) =
-            stage_host::find_stage_host(app, &image, headers).filter(|_| !conditional)
-        {
-            let asked = stage_host::forward_request(
-                app,
-                (host, &image),
-                (Method::DELETE, ""),
-                headers,
-                None,
-            );
-            match Box::pin(asked).await {
+        if !conditional && let Some(host) = stage_host::find_stage_host(app, &image, headers) {
+            let request = (Method::DELETE, "");
+            let forwarded =
+                stage_host::forward_request(app, (host, &image), request, headers, None);
+            match Box::pin(forwarded).await {
                 Ok(done) => return Ok(done),
                 Err(error) => tracing::warn!(
                     image.id = id,
@@ -420,23 +363,14 @@ pub(crate) async fn delete(
                 ),
             }
             // The Glance worker may have deleted the image despite the error.
-            if app
-                .registry
-                .read()
-                .await?
-                .image(image.id)?
-                .is_none_or(|it| it.is_deleted())
-            {
+            let current = app.registry.read().await?.image(image.id)?;
+            if current.is_none_or(|image| image.is_deleted()) {
                 return Ok(no_content());
             }
         }
-        let key = Box::pin(key_deletion::queue_key_deletion(
-            app,
-            &image,
-            context,
-            glimpse_auth::token(headers),
-        ))
-        .await?;
+        let token = glimpse_auth::token(headers);
+        let queued = key_deletion::queue_key_deletion(app, &image, context, token);
+        let key = Box::pin(queued).await?;
         let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {
             true => app.registry.delete_image(image.id, expected).await,
             false => app.registry.delay_delete(image.id, expected).await,
@@ -452,11 +386,9 @@ pub(crate) async fn delete(
                 }
                 return Ok(no_content());
             }
-            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
-            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
-                return Err(ApiError::no_image(id));
-            }
-            Err(RegistryError::Rejected(Rejection::Protected)) => {
+            Err(Rejected(Rejection::VersionConflict { .. })) => {}
+            Err(Rejected(Rejection::ImageNotFound)) => return Err(ApiError::no_image(id)),
+            Err(Rejected(Rejection::Protected)) => {
                 return Err(ApiError::forbidden(format!(
                     "Image {id} is protected and cannot be deleted."
                 )));
@@ -474,8 +406,8 @@ async fn apply_changes(
     headers: &HeaderMap,
     image: &Image,
     changes: &[Change],
-    placement: &mut LocationPatcher,
-) -> Result<(Attributes, ImageData, MemoryReservation), ApiError> {
+    patcher: &mut LocationPatcher,
+) -> ApiResult<(Attributes, ImageData, MemoryReservation)> {
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
         // changed (RFC 9110 13.2.1).
@@ -484,10 +416,8 @@ async fn apply_changes(
     precondition::check_write(headers, image.version)?;
     let mut attributes = image.attributes.clone();
     let mut data = ImageData::of(image);
-    if changes
-        .iter()
-        .any(|change| matches!(change, Change::Locations(_)))
-    {
+    let is_location = |change: &Change| matches!(change, Change::Locations(_));
+    if changes.iter().any(is_location) {
         // An index in `/locations/N` refers to the order that the client was shown.
         data.locations = image_view::sort_by_weight(app, data.locations);
     }
@@ -497,40 +427,27 @@ async fn apply_changes(
             // Check the quota first, because each new location is queried for its size.
             let now = data.locations.len();
             attribute::check_locations(now, change.count_after(now), &app.config.limits)?;
-            placement
-                .apply(
-                    app,
-                    LocationAuthorizer::new(context, image),
-                    change,
-                    &mut data,
-                )
-                .await?;
+            let authorizer = LocationAuthorizer::new(context, image);
+            patcher.apply(app, authorizer, change, &mut data).await?;
             continue;
         }
         protection::check_change(&app.policy, context, &attributes, change)?;
-        patch::apply(
-            change,
-            &mut attributes,
-            image.status,
-            &app.config.image_format,
-        )?;
+        let formats = &app.config.image_format;
+        patch::apply(change, &mut attributes, image.status, formats)?;
     }
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
-    let room = reserve_response(app, &attributes)?;
-    Ok((attributes, data, room))
+    let reserved = reserve_response(app, &attributes)?;
+    Ok((attributes, data, reserved))
 }
 
 /// Reserves memory for the response to a write. This is done before the write, so that a client rejected for lack of
 /// memory can safely retry.
-fn reserve_response(
-    app: &ApiState,
-    attributes: &Attributes,
-) -> Result<MemoryReservation, ApiError> {
-    let mut room = app.memory.reservation();
-    room.resize(image_view::max_json_bytes(attributes))?;
-    Ok(room)
+fn reserve_response(app: &ApiState, attributes: &Attributes) -> ApiResult<MemoryReservation> {
+    let mut reserved = app.memory.reservation();
+    reserved.resize(image_view::max_json_bytes(attributes))?;
+    Ok(reserved)
 }
 
 /// Builds a 200 response with the image and its `ETag`.
@@ -538,15 +455,12 @@ fn show_response(
     app: &ApiState,
     context: &Context,
     image: &Image,
-    room: MemoryReservation,
-) -> Result<Response, ApiError> {
+    reserved: MemoryReservation,
+) -> ApiResult {
     let mut out = Vec::with_capacity(image_view::TYPICAL_JSON_BYTES);
     image_view::write(&mut out, app, context, image);
-    let mut response = budgeted_json(room, out)?;
-    response
-        .headers_mut()
-        .insert(header::ETAG, precondition::etag(image.version));
-    Ok(response)
+    let response = budgeted_json(reserved, out)?;
+    Ok(precondition::with_etag(response, image.version))
 }
 
 /// Returns the 503 for a write that hit a version conflict on every attempt.

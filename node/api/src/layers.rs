@@ -3,7 +3,10 @@
 
 use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
 
-use axum::{body::Body, response::Response};
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
 use futures_util::FutureExt as _;
 use glimpse_auth::AuthRequest;
 use glimpse_host::metrics::Metrics;
@@ -16,10 +19,11 @@ use glimpse_http::{
     serve::{Client, Service},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
-use http::{HeaderValue, Method, Request, StatusCode, header};
+use http::{Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 
 use crate::{
+    ApiResult,
     discovery::{
         healthcheck,
         versions::{self, Negotiated, OfferedVersions},
@@ -53,7 +57,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     }
     let mut line = AccessLogEntry::new(api.log, method.clone(), id.clone());
     line.client = request.extensions().get::<Client>().cloned();
-    let granted = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
+    let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
     let result = match refused {
@@ -71,27 +75,21 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         Ok(response) if uses_gzip => gzip::encode(&api.app.memory, response, accepts_gzip).await,
         other => other,
     };
-    let mut response = match result {
-        Ok(response) => response,
-        Err(error) => {
-            if matches!(
-                error.status,
-                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
-            ) {
-                log_denial(&line, &error);
-            }
-            error.render(accept.as_ref())
+    let mut response = result.unwrap_or_else(|error| {
+        if matches!(error.status.as_u16(), 401 | 403) {
+            log_denial(&line, &error);
         }
-    };
-    let took = line.elapsed();
-    api.app.overload.record_request(took);
+        error.render(accept.as_ref())
+    });
+    let elapsed = line.elapsed();
+    api.app.overload.record_request(elapsed);
     api.app
         .metrics
-        .request(line.route, &method, response.status(), took);
+        .request(line.route, &method, response.status(), elapsed);
     // A response relayed from another node keeps that node's request ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
-    if let Some(granted) = granted {
-        granted.apply(response.headers_mut());
+    if let Some(cors_headers) = cors_headers {
+        cors_headers.apply(response.headers_mut());
     }
     line.record_response(response)
 }
@@ -125,15 +123,14 @@ fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiErro
         .unwrap_or_default();
     tracing::error!(panic = text, "a handler panicked");
     metrics.note_panic();
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "")
-        .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+    responses::with_connection_close(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ""))
 }
 
 async fn handle_request(
     api: &Api,
     mut request: Request<Body>,
     line: &mut AccessLogEntry,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     framing::check(&request)?;
     cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
     let options = request.method() == Method::OPTIONS;
@@ -166,12 +163,12 @@ async fn handle_request(
         };
     }
     let offer = OfferedVersions::from_config(&api.app.config);
-    let asked = versions::negotiate(&path, request.headers(), offer);
-    let resource = match &asked {
+    let negotiated = versions::negotiate(&path, request.headers(), offer);
+    let resource = match &negotiated {
         Negotiated::Resource(rest) => Resource::find(rest),
         Negotiated::Versions(_) | Negotiated::Root => None,
     };
-    line.route = match &asked {
+    line.route = match &negotiated {
         Negotiated::Versions(_) => "/versions",
         Negotiated::Root => "/v2",
         Negotiated::Resource(_) => resource.map_or("unknown", Resource::template),
@@ -190,25 +187,18 @@ async fn handle_request(
         let error = "This node has lost its place in its cluster.";
         return Err(ApiError::unavailable(error));
     }
-    match asked {
+    match negotiated {
         Negotiated::Versions(status) => {
             let base = api.base_url(request.headers());
             Ok(versions::document(status, &base, offer))
         }
-        Negotiated::Root => {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::FOUND;
-            response
-                .headers_mut()
-                .insert(header::LOCATION, HeaderValue::from_static("/v2/"));
-            Ok(response)
-        }
+        Negotiated::Root => Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response()),
         Negotiated::Resource(_) => {
             let is_data = matches!(resource, Some(Resource::File(_) | Resource::Chunks(_)));
             if is_data && *request.method() == Method::GET {
                 // Shed load before doing any expensive work.
-                let most = api.app.config.limits.max_lateness;
-                if api.app.overload.should_reject(most) {
+                let max_delay = api.app.config.limits.max_lateness;
+                if api.app.overload.should_reject(max_delay) {
                     api.app.metrics.refuse_download("overload");
                     return Err(ApiError::busy("requests"));
                 }
@@ -234,6 +224,8 @@ async fn handle_request(
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
 
     fn adopt(text: &'static str) -> Result<HeaderValue, u16> {

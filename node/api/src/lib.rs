@@ -29,6 +29,9 @@ pub mod transfer;
 
 pub use service::Api as ImageApi;
 
+/// The result of a handler or of one of its steps.
+type ApiResult<T = axum::response::Response> = Result<T, glimpse_http::error::ApiError>;
+
 /// The former path of `responses`, which `transfer/chunks/batch.rs` still imports.
 mod common {
     pub(crate) use crate::responses;

@@ -12,6 +12,8 @@ use std::sync::{
 use bytes::Bytes;
 use glimpse_http::error::ApiError;
 
+use crate::ApiResult;
+
 /// Bodies up to this many bytes do not count against the budget. A typical list page fits, and with the default
 /// `limits.connections` all uncounted bodies together are no larger than the budget.
 pub(crate) const MAX_UNCOUNTED_BYTES: usize = 64 << 10;
@@ -65,20 +67,20 @@ impl MemoryReservation {
     ///
     /// # Errors
     /// 503 if the budget is exhausted.
-    pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
+    pub(crate) fn resize(&mut self, bytes: usize) -> ApiResult<()> {
         let wanted = if bytes <= MAX_UNCOUNTED_BYTES {
             0
         } else {
             bytes
         };
         let MemoryBudget {
-            limit: bound,
-            reserved: held,
+            limit,
+            reserved,
             refused,
         } = &*self.budget;
-        let resized = held.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |held| {
-            let others = held - self.counted;
-            let fits = wanted <= self.counted || wanted <= bound.saturating_sub(others);
+        let resized = reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |total| {
+            let others = total - self.counted;
+            let fits = wanted <= self.counted || wanted <= limit.saturating_sub(others);
             fits.then_some(others + wanted)
         });
         if resized.is_err() {
@@ -91,12 +93,12 @@ impl MemoryReservation {
 
     /// Attaches the reservation to the response bytes, so that it lasts while the connection holds any of them.
     /// Attaching it to the HTTP body would release it as soon as the bytes are queued, long before they are sent.
-    pub(crate) fn attach(self, answer: Vec<u8>) -> Bytes {
+    pub(crate) fn attach(self, response: Vec<u8>) -> Bytes {
         if self.counted == 0 {
-            return answer.into();
+            return response.into();
         }
         Bytes::from_owner(ReservedBytes {
-            bytes: answer,
+            bytes: response,
             _reservation: self,
         })
     }

@@ -10,10 +10,7 @@ mod list;
 mod namespaces;
 mod render;
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::body::Body;
 use glimpse_auth::{
     Context,
     policy::{
@@ -23,17 +20,21 @@ use glimpse_auth::{
 };
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
-    Error as RegistryError, View,
+    Error as RegistryError,
+    Error::Rejected,
+    View,
     metadef::{Kind, MetadefBounds, Namespace},
     outcome::Rejection,
 };
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, Method, Request};
 use serde_json::Value;
 
 use crate::{
-    request::precondition::{self, ReadOutcome},
+    ApiResult,
+    metadefs::definitions::Definitions,
+    request::precondition::{self, ReadOutcome, with_etag},
     resource::Resource,
-    responses,
+    responses::budgeted_value,
     service::Api,
     state::ApiState,
 };
@@ -45,7 +46,7 @@ pub(crate) async fn handle_request(
     resource: Resource<'_>,
     method: Method,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     type R<'p> = Resource<'p>;
     const GET: Method = Method::GET;
     const POST: Method = Method::POST;
@@ -69,31 +70,23 @@ pub(crate) async fn handle_request(
         }
         (R::MetadefTypes, GET) => resource_types(app, context).await,
         (R::NamespacePart(name, part), method) => {
-            let kind = kind(part);
-            match (kind, method) {
-                (_, GET) => definitions::list(app, context, name, kind, &query).await,
-                (Kind::Tag, POST) => definitions::add_tags(app, context, name, request).await,
-                (_, POST) => definitions::add(app, context, name, kind, request).await,
-                (Kind::Object | Kind::Property | Kind::Tag, DELETE) => {
-                    definitions::clear(app, context, name, kind).await
-                }
+            let definitions = Definitions::new(app, context, name, kind(part));
+            match (kind(part), method) {
+                (_, GET) => definitions.list(&query).await,
+                (Kind::Tag, POST) => definitions.add_tags(request).await,
+                (_, POST) => definitions.add(request).await,
+                (Kind::Object | Kind::Property | Kind::Tag, DELETE) => definitions.clear().await,
                 _ => Err(ApiError::method_not_allowed(resource.allow())),
             }
         }
         (R::NamespaceItem(name, part, item), method) => {
-            let kind = kind(part);
-            match (kind, method) {
-                (Kind::Object | Kind::Property | Kind::Tag, GET) => {
-                    let headers = request.headers();
-                    definitions::show(app, context, name, kind, item, &query, headers).await
-                }
-                (Kind::Tag, POST) => definitions::add_tag(app, context, name, item).await,
-                (Kind::Object | Kind::Property | Kind::Tag, PUT) => {
-                    definitions::update(app, context, name, kind, item, request).await
-                }
-                (_, DELETE) => {
-                    definitions::remove(app, context, name, kind, item, request.headers()).await
-                }
+            let definitions = Definitions::new(app, context, name, kind(part));
+            match (kind(part), method) {
+                (_, DELETE) => definitions.remove(item, request.headers()).await,
+                (Kind::ResourceType, _) => Err(ApiError::method_not_allowed(resource.allow())),
+                (_, GET) => definitions.show(item, &query, request.headers()).await,
+                (Kind::Tag, POST) => definitions.add_tag(item).await,
+                (_, PUT) => definitions.update(item, request).await,
                 _ => Err(ApiError::method_not_allowed(resource.allow())),
             }
         }
@@ -112,19 +105,15 @@ fn kind(part: &str) -> Kind {
 }
 
 /// `GET /v2/metadefs/resource_types`
-async fn resource_types(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+async fn resource_types(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let types = app.registry.read().await?.resource_types()?;
     let types: Value = types.iter().map(render::resource_type).collect();
-    json_response(app, &serde_json::json!({"resource_types": types}))
+    budgeted_value(app, &serde_json::json!({"resource_types": types}))
 }
 
 /// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
-async fn find(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-) -> Result<(View, Namespace), ApiError> {
+async fn find(app: &ApiState, context: &Context, name: &str) -> ApiResult<(View, Namespace)> {
     let view = app.registry.read().await?;
     match view.namespace(name)? {
         Some(namespace) if metadef::is_visible(context, &namespace) => Ok((view, namespace)),
@@ -133,12 +122,7 @@ async fn find(
 }
 
 /// Checks a policy rule against a namespace.
-fn check(
-    app: &ApiState,
-    rule: &str,
-    context: &Context,
-    namespace: &Namespace,
-) -> Result<(), ApiError> {
+fn check(app: &ApiState, rule: &str, context: &Context, namespace: &Namespace) -> ApiResult<()> {
     metadef::check(&app.policy, rule, context, namespace).map_err(|denied| match denied {
         Denied::NotFound => no_namespace(&namespace.attributes.name),
         Denied::Forbidden(_) => denied.into(),
@@ -153,18 +137,13 @@ fn no_namespace(name: &str) -> ApiError {
 
 /// Converts the registry's error for a change to a namespace or its contents.
 fn map_registry_error(error: RegistryError, namespace: &str) -> ApiError {
-    if let RegistryError::Rejected(rejection) = &error {
-        if *rejection == Rejection::NamespaceNotFound {
-            return no_namespace(namespace);
-        }
-        if *rejection == Rejection::NamespaceProtected {
-            return ApiError::forbidden(format!(
-                "Metadata definition namespace {namespace} is protected: nothing in it can be \
-                 deleted."
-            ));
-        }
+    match error {
+        Rejected(Rejection::NamespaceNotFound) => no_namespace(namespace),
+        Rejected(Rejection::NamespaceProtected) => ApiError::forbidden(format!(
+            "Metadata definition namespace {namespace} is protected: nothing in it can be deleted."
+        )),
+        Rejected(_) | RegistryError::Unavailable(_) | RegistryError::Fault(_) => error.into(),
     }
-    error.into()
 }
 
 fn metadef_limits(app: &ApiState) -> MetadefBounds {
@@ -177,50 +156,17 @@ fn metadef_limits(app: &ApiState) -> MetadefBounds {
     }
 }
 
-/// Builds a 200 JSON response.
-fn json_response(app: &ApiState, value: &Value) -> Result<Response, ApiError> {
-    responses::budgeted_json(app.memory.reservation(), value.to_string().into_bytes())
-}
-
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
-fn record_response(
-    app: &ApiState,
-    headers: &HeaderMap,
-    version: u64,
-    value: &Value,
-) -> Result<Response, ApiError> {
+fn record_response(app: &ApiState, headers: &HeaderMap, version: u64, value: &Value) -> ApiResult {
     match precondition::check_read(headers, version)? {
-        ReadOutcome::Modified => Ok(with_etag(json_response(app, value)?, version)),
-        ReadOutcome::NotModified => {
-            Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version))
-        }
+        ReadOutcome::Modified => Ok(with_etag(budgeted_value(app, value)?, version)),
+        ReadOutcome::NotModified => Ok(precondition::not_modified(version)),
     }
-}
-
-fn with_etag(mut response: Response, version: u64) -> Response {
-    let tag = precondition::etag(version);
-    response.headers_mut().insert(header::ETAG, tag);
-    response
-}
-
-fn created(mut response: Response) -> Response {
-    *response.status_mut() = StatusCode::CREATED;
-    response
 }
 
 /// Checks the request's preconditions against `version`. Returns the version that the write must find, or `None` for an
 /// unconditional request.
-fn expected_version(headers: &HeaderMap, version: u64) -> Result<Option<u64>, ApiError> {
+fn expected_version(headers: &HeaderMap, version: u64) -> ApiResult<Option<u64>> {
     precondition::check_write(headers, version)?;
     Ok(precondition::is_conditional(headers).then_some(version))
-}
-
-/// Parses a boolean header the way Glance does.
-fn parse_bool_header(value: Option<&HeaderValue>) -> bool {
-    let text = value
-        .and_then(|value| value.to_str().ok())
-        .unwrap_or_default();
-    ["1", "t", "true", "on", "y", "yes"]
-        .iter()
-        .any(|yes| yes.eq_ignore_ascii_case(text.trim()))
 }

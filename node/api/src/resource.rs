@@ -219,23 +219,17 @@ impl<'p> Resource<'p> {
 
     /// Rebuilds the URL path of a cache resource. Other resources are not supported.
     pub(crate) fn path(self) -> String {
-        let id = if let Self::CacheImage(id)
-        | Self::CacheNodes(id)
-        | Self::CachePin(id)
-        | Self::CacheExplain(id)
-        | Self::CachedImage(id)
-        | Self::QueuedImage(id) = self
-        {
-            id
-        } else {
-            ""
-        };
+        let id = self.image_segment().unwrap_or_default();
         let id = utf8_percent_encode(id, NON_ALPHANUMERIC).to_string();
         self.template().replace("{id}", &id)
     }
 
     /// Returns the ID of the image that this resource belongs to, if any.
     pub(crate) fn image(self) -> Option<ImageId> {
+        self.image_segment()?.parse().ok()
+    }
+
+    fn image_segment(self) -> Option<&'p str> {
         match self {
             Self::Image(id)
             | Self::File(id)
@@ -260,7 +254,7 @@ impl<'p> Resource<'p> {
             | Self::CachePin(id)
             | Self::CacheExplain(id)
             | Self::CachedImage(id)
-            | Self::QueuedImage(id) => id.parse().ok(),
+            | Self::QueuedImage(id) => Some(id),
             Self::Images
             | Self::Events
             | Self::DeletedImages
@@ -323,8 +317,7 @@ impl<'p> Resource<'p> {
             }
             Self::Member(..) | Self::Namespace(_) => "GET, PUT, DELETE",
             Self::StoreImage(..) | Self::CachedImage(_) => "DELETE",
-            Self::Task(_) => "GET, DELETE",
-            Self::Cache | Self::CachedImages | Self::QueuedImages => "GET, DELETE",
+            Self::Task(_) | Self::Cache | Self::CachedImages | Self::QueuedImages => "GET, DELETE",
             Self::NamespacePart(_, part) => match part.as_bytes() {
                 b"resource_types" => "GET, POST",
                 _ => "GET, POST, DELETE",
@@ -337,18 +330,21 @@ impl<'p> Resource<'p> {
         }
     }
 
-    /// Returns whether the configuration disables this resource. The legacy cache API and the chunk API can be
-    /// disabled.
-    pub(crate) const fn is_disabled(self, config: &Config) -> bool {
-        let is_legacy_cache = matches!(
+    /// Returns whether this resource belongs to Glance's legacy cache API.
+    pub(crate) const fn is_legacy_cache(self) -> bool {
+        matches!(
             self,
             Self::CachedImages | Self::CachedImage(_) | Self::QueuedImages | Self::QueuedImage(_)
-        );
-        let is_of_chunks = matches!(
+        )
+    }
+
+    /// Returns whether this resource belongs to the legacy cache API or the chunk API, and that API is disabled.
+    pub(crate) const fn is_disabled(self, config: &Config) -> bool {
+        let is_chunk_api = matches!(
             self,
             Self::Manifest(_) | Self::Delta(_) | Self::Chunks(_) | Self::BootSet(_) | Self::Events
         );
-        is_legacy_cache && !config.cache.legacy_api || is_of_chunks && !config.api.chunks
+        self.is_legacy_cache() && !config.cache.legacy_api || is_chunk_api && !config.api.chunks
     }
 
     /// Returns whether the resource supports `method`.
@@ -361,13 +357,14 @@ impl<'p> Resource<'p> {
     /// Returns whether a request body is rejected for this method. All other operations read or ignore the body.
     pub(crate) fn refuses_body(self, method: &Method) -> bool {
         match self {
-            Self::Image(_) => matches!(*method, Method::GET | Method::DELETE),
+            Self::Image(_) | Self::Member(..) | Self::Namespace(_) => {
+                matches!(*method, Method::GET | Method::DELETE)
+            }
             Self::File(_) => matches!(*method, Method::GET | Method::HEAD),
             Self::Upload(..) => *method != Method::PATCH,
             Self::Members(_) | Self::CacheNodes(_) | Self::Cache | Self::MetadefTypes => {
                 *method == Method::GET
             }
-            Self::Member(..) => matches!(*method, Method::GET | Method::DELETE),
             Self::Schema(name) => !matches!(name, "task" | "tasks"),
             Self::ImageTasks(_)
             | Self::Manifest(_)
@@ -384,7 +381,6 @@ impl<'p> Resource<'p> {
             | Self::InfoImport
             | Self::InfoStores
             | Self::InfoStoresDetail => true,
-            Self::Namespace(_) => matches!(*method, Method::GET | Method::DELETE),
             Self::NamespacePart(..) | Self::BootSet(_) => *method == Method::GET,
             Self::NamespaceItem(_, part, _) => {
                 part != "properties" && matches!(*method, Method::GET | Method::DELETE)

@@ -5,31 +5,40 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use glimpse_http::error::ApiError;
-use http::{HeaderValue, StatusCode, header};
+use glimpse_protocol::list_query;
+use http::{HeaderName, HeaderValue, StatusCode, header};
+use serde_json::Value;
 
-use crate::memory::{self, MemoryReservation};
+use crate::{
+    ApiResult,
+    memory::{self, MemoryReservation},
+    state::ApiState,
+};
 
 /// Builds a 200 response with a JSON body of any size. The body counts against the memory budget until it has been
 /// sent.
-pub(crate) fn budgeted_json(
-    mut room: MemoryReservation,
-    mut out: Vec<u8>,
-) -> Result<Response, ApiError> {
+pub(crate) fn budgeted_json(mut reserved: MemoryReservation, mut out: Vec<u8>) -> ApiResult {
     if out.capacity() > memory::MAX_UNCOUNTED_BYTES {
         out.shrink_to_fit();
     }
-    room.resize(out.len())?;
-    Ok(json(room.attach(out)))
+    reserved.resize(out.len())?;
+    Ok(json(reserved.attach(out)))
+}
+
+/// Serializes `value` into a response that counts against the memory budget.
+pub(crate) fn budgeted_value(app: &ApiState, value: &Value) -> ApiResult {
+    budgeted_json(app.memory.reservation(), value.to_string().into_bytes())
 }
 
 /// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
 pub(crate) fn json(body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/json"),
-    );
-    response
+    typed("application/json", body)
+}
+
+/// Builds a 200 response with the given `Content-Type`.
+pub(crate) fn typed(media_type: &'static str, body: impl Into<Body>) -> Response {
+    let media_type = HeaderValue::from_static(media_type);
+    with_header(Response::new(body.into()), header::CONTENT_TYPE, media_type)
 }
 
 /// Builds a 204 response.
@@ -37,10 +46,44 @@ pub(crate) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
+/// Replaces the status of a response.
+pub(crate) fn with_status(mut response: Response, status: StatusCode) -> Response {
+    *response.status_mut() = status;
+    response
+}
+
+/// Sets a header of a response.
+pub(crate) fn with_header(
+    mut response: Response,
+    name: HeaderName,
+    value: HeaderValue,
+) -> Response {
+    response.headers_mut().insert(name, value);
+    response
+}
+
+/// Turns a response into a 201 whose `Location` is `url`, unless that is not a valid header value.
+pub(crate) fn created_at(mut response: Response, url: String) -> Response {
+    if let Ok(url) = HeaderValue::try_from(url) {
+        response.headers_mut().insert(header::LOCATION, url);
+    }
+    with_status(response, StatusCode::CREATED)
+}
+
+/// Builds the link to the first page of a list, or to the page after `marker`.
+pub(crate) fn page_link(path: &str, query: &[(String, String)], marker: Option<String>) -> String {
+    let marker = marker.map(|marker| ("marker".to_owned(), marker));
+    let mut out = path.as_bytes().to_vec();
+    for (index, (name, value)) in query.iter().chain(&marker).enumerate() {
+        out.push(if index == 0 { b'?' } else { b'&' });
+        list_query::encode(&mut out, name);
+        out.push(b'=');
+        list_query::encode(&mut out, value);
+    }
+    String::from_utf8_lossy(&out).into_owned()
+}
+
 /// Adds `Connection: close` to an error, because a connection with a partly read body cannot be reused.
-pub(crate) fn with_connection_close(mut error: ApiError) -> ApiError {
-    error
-        .headers
-        .push((header::CONNECTION, HeaderValue::from_static("close")));
-    error
+pub(crate) fn with_connection_close(error: ApiError) -> ApiError {
+    error.with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_data::stores::projects::ensure_location_trusts;
 use glimpse_http::error::ApiError;
 use http::{Method, Request, StatusCode};
 
 use crate::{
-    cache,
+    ApiResult, cache,
     discovery::info,
     images::{self, actions, deleted, import, locations, members, tags},
     metadefs,
@@ -28,7 +28,7 @@ pub(crate) async fn route_request(
     context: Arc<Context>,
     resource: Option<Resource<'_>>,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let method = request.method().clone();
     let unknown = |resource: &Resource<'_>| {
         matches!(resource, Resource::Schema(name) if api.schemas.get(name).is_none())
@@ -63,13 +63,8 @@ pub(crate) async fn route_request(
         && (method != Method::GET || reads_data)
         && let Some(id) = resource.image()
     {
-        Box::pin(ensure_location_trusts(
-            &api.app,
-            &context,
-            request.headers(),
-            id,
-        ))
-        .await;
+        let headers = request.headers();
+        Box::pin(ensure_location_trusts(&api.app, &context, headers, id)).await;
     }
     dispatch_request(api, context, resource, method, request).await
 }
@@ -83,7 +78,7 @@ async fn dispatch_request(
     resource: Resource<'_>,
     method: Method,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     type R<'p> = Resource<'p>;
     const GET: Method = Method::GET;
     const HEAD: Method = Method::HEAD;
@@ -94,22 +89,20 @@ async fn dispatch_request(
 
     let app = &api.app;
     let caller: &Context = &context;
-    let query = request.uri().query();
+    let (query, headers) = (request.uri().query(), request.headers());
     match (resource, method) {
-        (R::Images, GET) => images::list(api, Arc::clone(&context), query, request.headers()).await,
+        (R::Images, GET) => images::list(api, Arc::clone(&context), query, headers).await,
         (R::Images, POST) => {
-            let base = api.base_url(request.headers());
+            let base = api.base_url(headers);
             Box::pin(images::create(app, caller, request, &base)).await
         }
-        (R::Image(id), GET) => images::show(app, caller, id, request.headers()).await,
+        (R::Image(id), GET) => images::show(app, caller, id, headers).await,
         (R::Image(id), PATCH) => {
             Box::pin(images::update(app, &api.retry_locks, caller, id, request)).await
         }
-        (R::Image(id), DELETE) => {
-            Box::pin(images::delete(app, caller, id, request.headers())).await
-        }
-        (R::File(id), PUT) if resumable::is_requested(request.headers()) => {
-            let base = api.base_url(request.headers());
+        (R::Image(id), DELETE) => Box::pin(images::delete(app, caller, id, headers)).await,
+        (R::File(id), PUT) if resumable::is_requested(headers) => {
+            let base = api.base_url(headers);
             Box::pin(resumable::create(app, caller, id, request, &base)).await
         }
         (R::File(id), PUT) => Box::pin(image_data::upload(app, caller, id, request)).await,
@@ -137,19 +130,13 @@ async fn dispatch_request(
         (R::ImageTasks(id), GET) => tasks::list_for_image(app, caller, id).await,
         (R::Locations(id), GET) => locations::list(app, caller, id).await,
         (R::Locations(id), POST) => Box::pin(locations::add(app, caller, id, request)).await,
-        (R::Deactivate(id), POST) => {
-            Box::pin(actions::deactivate(app, caller, id, request.headers())).await
-        }
-        (R::Reactivate(id), POST) => {
-            Box::pin(actions::reactivate(app, caller, id, request.headers())).await
+        (R::Deactivate(id) | R::Reactivate(id), POST) => {
+            let active = matches!(resource, R::Reactivate(_));
+            Box::pin(actions::set_active(app, caller, id, headers, active)).await
         }
         (R::Restore(id), POST) => Box::pin(actions::restore(app, caller, id)).await,
-        (R::Tag(id, tag), PUT) => {
-            Box::pin(tags::add(app, caller, id, tag, request.headers())).await
-        }
-        (R::Tag(id, tag), DELETE) => {
-            Box::pin(tags::remove(app, caller, id, tag, request.headers())).await
-        }
+        (R::Tag(id, tag), PUT) => Box::pin(tags::add(app, caller, id, tag, headers)).await,
+        (R::Tag(id, tag), DELETE) => Box::pin(tags::remove(app, caller, id, tag, headers)).await,
         (R::Members(id), GET) => members::list(app, caller, id).await,
         (R::Members(id), POST) => Box::pin(members::create(app, caller, id, request)).await,
         (R::Member(id, member), GET) => members::show(app, caller, id, member).await,
@@ -157,15 +144,11 @@ async fn dispatch_request(
             Box::pin(members::update(app, caller, id, member, request)).await
         }
         (R::Member(id, member), DELETE) => {
-            Box::pin(members::delete(app, caller, id, member, request.headers())).await
+            Box::pin(members::delete(app, caller, id, member, headers)).await
         }
         (R::StoreImage(store, id), DELETE) => {
             Box::pin(locations::remove_from_store(
-                app,
-                caller,
-                store,
-                id,
-                request.headers(),
+                app, caller, store, id, headers,
             ))
             .await
         }
@@ -179,7 +162,7 @@ async fn dispatch_request(
         (R::InfoUsage, GET) => info::usage(app, caller).await,
         (R::Tasks, GET) => tasks::list(app, caller, query).await,
         (R::Tasks, POST) => {
-            let base = api.base_url(request.headers());
+            let base = api.base_url(headers);
             Box::pin(tasks::create(app, caller, request, &base)).await
         }
         (R::Task(id), GET) => tasks::show(app, caller, id).await,

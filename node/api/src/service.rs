@@ -40,15 +40,13 @@ impl Api {
     /// Creates the API service for a node.
     pub fn from_state(app: Arc<ApiState>) -> Self {
         let schemas = Schemas::new(&app.config.image_format);
-        let turns = RetryLocks::new();
         let pages = app.config.limits.concurrent_pages;
-        let description = openapi::document(&app.config, &schemas);
         Self {
+            openapi: openapi::document(&app.config, &schemas),
             edges: Arc::new(EdgeApiState::new(&app.config.api.events)),
             app,
             schemas,
-            openapi: description,
-            retry_locks: turns,
+            retry_locks: RetryLocks::new(),
             page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
             log: telemetry::access_log(),
         }
@@ -75,11 +73,7 @@ impl Api {
             .host
             .or_else(|| header_text(headers, "host"))
             .unwrap_or(&api.listen);
-        let spoken = match api.tls.files() {
-            Some(_) => "https",
-            None => "http",
-        };
-        let scheme = forwarded.scheme.unwrap_or(spoken);
+        let scheme = forwarded.scheme.unwrap_or(self.listener_scheme());
         let prefix = forwarded.prefix.unwrap_or_default();
         format!("{scheme}://{host}{prefix}")
     }
@@ -90,14 +84,18 @@ impl Api {
         if self.app.cluster.is_none() {
             return self.base_url(headers);
         }
-        let scheme = match config.api.tls.files() {
-            Some(_) => "https",
-            None => "http",
-        };
+        let scheme = self.listener_scheme();
         let (host, port) = config.api.listen.rsplit_once(':').unwrap_or_default();
         let is_any = matches!(host, "0.0.0.0" | "[::]");
         let advertised = config.cluster.advertised().rsplit_once(':');
         let host = advertised.filter(|_| is_any).map_or(host, |(host, _)| host);
         format!("{scheme}://{host}:{port}")
+    }
+
+    fn listener_scheme(&self) -> &'static str {
+        match self.app.config.api.tls.files() {
+            Some(_) => "https",
+            None => "http",
+        }
     }
 }

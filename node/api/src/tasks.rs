@@ -2,19 +2,25 @@
 
 pub(crate) mod task_view;
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query::{self, BadQuery};
-use glimpse_registry::task::{Source, Task, TaskId, TaskKind, TaskStatus};
+use glimpse_registry::{
+    View,
+    task::{Source, Task, TaskId, TaskKind, TaskStatus},
+};
 use http::{HeaderValue, Request, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::{
-    authorize,
-    images::{self, import},
+    ApiResult, authorize,
+    images::{
+        self,
+        import::{self, MAX_STRING_BYTES},
+    },
     request::body,
-    responses,
+    responses::{self, page_link},
     state::ApiState,
 };
 
@@ -43,11 +49,7 @@ struct TaskQuery {
 }
 
 /// `GET /v2/tasks`
-pub(crate) async fn list(
-    app: &ApiState,
-    context: &Context,
-    query: Option<&str>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn list(app: &ApiState, context: &Context, query: Option<&str>) -> ApiResult {
     check(app, context)?;
     let query = parse(query.unwrap_or_default())?;
     let limits = &app.config.limits;
@@ -56,33 +58,30 @@ pub(crate) async fn list(
     let view = app.registry.read().await?;
     let from = match query.marker {
         None => None,
-        Some(id) => Some(
-            find_visible(&view, context, id)?
-                .ok_or_else(|| ApiError::bad_request(format!("No task found with ID {id}")))?,
-        )
-        .map(|task| task.sequence),
+        Some(id) => {
+            let missing = || ApiError::bad_request(format!("No task found with ID {id}"));
+            let marker = find_visible(&view, context, id)?;
+            Some(marker.ok_or_else(missing)?.sequence)
+        }
     };
     let tasks = view.tasks(from, !query.oldest_first, limit, |task| {
         may_see_task(context, task)
             && query.status.is_none_or(|status| task.status == status)
             && (!query.import_only || task.made.kind.as_str() == "import")
-            && query
-                .owner
-                .as_ref()
-                .is_none_or(|owner| task.made.owner.as_ref() == Some(owner))
+            && (query.owner.is_none() || task.made.owner == query.owner)
     })?;
-    let mut answer = json!({
+    let mut page = json!({
         "tasks": tasks.iter().map(|task| Value::Object(task_view::render_summary(task))).collect::<Vec<_>>(),
-        "first": link(&query.rest, None),
+        "first": page_link("/v2/tasks", &query.rest, None),
         "schema": "/v2/schemas/tasks",
     });
     if let (Some(last), true) = (tasks.last(), tasks.len() == limit) {
-        answer["next"] = link(&query.rest, Some(last.id)).into();
+        page["next"] = page_link("/v2/tasks", &query.rest, Some(last.id.to_string())).into();
     }
-    responses::budgeted_json(app.memory.reservation(), answer.to_string().into_bytes())
+    responses::budgeted_value(app, &page)
 }
 
-fn parse(query: &str) -> Result<TaskQuery, ApiError> {
+fn parse(query: &str) -> ApiResult<TaskQuery> {
     let mut parsed = TaskQuery::default();
     for (name, value) in list_query::decode(query)? {
         let refused = |name| BadQuery::Value {
@@ -92,8 +91,7 @@ fn parse(query: &str) -> Result<TaskQuery, ApiError> {
         match (name.as_str(), value.as_str()) {
             ("status" | "type" | "marker", "") => {}
             ("status", text) => {
-                let status = TaskStatus::parse(text).ok_or_else(|| refused("status"))?;
-                parsed.status = Some(status);
+                parsed.status = Some(TaskStatus::parse(text).ok_or_else(|| refused("status"))?);
             }
             ("type", "import") => parsed.import_only = true,
             ("type", _) => return Err(refused("type").into()),
@@ -103,10 +101,7 @@ fn parse(query: &str) -> Result<TaskQuery, ApiError> {
             ("sort_key", key) if !SORT_KEYS.contains(&key) => {
                 return Err(refused("sort_key").into());
             }
-            ("marker", text) => {
-                let marker = text.parse().map_err(|_| refused("marker"))?;
-                parsed.marker = Some(marker);
-            }
+            ("marker", text) => parsed.marker = Some(text.parse().map_err(|_| refused("marker"))?),
             ("limit", text) => parsed.limit = Some(list_query::parse_limit(text)?),
             ("owner", text) => parsed.owner = Some(text.to_owned()),
             _ => {}
@@ -118,20 +113,6 @@ fn parse(query: &str) -> Result<TaskQuery, ApiError> {
     Ok(parsed)
 }
 
-fn link(query: &[(String, String)], marker: Option<TaskId>) -> String {
-    let marker = marker.map(|id| ("marker".to_owned(), id.to_string()));
-    let mut out = b"/v2/tasks".to_vec();
-    let mut separator = b'?';
-    for (name, value) in query.iter().chain(&marker) {
-        out.push(separator);
-        separator = b'&';
-        list_query::encode(&mut out, name);
-        out.push(b'=');
-        list_query::encode(&mut out, value);
-    }
-    String::from_utf8_lossy(&out).into_owned()
-}
-
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
 /// data. `base` is the base URL for the `Location` header.
 pub(crate) async fn create(
@@ -139,59 +120,55 @@ pub(crate) async fn create(
     context: &Context,
     request: Request<Body>,
     base: &str,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     check(app, context)?;
     let headers = request.headers().clone();
-    let (body, _room) = body::json(request, app).await?;
+    let (body, _reserved) = body::json(request, app).await?;
+    let bad = |text: &str| Err(ApiError::bad_request(text));
     for required in ["type", "input"] {
         if body.get(required).is_none() {
-            return Err(ApiError::bad_request(format!(
-                "Task '{required}' is required"
-            )));
+            return bad(&format!("Task '{required}' is required"));
         }
     }
-    let bad = |text: &str| Err(ApiError::bad_request(text));
-    let (Some("import"), Some(input)) = (body["type"].as_str(), body["input"].as_object()) else {
+    let is_offered = body["type"] == "import" && app.config.import.offers("web-download");
+    let Some(input) = body["input"].as_object().filter(|_| is_offered) else {
         return bad("Tasks of this type cannot be made at this site.");
     };
-    if !app.config.import.offers("web-download") {
-        return bad("Tasks of this type cannot be made at this site.");
-    }
-    let mut texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
-    let [Some(uri), Some(format)] = &mut texts else {
-        return bad("Input must have 'import_from', 'import_from_format' and 'image_properties'.");
+    let incomplete = "Input must have 'import_from', 'import_from_format' and 'image_properties'.";
+    let texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
+    let [Some(uri), Some(format)] = texts else {
+        return bad(incomplete);
     };
-    if uri.len() > import::MAX_STRING_BYTES {
-        return Err(ApiError::bad_request(format!(
-            "'import_from' must be a text of {} bytes at most",
-            import::MAX_STRING_BYTES
-        )));
+    if uri.len() > MAX_STRING_BYTES {
+        return bad(&format!(
+            "'import_from' must be a text of {MAX_STRING_BYTES} bytes at most"
+        ));
     }
     let Some(Value::Object(properties)) = input.get("image_properties") else {
-        return bad("Input must have 'import_from', 'import_from_format' and 'image_properties'.");
+        return bad(incomplete);
     };
     import::check_uri(app, uri).await?;
     let mut properties = properties.clone();
-    for (key, value) in [("disk_format", *format), ("container_format", "bare")] {
+    for (key, value) in [("disk_format", format), ("container_format", "bare")] {
         properties.entry(key).or_insert_with(|| value.into());
     }
     let input = json!({
-        "import_from": *uri,
-        "import_from_format": *format,
+        "import_from": uri,
+        "import_from_format": format,
         "image_properties": properties,
     });
     let source = Source::Web {
-        uri: (*uri).to_owned(),
+        uri: uri.to_owned(),
     };
-    let (image, _room) = images::create_image(app, context, &properties).await?;
-    let making = import::ImportTaskSpec {
+    let (image, _reserved) = images::create_image(app, context, &properties).await?;
+    let spec = import::ImportTaskSpec {
         kind: TaskKind::Import,
         input,
         source,
         stores: vec![app.stores.default.clone()],
         must_succeed: true,
     };
-    let begun = import::create_task(app, context, &image, making, &headers).await;
+    let begun = import::create_task(app, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {
@@ -200,27 +177,20 @@ pub(crate) async fn create(
             return Err(error);
         }
     };
-    let mut response = responses::json(task_view::render_full(&task).to_string());
-    *response.status_mut() = StatusCode::CREATED;
-    if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/tasks/{}", task.id)) {
-        response.headers_mut().insert(header::LOCATION, location);
-    }
-    Ok(response)
+    let response = responses::json(task_view::render_full(&task).to_string());
+    let url = format!("{base}/v2/tasks/{}", task.id);
+    Ok(responses::created_at(response, url))
 }
 
 /// `GET /v2/tasks/{id}`
-pub(crate) async fn show(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
+pub(crate) async fn show(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     check(app, context)?;
     let task = find(app, context, id).await?;
     Ok(responses::json(task_view::render_full(&task).to_string()))
 }
 
 /// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
-pub(crate) fn delete(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+pub(crate) fn delete(app: &ApiState, context: &Context) -> ApiResult {
     check(app, context)?;
     Err(ApiError::new(
         StatusCode::METHOD_NOT_ALLOWED,
@@ -233,15 +203,10 @@ pub(crate) fn delete(app: &ApiState, context: &Context) -> Result<Response, ApiE
 /// `POST /v2/tasks/{id}/actions/cancel`, a Glimpse extension. Returns 204 once the cancellation is recorded. The task's
 /// work is then rolled back, except for what was already committed to the image. The caller must be allowed to modify
 /// the image or to use the tasks API.
-pub(crate) async fn cancel(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
+pub(crate) async fn cancel(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let task = find(app, context, id).await?;
     if check(app, context).is_err() {
-        let image = authorize::find_current(app, context, &task.image.to_string()).await?;
-        authorize::check(&app.policy, "modify_image", context, &image)?;
+        authorize::find_allowed(app, context, &task.image.to_string(), "modify_image").await?;
     }
     app.registry.cancel_task(task.id).await?;
     app.data.jobs.end_task(task.id);
@@ -251,11 +216,7 @@ pub(crate) async fn cancel(
 
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
 /// task's project and admins, because its input may contain secrets such as a download URL. Glance shows all tasks.
-pub(crate) async fn list_for_image(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
+pub(crate) async fn list_for_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let image = authorize::find_current(app, context, id).await?;
     if !authorize::allows(&app.policy, "get_image", context, &image) {
         return Err(ApiError::no_image(id));
@@ -264,27 +225,22 @@ pub(crate) async fn list_for_image(
     let tasks = app.registry.read_local().image_tasks(image.id, limit)?;
     let owner = &image.attributes.owner;
     let is_owner = owner.is_some() && context.project_id == *owner;
-    let seen = tasks
+    let visible = tasks
         .iter()
         .filter(|task| is_owner || may_see_task(context, task));
-    let tasks: Vec<Value> = seen.map(task_view::render_row).collect();
-    let answer = json!({ "tasks": tasks }).to_string();
-    responses::budgeted_json(app.memory.reservation(), answer.into_bytes())
+    let tasks: Vec<Value> = visible.map(task_view::render_row).collect();
+    responses::budgeted_value(app, &json!({ "tasks": tasks }))
 }
 
 /// Looks up a task. Fails with 404 unless it is visible to the caller.
-async fn find(app: &ApiState, context: &Context, id: &str) -> Result<Task, ApiError> {
+async fn find(app: &ApiState, context: &Context, id: &str) -> ApiResult<Task> {
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
     let view = app.registry.read().await?;
     find_visible(&view, context, parsed)?.ok_or_else(none)
 }
 
-fn find_visible(
-    view: &glimpse_registry::View,
-    context: &Context,
-    id: TaskId,
-) -> Result<Option<Task>, ApiError> {
+fn find_visible(view: &View, context: &Context, id: TaskId) -> ApiResult<Option<Task>> {
     Ok(view.task(id)?.filter(|task| may_see_task(context, task)))
 }
 
@@ -293,6 +249,6 @@ fn may_see_task(context: &Context, task: &Task) -> bool {
     context.is_admin || context.project_id.is_some() && context.project_id == task.made.owner
 }
 
-fn check(app: &ApiState, context: &Context) -> Result<(), ApiError> {
+fn check(app: &ApiState, context: &Context) -> ApiResult<()> {
     Ok(check_project(&app.policy, "tasks_api_access", context)?)
 }

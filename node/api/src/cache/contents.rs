@@ -12,7 +12,7 @@ use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
 use super::fan_out::PeerResponses;
-use crate::{concurrency, state::ApiState};
+use crate::{ApiResult, concurrency, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
 #[derive(Default, Serialize, Deserialize)]
@@ -66,16 +66,16 @@ pub(super) async fn merge_peers(
     request: &Parts,
     list: &str,
 ) -> (CacheContents, PeerResponses) {
-    let others = PeerResponses::relay_if_requested(app, request, &Method::GET, list).await;
-    for answer in &others.bodies {
-        match serde_json::from_slice(answer) {
+    let peers = PeerResponses::relay_if_requested(app, request, &Method::GET, list).await;
+    for body in &peers.bodies {
+        match serde_json::from_slice(body) {
             Ok(other) => contents.merge(other),
             Err(error) => {
                 tracing::warn!(%error, "a node's list of cached images is not understood")
             }
         }
     }
-    (contents, others)
+    (contents, peers)
 }
 
 /// Returns only this node's fetch queue, which avoids the cost of scanning the cache.
@@ -88,14 +88,10 @@ pub(super) fn local_queue(app: &ApiState) -> CacheContents {
 }
 
 /// Returns all of this node's lists.
-pub(super) async fn local_contents(app: &Arc<ApiState>) -> Result<CacheContents, ApiError> {
+pub(super) async fn local_contents(app: &Arc<ApiState>) -> ApiResult<CacheContents> {
     // Read the queue first, so that an image fetched in the meantime appears in both lists rather than in neither.
     let queued = local_queue(app);
-    let CacheSurvey {
-        cached,
-        partial,
-        left_out,
-    } = survey_cache(app).await?;
+    let survey = survey_cache(app).await?;
     let node = &app.config.node.name;
     let entries =
         |images: Vec<CachedImage>| images.iter().map(|i| Entry::from_cached(i, node)).collect();
@@ -106,24 +102,24 @@ pub(super) async fn local_contents(app: &Arc<ApiState>) -> Result<CacheContents,
         node: node.clone(),
     };
     Ok(CacheContents {
-        cached_images: entries(cached),
-        partial_images: entries(partial),
+        cached_images: entries(survey.cached),
+        partial_images: entries(survey.partial),
         failed_images: app.data.cached.failures().iter().map(failed).collect(),
-        images_left_out: left_out,
+        images_left_out: survey.left_out,
         ..queued
     })
 }
 
-async fn survey_cache(app: &Arc<ApiState>) -> Result<CacheSurvey, ApiError> {
+async fn survey_cache(app: &Arc<ApiState>) -> ApiResult<CacheSurvey> {
     let view = app.registry.read().await?;
-    let near = cached::verified_local_images(app, &view).await?;
-    let turn = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
-    let one = concurrency::acquire_with_timeout(app, turn).await?;
+    let local = cached::verified_local_images(app, &view).await?;
+    let acquire = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
+    let permit = concurrency::acquire_with_timeout(app, acquire).await?;
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
         // The scan continues if the client disconnects, so it must own the permit.
-        let _one = one;
-        cached::survey(&app, &view, &near)
+        let _permit = permit;
+        cached::survey(&app, &view, &local)
     })
     .await?
     .map_err(ApiError::from)
@@ -149,13 +145,7 @@ impl CacheContents {
 
 impl Entry {
     fn from_cached(cached: &CachedImage, node: &str) -> Self {
-        let CachedImage {
-            account,
-            image,
-            chunks,
-            held,
-            pinned,
-        } = cached;
+        let CachedImage { account, image, .. } = cached;
         Self {
             image_id: image.id.to_string(),
             hits: account.hits,
@@ -163,22 +153,23 @@ impl Entry {
             last_modified: epoch_seconds(account.modified),
             size: image.size,
             checksum: image.checksum.clone(),
-            chunks: *chunks,
-            chunks_cached: *held,
-            pinned: *pinned,
+            chunks: cached.chunks,
+            chunks_cached: cached.held,
+            pinned: cached.pinned,
             nodes: vec![node.to_owned()],
         }
     }
 }
 
-fn merge_entries(ours: &mut Vec<Entry>, theirs: Vec<Entry>) {
-    let places = ours.iter().enumerate();
-    let places: HashMap<String, usize> = places
-        .map(|(at, entry)| (entry.image_id.clone(), at))
-        .collect();
-    for entry in theirs {
-        match places.get(&entry.image_id).and_then(|at| ours.get_mut(*at)) {
-            None => ours.push(entry),
+fn merge_entries(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
+    let ids = merged.iter().map(|entry| entry.image_id.clone());
+    let indexes: HashMap<String, usize> = ids.zip(0..).collect();
+    for entry in incoming {
+        match indexes
+            .get(&entry.image_id)
+            .and_then(|at| merged.get_mut(*at))
+        {
+            None => merged.push(entry),
             Some(known) => {
                 known.hits = known.hits.saturating_add(entry.hits);
                 known.last_accessed = known.last_accessed.max(entry.last_accessed);

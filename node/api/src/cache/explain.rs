@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use axum::response::Response;
 use glimpse_auth::Context;
 use glimpse_cache::{ChunkRef, ManifestName, Whereabouts};
 use glimpse_cluster::wire::Relayed;
@@ -15,7 +14,7 @@ use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
 use super::{check, contents::epoch_seconds, fan_out::PeerResponses};
-use crate::{authorize, concurrency, resource::Resource, state::ApiState};
+use crate::{ApiResult, authorize, concurrency, resource::Resource, state::ApiState};
 
 /// Maximum number of chunk runs reported for one image.
 const MAX_RUNS: usize = 10_000;
@@ -26,7 +25,7 @@ struct ExplainResponse {
 }
 
 /// One node's report on one image or download.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Explanation {
     node: String,
     image_id: String,
@@ -74,35 +73,30 @@ pub(super) async fn explain(
     context: &Context,
     id: &str,
     request: &Parts,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     check(app, context, "cache_list")?;
     let explained = match id.parse::<ImageId>() {
         Ok(_) => vec![explain_image(app, context, id).await?],
         Err(_) => explain_downloads(app, context, id).await?,
     };
     let mut all = ExplainResponse { explained };
-    let others = PeerResponses::relay_if_requested(
-        app,
-        request,
-        &Method::GET,
-        &Resource::CacheExplain(id).path(),
-    )
-    .await;
-    for answer in &others.bodies {
-        if let Ok(other) = serde_json::from_slice::<ExplainResponse>(answer) {
+    let path = Resource::CacheExplain(id).path();
+    let peers = PeerResponses::relay_if_requested(app, request, &Method::GET, &path).await;
+    for body in &peers.bodies {
+        if let Ok(other) = serde_json::from_slice::<ExplainResponse>(body) {
             all.explained.extend(other.explained);
         }
     }
     if all.explained.is_empty() && request.extensions.get::<Relayed>().is_none() {
-        let most = app.config.cache.explained_downloads;
+        let limit = app.config.cache.explained_downloads;
         return Err(ApiError::not_found(format!(
             "No download is remembered by the request id {id}. Either it was refused or answered without image data, which \
-             its line in the log says; or it was never seen, has not ended yet, or is none of the last {most} of a node any \
+             its line in the log says; or it was never seen, has not ended yet, or is none of the last {limit} of a node any \
              more.{}",
-            others.missed_nodes_message()
+            peers.missed_nodes_message()
         )));
     }
-    others.json(app, &all)
+    peers.json(app, &all)
 }
 
 /// Reports the recent downloads with this request ID, for images that the caller can see.
@@ -110,36 +104,27 @@ async fn explain_downloads(
     app: &Arc<ApiState>,
     context: &Context,
     request: &str,
-) -> Result<Vec<Explanation>, ApiError> {
+) -> ApiResult<Vec<Explanation>> {
     let view = app.registry.read().await?;
     let recents = app.data.recents.of(request).into_iter();
-    let seen =
+    let visible =
         recents.filter(|recent| authorize::find(&view, context, &recent.image.to_string()).is_ok());
-    let explanations = seen.map(|recent| Explanation {
+    let explanations = visible.map(|recent| Explanation {
         node: app.config.node.name.clone(),
         image_id: recent.image.to_string(),
         ended_at: Some(epoch_seconds(recent.at.0)),
         held: Some(recent.chunks.held()),
         missed: recent.chunks.seen().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
-        chunks: recent
-            .chunks
-            .runs()
-            .into_iter()
-            .map(ChunkStateRun::from)
-            .collect(),
+        chunks: recent.chunks.runs().into_iter().map(Into::into).collect(),
     });
     Ok(explanations.collect())
 }
 
 /// Reports where each chunk of an image is on this node.
-async fn explain_image(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> Result<Explanation, ApiError> {
+async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult<Explanation> {
     let image = authorize::find_current(app, context, id).await?;
-    let near = Locations::of(&image, &app.stores, &[]).are_near();
+    let is_local = Locations::of(&image, &app.stores, &[]).are_near();
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
         let mut chunks: Vec<ChunkStateRun> = Vec::new();
@@ -154,7 +139,7 @@ async fn explain_image(
                 ChunkRef::Data(name) => match app.cache.whereabouts(name) {
                     Whereabouts::Memory => "memory",
                     Whereabouts::Disk => "disk",
-                    _ if near => "store",
+                    _ if is_local => "store",
                     Whereabouts::Evicted => "evicted",
                     Whereabouts::Absent => "absent",
                 },
@@ -179,11 +164,9 @@ async fn explain_image(
         Explanation {
             node: app.config.node.name.clone(),
             image_id: image.id.to_string(),
-            ended_at: None,
-            held: None,
-            missed: None,
             error,
             chunks,
+            ..Explanation::default()
         }
     })
     .await

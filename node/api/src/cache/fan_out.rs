@@ -3,7 +3,7 @@
 //! are named in a response header. Without the parameter, a request applies to one node's cache, as Glance clients
 //! expect.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{
     body::{Body, to_bytes},
@@ -17,7 +17,7 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header, request
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::{responses, state::ApiState};
+use crate::{ApiResult, responses, state::ApiState};
 
 /// The response header that lists the nodes that did not carry out the request, each with a reason.
 const MISSED_NODES_HEADER: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");
@@ -41,8 +41,8 @@ impl PeerResponses {
         method: &Method,
         path: &str,
     ) -> Self {
-        let asked = request.uri.query().unwrap_or_default();
-        match asked.split('&').any(|pair| pair == "everywhere=true") {
+        let query = request.uri.query().unwrap_or_default();
+        match query.split('&').any(|pair| pair == "everywhere=true") {
             true => Self::relay(app, request, method, path).await,
             false => Self::default(),
         }
@@ -56,20 +56,18 @@ impl PeerResponses {
         path: &str,
     ) -> Self {
         let mut others = Self::default();
-        let Some(cluster) = &app.cluster else {
+        let is_relayed = request.extensions.get::<Relayed>().is_some();
+        let Some(cluster) = app.cluster.as_ref().filter(|_| !is_relayed) else {
             return others;
         };
-        if request.extensions.get::<Relayed>().is_some() {
-            return others;
-        }
         let peers = cluster.others(None);
-        let asked = peers.iter().map(|peer| {
-            let passed = relayed_request(request, method, path);
-            relay_to_peer(cluster, peer, passed)
+        let calls = peers.iter().map(|peer| {
+            let relayed = relayed_request(request, method, path);
+            relay_to_peer(cluster, peer, relayed)
         });
-        for (peer, answer) in peers.iter().zip(join_all(asked).await) {
-            match answer {
-                Ok(answer) => others.bodies.extend(answer),
+        for (peer, response) in peers.iter().zip(join_all(calls).await) {
+            match response {
+                Ok(response) => others.bodies.extend(response),
                 Err(error) => {
                     others.record_miss(&peer.name, &error);
                     tracing::warn!(
@@ -101,11 +99,7 @@ impl PeerResponses {
     }
 
     /// Builds a 200 response with `found` as JSON and the missed-nodes header.
-    pub(super) fn json(
-        &self,
-        app: &ApiState,
-        found: &impl Serialize,
-    ) -> Result<Response, ApiError> {
+    pub(super) fn json(&self, app: &ApiState, found: &impl Serialize) -> ApiResult {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
         Ok(self.with_missed_header(responses::budgeted_json(app.memory.reservation(), text)?))
@@ -124,16 +118,16 @@ impl PeerResponses {
 
 /// Builds the request to relay. It has the caller's headers but no body, since cache requests do not use one.
 fn relayed_request(request: &Parts, method: &Method, path: &str) -> Option<Request<Body>> {
-    let mut passed = Request::new(Body::empty());
-    *passed.method_mut() = method.clone();
-    *passed.uri_mut() = path.parse().ok()?;
-    *passed.headers_mut() = request.headers.clone();
-    passed.headers_mut().remove(header::CONTENT_LENGTH);
+    let mut relayed = Request::new(Body::empty());
+    *relayed.method_mut() = method.clone();
+    *relayed.uri_mut() = path.parse().ok()?;
+    *relayed.headers_mut() = request.headers.clone();
+    relayed.headers_mut().remove(header::CONTENT_LENGTH);
     // `Accept` may have selected the API version, which the relayed path already contains.
-    passed.headers_mut().remove(header::ACCEPT);
+    relayed.headers_mut().remove(header::ACCEPT);
     // This node parses the response, so it must not be compressed.
-    passed.headers_mut().remove(header::ACCEPT_ENCODING);
-    Some(passed)
+    relayed.headers_mut().remove(header::ACCEPT_ENCODING);
+    Some(relayed)
 }
 
 /// Relays the request to one peer and returns the response body, or `None` if the peer responds with 404.
@@ -146,11 +140,11 @@ async fn relay_to_peer(
         return Err("silent".to_owned());
     }
     let request = request.ok_or("there is no such path")?;
-    let answer = async {
-        let answer = cluster.relay(peer.raft_id, request).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        let status = answer.status();
-        let body = to_bytes(answer.into_body(), MAX_RESPONSE_BYTES).await;
+    let response = async {
+        let response = cluster.relay(peer.raft_id, request).await;
+        let response = response.map_err(|error| error.to_string())?;
+        let status = response.status();
+        let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
         let body = body.map_err(|error| error.to_string())?;
         match status {
             _ if status.is_success() => Ok(Some(body)),
@@ -158,7 +152,6 @@ async fn relay_to_peer(
             _ => Err(status.to_string()),
         }
     };
-    let patience: Duration = cluster.request_timeout();
-    let answer = timeout(patience, answer).await;
-    answer.unwrap_or_else(|_| Err("too slow".to_owned()))
+    let response = timeout(cluster.request_timeout(), response).await;
+    response.unwrap_or_else(|_| Err("too slow".to_owned()))
 }

@@ -1,10 +1,10 @@
-//! Handlers for Glance's legacy cache API, `/v2/cached_images` and `/v2/queued_images`.
+//! Handlers for Glance's legacy cache API, `/v2/cached_images` and `/v2/queued_images`. The dispatcher checks
+//! the policy rule [`RULE`] before it calls any of them.
 
 use std::sync::Arc;
 
 use axum::response::Response;
-use glimpse_auth::{Context, policy::image::check_project};
-use glimpse_http::error::ApiError;
+use glimpse_auth::Context;
 use http::request::Parts;
 use serde_json::json;
 
@@ -15,28 +15,19 @@ use super::{
     fan_out::PeerResponses,
     save,
 };
-use crate::{authorize, responses, state::ApiState};
+use crate::{ApiResult, authorize, responses, state::ApiState};
 
-const RULE: &str = "manage_image_cache";
+/// The policy rule for every request to the legacy API.
+pub(super) const RULE: &str = "manage_image_cache";
 
 /// `GET /v2/cached_images`
-pub(super) async fn cached(
-    app: &Arc<ApiState>,
-    context: &Context,
-    request: &Parts,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, others) = cached_everywhere(app, request).await?;
     others.json(app, &json!({ "cached_images": contents.cached_images }))
 }
 
 /// `DELETE /v2/cached_images`
-pub(super) async fn clear_cached(
-    app: &Arc<ApiState>,
-    context: &Context,
-    request: &Parts,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, _) = cached_everywhere(app, request).await?;
     clear_pool(app).await?;
     save(app).await?;
@@ -44,12 +35,7 @@ pub(super) async fn clear_cached(
 }
 
 /// `DELETE /v2/cached_images/{id}`
-pub(super) async fn drop_cached(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
     // As with dequeuing, deleting an entry that does not exist succeeds.
     if let Ok(id) = id.parse() {
         let waited = app.data.cached.queue().contains(&id);
@@ -63,23 +49,13 @@ pub(super) async fn drop_cached(
 }
 
 /// `GET /v2/queued_images`
-pub(super) async fn queue(
-    app: &Arc<ApiState>,
-    context: &Context,
-    request: &Parts,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, others) = queued_everywhere(app, request).await;
     others.json(app, &json!({ "queued_images": contents.queued_images }))
 }
 
 /// `DELETE /v2/queued_images`
-pub(super) async fn clear_queue(
-    app: &Arc<ApiState>,
-    context: &Context,
-    request: &Parts,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn clear_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, _) = queued_everywhere(app, request).await;
     app.data.cached.clear_queue();
     save(app).await?;
@@ -87,12 +63,7 @@ pub(super) async fn clear_queue(
 }
 
 /// `PUT /v2/queued_images/{id}`
-pub(super) async fn enqueue_image(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn enqueue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = authorize::find_current(app, context, id).await?;
     check_active(&image)?;
     enqueue(app, &image).await?;
@@ -100,12 +71,7 @@ pub(super) async fn enqueue_image(
 }
 
 /// `DELETE /v2/queued_images/{id}`
-pub(super) async fn dequeue(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
-    check_project(&app.policy, RULE, context)?;
+pub(super) async fn dequeue(app: &Arc<ApiState>, id: &str) -> ApiResult {
     if let Ok(id) = id.parse() {
         app.data.cached.dequeue(id);
         save(app).await?;
@@ -116,7 +82,7 @@ pub(super) async fn dequeue(
 async fn cached_everywhere(
     app: &Arc<ApiState>,
     request: &Parts,
-) -> Result<(CacheContents, PeerResponses), ApiError> {
+) -> ApiResult<(CacheContents, PeerResponses)> {
     let own = contents::local_contents(app).await?;
     Ok(contents::merge_peers(own, app, request, "/v2/cached_images").await)
 }

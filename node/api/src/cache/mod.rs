@@ -24,11 +24,13 @@ use glimpse_registry::{
     image::{Image, ImageId},
     status::Status,
 };
-use http::{HeaderMap, Method, StatusCode, request::Parts};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, request::Parts};
 use serde_json::json;
 
 use self::fan_out::PeerResponses;
-use crate::{authorize, concurrency, resource::Resource, responses, service::Api, state::ApiState};
+use crate::{
+    ApiResult, authorize, concurrency, resource::Resource, responses, service::Api, state::ApiState,
+};
 
 /// The path requested from peers to build a cluster-wide listing.
 const LIST_PATH: &str = "/v2/cache?detail=true";
@@ -42,17 +44,20 @@ pub(crate) async fn handle_request(
     context: &Context,
     resource: Resource<'_>,
     request: &Parts,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     type R<'p> = Resource<'p>;
     let app = &api.app;
+    if resource.is_legacy_cache() {
+        check_project(&app.policy, legacy::RULE, context)?;
+    }
     match (resource, &request.method) {
         (R::Cache, &Method::GET) => return list(app, context, request).await,
         (R::CacheNodes(id), &Method::GET) => return nodes(api, context, id, request).await,
         (R::CacheExplain(id), &Method::GET) => {
             return explain::explain(app, context, id, request).await;
         }
-        (R::CachedImages, &Method::GET) => return legacy::cached(app, context, request).await,
-        (R::QueuedImages, &Method::GET) => return legacy::queue(app, context, request).await,
+        (R::CachedImages, &Method::GET) => return legacy::cached(app, request).await,
+        (R::QueuedImages, &Method::GET) => return legacy::queue(app, request).await,
         _ => {}
     }
     let changed = match (resource, &request.method) {
@@ -63,11 +68,11 @@ pub(crate) async fn handle_request(
         (R::CachePin(id), &Method::DELETE) => unpin(app, context, id).await,
         (R::CacheClean, &Method::POST) => clean(app, context).await,
         (R::CachePrune, &Method::POST) => prune(app, context),
-        (R::CachedImages, &Method::DELETE) => legacy::clear_cached(app, context, request).await,
-        (R::CachedImage(id), &Method::DELETE) => legacy::drop_cached(app, context, id).await,
-        (R::QueuedImages, &Method::DELETE) => legacy::clear_queue(app, context, request).await,
+        (R::CachedImages, &Method::DELETE) => legacy::clear_cached(app, request).await,
+        (R::CachedImage(id), &Method::DELETE) => legacy::drop_cached(app, id).await,
+        (R::QueuedImages, &Method::DELETE) => legacy::clear_queue(app, request).await,
         (R::QueuedImage(id), &Method::PUT) => legacy::enqueue_image(app, context, id).await,
-        (R::QueuedImage(id), &Method::DELETE) => legacy::dequeue(app, context, id).await,
+        (R::QueuedImage(id), &Method::DELETE) => legacy::dequeue(app, id).await,
         (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
     };
     // A peer may still track a deleted image that this node never cached.
@@ -85,49 +90,39 @@ pub(crate) async fn handle_request(
     if changed.as_ref().is_err_and(refused) {
         return changed;
     }
-    let mut others =
+    let mut peers =
         PeerResponses::relay_if_requested(app, request, &request.method, &resource.path()).await;
     match changed {
-        Err(error) if !others.bodies.is_empty() => {
+        Err(error) if !peers.bodies.is_empty() => {
             if is_full(&error) {
-                others.record_miss(&app.config.node.name, &error.message);
+                peers.record_miss(&app.config.node.name, &error.message);
             }
-            Ok(others.with_missed_header(responses::no_content()))
+            Ok(peers.with_missed_header(responses::no_content()))
         }
-        changed => changed.map(|answer| others.with_missed_header(answer)),
+        changed => changed.map(|response| peers.with_missed_header(response)),
     }
 }
 
 /// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
-async fn list(
-    app: &Arc<ApiState>,
-    context: &Context,
-    request: &Parts,
-) -> Result<Response, ApiError> {
+async fn list(app: &Arc<ApiState>, context: &Context, request: &Parts) -> ApiResult {
     check(app, context, "cache_list")?;
     let own = contents::local_contents(app).await?;
-    let (contents, others) = contents::merge_peers(own, app, request, LIST_PATH).await;
-    let asked = request.uri.query().unwrap_or_default();
-    if asked.split('&').any(|pair| pair == "detail=true") {
-        return others.json(app, &contents);
+    let (contents, peers) = contents::merge_peers(own, app, request, LIST_PATH).await;
+    let query = request.uri.query().unwrap_or_default();
+    if query.split('&').any(|pair| pair == "detail=true") {
+        return peers.json(app, &contents);
     }
-    let usual = json!({
+    let glance_lists = json!({
         "cached_images": contents.cached_images,
         "queued_images": contents.queued_images,
     });
-    others.json(app, &usual)
+    peers.json(app, &glance_lists)
 }
 
 /// `DELETE /v2/cache`
-async fn clear(
-    app: &Arc<ApiState>,
-    context: &Context,
-    headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+async fn clear(app: &Arc<ApiState>, context: &Context, headers: &HeaderMap) -> ApiResult {
     check(app, context, "cache_delete")?;
-    let target = headers
-        .get(CLEAR_TARGET_HEADER)
-        .map(|value| value.as_bytes());
+    let target = headers.get(CLEAR_TARGET_HEADER).map(HeaderValue::as_bytes);
     let target = target.unwrap_or_default().to_ascii_lowercase();
     let (pool, queue) = match target.as_slice() {
         b"" => (true, true),
@@ -150,25 +145,21 @@ async fn clear(
 }
 
 /// `PUT /v2/cache/{id}`
-async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
     enqueue(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// `DELETE /v2/cache/{id}`
-async fn drop_image(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
+async fn drop_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let id = find_evictable(app, context, id).await?;
     evict_images(app, vec![id]).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
-async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
@@ -180,9 +171,9 @@ async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Respons
     }
     apply_pins(app).await?;
     if !app.data.cached.pins().contains(&image.id) {
-        let most = app.config.cache.most_pinned();
+        let max_bytes = app.config.cache.most_pinned();
         return Err(ApiError::conflict(format!(
-            "Pinned images would take more than {most} bytes of the cache."
+            "Pinned images would take more than {max_bytes} bytes of the cache."
         )));
     }
     enqueue(app, &image).await?;
@@ -190,7 +181,7 @@ async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Respons
 }
 
 /// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
-async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let id = find_evictable(app, context, id).await?;
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
@@ -199,35 +190,27 @@ async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Respo
 }
 
 /// `GET /v2/cache/nodes/{id}`: lists the URLs of the nodes that have the image fully cached.
-async fn nodes(
-    api: &Api,
-    context: &Context,
-    id: &str,
-    request: &Parts,
-) -> Result<Response, ApiError> {
+async fn nodes(api: &Api, context: &Context, id: &str, request: &Parts) -> ApiResult {
     let app = &api.app;
     check(app, context, "list_cached_nodes")?;
-    let image = authorize::find_current(app, context, id)
-        .await?
-        .id
-        .to_string();
+    let image = authorize::find_current(app, context, id).await?;
+    let image = image.id.to_string();
     let own = contents::local_contents(app).await?.cached_images;
-    let here = own.iter().any(|entry| entry.image_id == image);
     let mut nodes: Vec<String> = Vec::new();
-    if here {
+    if own.iter().any(|entry| entry.image_id == image) {
         nodes.push(api.node_base_url(&request.headers));
     }
     let path = Resource::CacheNodes(&image).path();
-    let others = PeerResponses::relay(app, request, &Method::GET, &path).await;
-    for answer in &others.bodies {
-        nodes.extend(serde_json::from_slice::<Vec<String>>(answer).unwrap_or_default());
+    let peers = PeerResponses::relay(app, request, &Method::GET, &path).await;
+    for response in &peers.bodies {
+        nodes.extend(serde_json::from_slice::<Vec<String>>(response).unwrap_or_default());
     }
-    others.json(app, &nodes)
+    peers.json(app, &nodes)
 }
 
 /// `POST /v2/cache/clean`: drops the cache's records of deleted images. Incomplete or corrupt data needs no cleanup,
 /// because chunks are independent and each is verified before it is served.
-async fn clean(app: &Arc<ApiState>, context: &Context) -> Result<Response, ApiError> {
+async fn clean(app: &Arc<ApiState>, context: &Context) -> ApiResult {
     check(app, context, "cache_clean")?;
     let known = app.data.cached.known();
     let view = app.registry.read().await?;
@@ -238,7 +221,7 @@ async fn clean(app: &Arc<ApiState>, context: &Context) -> Result<Response, ApiEr
 
 /// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
 /// the cache never exceeds.
-fn prune(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+fn prune(app: &ApiState, context: &Context) -> ApiResult {
     check(app, context, "cache_prune")?;
     Ok(responses::json(
         "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",
@@ -246,13 +229,13 @@ fn prune(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
 }
 
 /// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
-fn check(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
+fn check(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     check_project(&app.policy, rule, context)?;
     check_api_enabled(app, context, rule)
 }
 
 /// Fails if the cache API is disabled: with 404 if the caller passes `rule`, and otherwise with 403.
-fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
+fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     if app.config.cache.api {
         return Ok(());
     }
@@ -263,19 +246,14 @@ fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> Result<()
 }
 
 /// Looks up an active image that the caller is allowed to cache.
-async fn find_cacheable(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Arc<Image>, ApiError> {
+async fn find_cacheable(app: &ApiState, context: &Context, id: &str) -> ApiResult<Arc<Image>> {
     check_api_enabled(app, context, "cache_image")?;
-    let image = authorize::find_current(app, context, id).await?;
-    authorize::check(&app.policy, "cache_image", context, &image)?;
+    let image = authorize::find_allowed(app, context, id, "cache_image").await?;
     check_active(&image)?;
     Ok(image)
 }
 
-fn check_active(image: &Image) -> Result<(), ApiError> {
+fn check_active(image: &Image) -> ApiResult<()> {
     if image.status == Status::Active {
         return Ok(());
     }
@@ -285,7 +263,7 @@ fn check_active(image: &Image) -> Result<(), ApiError> {
 }
 
 /// Resolves the ID of an image that the caller may evict. The image must exist or still be tracked by the cache.
-async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> Result<ImageId, ApiError> {
+async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> ApiResult<ImageId> {
     check_api_enabled(app, context, "cache_delete")?;
     let view = app.registry.read().await?;
     let found = authorize::find(&view, context, id);
@@ -294,42 +272,43 @@ async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> Result<I
         // The cache may still track a deleted image. Reveal that only to callers who may manage the cache.
         Err(_) => check_project(&app.policy, "cache_delete", context)?,
     }
-    let known = id.parse().ok().filter(|id| app.data.cached.knows(*id));
-    let known = found.as_ref().ok().map(|image| image.id).or(known);
-    known.ok_or_else(|| found.err().unwrap_or_else(|| ApiError::no_image(id)))
+    let tracked = id.parse().ok().filter(|id| app.data.cached.knows(*id));
+    found
+        .map(|image| image.id)
+        .or_else(|error| tracked.ok_or(error))
 }
 
-async fn enqueue(app: &Arc<ApiState>, image: &Image) -> Result<(), ApiError> {
+async fn enqueue(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
     if !app.data.cached.enqueue(image.id) {
         return Err(ApiError::busy("fetches into the cache"));
     }
     save(app).await
 }
 
-async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> Result<(), ApiError> {
+async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> ApiResult<()> {
     drop(app.registry.read().await?);
-    let turn = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
-    let one = concurrency::acquire_with_timeout(app, turn).await?;
-    let working = Arc::clone(app);
+    let acquire = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
+    let permit = concurrency::acquire_with_timeout(app, acquire).await?;
+    let state = Arc::clone(app);
     let dropped = concurrency::run_blocking(move || {
-        let _one = one;
-        cached::evict_images(&working, &images)
+        let _permit = permit;
+        cached::evict_images(&state, &images)
     });
     dropped.await??;
     apply_pins(app).await?;
     save(app).await
 }
 
-async fn clear_pool(app: &Arc<ApiState>) -> Result<(), ApiError> {
+async fn clear_pool(app: &Arc<ApiState>) -> ApiResult<()> {
     app.data.cached.clear();
     apply_pins(app).await?;
-    let working = Arc::clone(app);
-    let bytes = concurrency::run_blocking(move || working.cache.clear()).await?;
+    let state = Arc::clone(app);
+    let bytes = concurrency::run_blocking(move || state.cache.clear()).await?;
     tracing::info!(bytes, "the cache was cleared");
     Ok(())
 }
 
-async fn apply_pins(app: &Arc<ApiState>) -> Result<(), ApiError> {
+async fn apply_pins(app: &Arc<ApiState>) -> ApiResult<()> {
     let known = app.data.cached.pins();
     let view = app.registry.read().await?;
     let app = Arc::clone(app);
@@ -337,7 +316,7 @@ async fn apply_pins(app: &Arc<ApiState>) -> Result<(), ApiError> {
 }
 
 /// Persists the cache's state. A change must be saved before its response is sent.
-async fn save(app: &Arc<ApiState>) -> Result<(), ApiError> {
+async fn save(app: &Arc<ApiState>) -> ApiResult<()> {
     let app = Arc::clone(app);
     let saved = concurrency::run_blocking(move || app.data.cached.save()).await?;
     saved.map_err(|cause| {

@@ -3,10 +3,15 @@
 
 use std::net::IpAddr;
 
-use axum::{body::Body, response::Response};
+use axum::response::IntoResponse as _;
 use glimpse_config::{ApiConfig, Network};
 use glimpse_http::error::{ApiError, ErrorFormat, preferred_format};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+
+use crate::{
+    ApiResult,
+    responses::{typed, with_status},
+};
 
 /// Headers that mark a request as having come through a proxy.
 const PROXY_HEADERS: [&str; 5] = [
@@ -24,20 +29,17 @@ pub(crate) async fn handle_request(
     headers: &HeaderMap,
     client: Option<IpAddr>,
     config: &ApiConfig,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let accept = headers.get(header::ACCEPT);
     let networks = &config.healthcheck_allowed_sources;
-    let meant = networks.is_empty()
+    let is_allowed = networks.is_empty()
         || client.is_some_and(|client| {
             let mut networks = networks.iter().filter_map(|text| Network::parse(text));
             networks.any(|network| network.contains(client))
         });
     let proxied = || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
-    if !meant || config.healthcheck_ignore_proxied && proxied() {
-        return Err(ApiError::new(
-            StatusCode::NOT_FOUND,
-            "The resource could not be found.",
-        ));
+    if !is_allowed || config.healthcheck_ignore_proxied && proxied() {
+        return Err(ApiError::not_found("The resource could not be found."));
     }
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
     let (reason, get, head) = match failure_reason(config).await {
@@ -45,11 +47,7 @@ pub(crate) async fn handle_request(
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
     match *method {
-        Method::HEAD => {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = head;
-            Ok(response)
-        }
+        Method::HEAD => Ok(head.into_response()),
         Method::GET => {
             let (content_type, body) = match preferred_format(accept) {
                 ErrorFormat::Json => (
@@ -67,12 +65,7 @@ pub(crate) async fn handle_request(
                     ("text/plain; charset=UTF-8", reason.to_owned())
                 }
             };
-            let mut response = Response::new(Body::from(body));
-            *response.status_mut() = get;
-            response
-                .headers_mut()
-                .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-            Ok(response)
+            Ok(with_status(typed(content_type, body), get))
         }
         _ => Err(ApiError::method_not_allowed("GET, HEAD")),
     }
@@ -105,6 +98,7 @@ fn explicit_html(accept: Option<&HeaderValue>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use axum::response::Response;
     use http_body_util::BodyExt;
 
     use super::*;

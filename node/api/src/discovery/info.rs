@@ -4,10 +4,9 @@
 use axum::response::Response;
 use glimpse_auth::{Context, policy::image::check_project, quotas};
 use glimpse_data::stores::named::NamedStore;
-use glimpse_http::error::ApiError;
 use serde_json::{Map, Value, json};
 
-use crate::{responses, state::ApiState};
+use crate::{ApiResult, responses, state::ApiState};
 
 /// The I/O size in bytes that `/v2/info/stores/detail` reports for `file` stores.
 const FILE_CHUNK_BYTES: u64 = 1 << 20;
@@ -25,19 +24,19 @@ pub(crate) fn import(app: &ApiState) -> Response {
 }
 
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
-pub(crate) async fn usage(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+pub(crate) async fn usage(app: &ApiState, context: &Context) -> ApiResult {
     let project = context.project_id.as_deref();
     let mut shown = Map::new();
     if let Some(project) = project.filter(|project| !project.is_empty())
         && let Some(limits) = app.quotas.limits(project).await?
     {
         let view = app.registry.read().await?;
-        let has = view.owned(project)?;
+        let owned = view.owned(project)?;
         for (name, usage) in [
-            (quotas::SIZE_TOTAL, has.used() >> 20),
-            (quotas::STAGE_TOTAL, has.staged >> 20),
-            (quotas::COUNT_TOTAL, has.images),
-            (quotas::COUNT_UPLOADING, has.transfers),
+            (quotas::SIZE_TOTAL, owned.used() >> 20),
+            (quotas::STAGE_TOTAL, owned.staged >> 20),
+            (quotas::COUNT_TOTAL, owned.images),
+            (quotas::COUNT_UPLOADING, owned.transfers),
         ] {
             let limit = limits.get(name).copied().unwrap_or(0);
             shown.insert(name.into(), json!({"usage": usage, "limit": limit}));
@@ -52,7 +51,7 @@ pub(crate) fn stores(app: &ApiState) -> Response {
 }
 
 /// `GET /v2/info/stores/detail`
-pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "stores_info_detail", context)?;
     Ok(stores_response(configured_stores(app).map(|store| {
         let mut shown = store_summary(app, store);
@@ -67,11 +66,7 @@ pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> Result<Respons
 pub(crate) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedStore> {
     let configured = &app.config.stores;
     let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
-    stores.sort_by_key(|store| {
-        configured
-            .iter()
-            .position(|config| config.name == store.name)
-    });
+    stores.sort_by_key(|store| configured.iter().position(|it| it.name == store.name));
     stores.into_iter()
 }
 
@@ -97,12 +92,8 @@ fn store_summary(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
 
 /// Returns a store's driver options, excluding secrets.
 fn properties(app: &ApiState, store: &NamedStore) -> Value {
-    let configured = app
-        .config
-        .stores
-        .iter()
-        .find(|config| config.name == store.name);
-    let Some(config) = configured else {
+    let mut configured = app.config.stores.iter();
+    let Some(config) = configured.find(|config| config.name == store.name) else {
         return json!({});
     };
     let part_size = config.settings("").part_size;

@@ -10,37 +10,15 @@ use crate::responses;
 /// The prefix of an `Accept` value that selects an API version.
 const MEDIA_TYPE: &str = "application/vnd.openstack.images-";
 
-/// The API versions, newest first, with the feature that each requires. The first available one is reported as current.
-const VERSIONS: [(&str, RequiredFeature); 19] = [
-    ("v2.18", RequiredFeature::CacheApi),
-    ("v2.17", RequiredFeature::Nothing),
-    ("v2.16", RequiredFeature::CacheApi),
-    ("v2.15", RequiredFeature::Nothing),
-    ("v2.14", RequiredFeature::CacheApi),
-    ("v2.13", RequiredFeature::Nothing),
-    ("v2.12", RequiredFeature::Nothing),
-    ("v2.11", RequiredFeature::Nothing),
-    ("v2.10", RequiredFeature::Nothing),
-    ("v2.9", RequiredFeature::Nothing),
-    ("v2.8", RequiredFeature::Nothing),
-    ("v2.7", RequiredFeature::Nothing),
-    ("v2.6", RequiredFeature::Nothing),
-    ("v2.5", RequiredFeature::Nothing),
-    ("v2.4", RequiredFeature::Nothing),
-    ("v2.3", RequiredFeature::Nothing),
-    ("v2.2", RequiredFeature::Nothing),
-    ("v2.1", RequiredFeature::Nothing),
-    ("v2.0", RequiredFeature::Nothing),
+/// The API versions, newest first. The first available one is reported as current. The versions that require
+/// multi-store support in Glance (2.8, 2.10 to 2.13) are always available, because stores are always named here.
+const VERSIONS: [&str; 19] = [
+    "v2.18", "v2.17", "v2.16", "v2.15", "v2.14", "v2.13", "v2.12", "v2.11", "v2.10", "v2.9",
+    "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
 ];
 
-/// The feature that must be enabled for a version to be listed and accepted. Versions that require multi-store support
-/// in Glance (2.8, 2.10 to 2.13) require nothing here, because stores are always named, even if there is only one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RequiredFeature {
-    Nothing,
-    /// Requires `cache.api`, the counterpart of Glance's `image_cache_dir`.
-    CacheApi,
-}
+/// The versions that are listed and accepted only with `cache.api`, the counterpart of Glance's `image_cache_dir`.
+const CACHE_API_VERSIONS: [&str; 3] = ["v2.18", "v2.16", "v2.14"];
 
 /// The enabled features that decide which API versions a node offers.
 #[derive(Debug, Clone, Copy)]
@@ -57,13 +35,9 @@ impl OfferedVersions {
     }
 
     fn versions(self) -> impl Iterator<Item = &'static str> {
-        let offered = move |needs| match needs {
-            RequiredFeature::Nothing => true,
-            RequiredFeature::CacheApi => self.cache_api,
-        };
         VERSIONS
             .into_iter()
-            .filter_map(move |(id, needs)| offered(needs).then_some(id))
+            .filter(move |id| self.cache_api || !CACHE_API_VERSIONS.contains(id))
     }
 
     /// Returns whether `version` is `v2` or an offered version.
@@ -126,9 +100,8 @@ pub(crate) fn document(status: StatusCode, base: &str, offer: OfferedVersions) -
         })
     };
     let versions: Vec<_> = offer.versions().enumerate().map(row).collect();
-    let mut response = responses::json(serde_json::json!({ "versions": versions }).to_string());
-    *response.status_mut() = status;
-    response
+    let response = responses::json(serde_json::json!({ "versions": versions }).to_string());
+    responses::with_status(response, status)
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! `GET /v2/deleted_images`: lists, in creation order, the deleted images that an admin can still restore
 //! (`workers.reaper.keep_deleted`).
 
-use axum::response::Response;
 use glimpse_auth::Context;
 use glimpse_host::timestamp;
 use glimpse_http::error::ApiError;
@@ -9,15 +8,11 @@ use glimpse_protocol::list_query::{self, BadQuery};
 use glimpse_registry::image::{Image, Timestamp};
 use serde_json::{Value, json};
 
-use crate::{responses, state::ApiState};
+use crate::{ApiResult, responses, state::ApiState};
 
 /// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
 /// its image is purged.
-pub(crate) async fn list(
-    app: &ApiState,
-    context: &Context,
-    query: Option<&str>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn list(app: &ApiState, context: &Context, query: Option<&str>) -> ApiResult {
     if !context.is_admin {
         return Err(ApiError::forbidden("Only admins may list deleted images."));
     }
@@ -35,13 +30,13 @@ pub(crate) async fn list(
     }
     let (view, limit) = (app.registry.read().await?, limit.min(limits.api_limit_max));
     let page = view.pending_delete_images_from(first, Timestamp(u64::MAX), limit)?;
-    let mut answer =
-        json!({"images": Value::from_iter(page.iter().map(|it| render_deleted(app, it)))});
+    let mut body =
+        json!({"images": Value::from_iter(page.iter().map(|image| render_deleted(app, image)))});
     if let Some(last) = page.last().filter(|_| page.len() == limit) {
         let marker = last.row.saturating_add(1);
-        answer["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
+        body["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
     }
-    responses::budgeted_json(app.memory.reservation(), answer.to_string().into_bytes())
+    responses::budgeted_value(app, &body)
 }
 
 fn render_deleted(app: &ApiState, image: &Image) -> Value {

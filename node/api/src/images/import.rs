@@ -3,15 +3,12 @@
 
 use std::sync::Arc;
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
 use glimpse_data::{imports::Caller, stores::projects::ensure_trust};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
-    Error as RegistryError,
+    Error::Rejected,
     image::{Image, ImageId},
     outcome::Rejection,
     status::Status,
@@ -21,9 +18,9 @@ use http::{HeaderMap, Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    authorize,
+    ApiResult, authorize,
     images::stage_host,
-    request::{body, precondition},
+    request::{body, forwarded::header_text, precondition},
     state::ApiState,
 };
 
@@ -50,21 +47,21 @@ pub(crate) async fn start(
     context: &Context,
     id: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let headers = request.headers().clone();
-    let (body, _room) = body::json(request, app).await?;
-    let asked = parse(app, &body)?;
+    let (body, _reserved) = body::json(request, app).await?;
+    let import = parse(app, &body)?;
     let image = authorize::find_current(app, context, id).await?;
     check_limit(app, &image).await?;
-    check_state(&image, &asked.source)?;
-    let rule = match asked.source == Source::Store {
+    check_state(&image, &import.source)?;
+    let rule = match import.source == Source::Store {
         true => "copy_image",
         false => "modify_image",
     };
     authorize::check(&app.policy, rule, context, &image)?;
     check_lock(app, &image)?;
-    let Some(stores) = target_stores(app, &image, &asked, &headers)? else {
-        return Ok(accepted());
+    let Some(stores) = target_stores(app, &image, &import, &headers)? else {
+        return Ok(StatusCode::ACCEPTED.into_response());
     };
     if let Some(host) = stage_host::find_stage_host(app, &image, &headers) {
         precondition::check_write(&headers, image.version)?;
@@ -72,28 +69,28 @@ pub(crate) async fn start(
         return stage_host::forward_request(app, (host, &image), request, &headers, Some(&body))
             .await;
     }
-    if let Source::Web { uri } = &asked.source {
+    if let Source::Web { uri } = &import.source {
         check_uri(app, uri).await?;
     }
     let input = json!({
         "image_id": image.id.to_string(),
-        "import_req": asked.task_input,
+        "import_req": import.task_input,
         "backend": stores,
     });
-    let making = ImportTaskSpec {
+    let spec = ImportTaskSpec {
         kind: TaskKind::ApiImageImport,
         input,
-        source: asked.source,
+        source: import.source,
         stores,
-        must_succeed: asked.must_succeed,
+        must_succeed: import.must_succeed,
     };
-    create_task(app, context, &image, making, &headers).await?;
-    Ok(accepted())
+    create_task(app, context, &image, spec, &headers).await?;
+    Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
 /// before the other checks on the image.
-async fn check_limit(app: &ApiState, image: &Image) -> Result<(), ApiError> {
+async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
     let owner = image.attributes.owner.as_deref();
     let (Some(owner), true) = (owner, app.config.limits.unified) else {
         return Ok(());
@@ -101,21 +98,21 @@ async fn check_limit(app: &ApiState, image: &Image) -> Result<(), ApiError> {
     let Some(limit) = app.allowed(Some(owner)).await?.bytes else {
         return Ok(());
     };
-    let has = app.registry.read_local().owned(owner)?;
-    let used = has.used();
-    match used > limit {
-        true => Err(RegistryError::Rejected(Rejection::StorageQuota {
-            used,
-            requested: 0,
-            limit,
-        })
-        .into()),
-        false => Ok(()),
+    let usage = app.registry.read_local().owned(owner)?;
+    let used = usage.used();
+    if used <= limit {
+        return Ok(());
     }
+    Err(Rejection::StorageQuota {
+        used,
+        requested: 0,
+        limit,
+    }
+    .into())
 }
 
 /// Checks a `web-download` URI against the outbound filter. Every rejection gives the same 400, whatever the reason.
-pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> Result<(), ApiError> {
+pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> ApiResult<()> {
     app.outbound.check(uri).await.map_err(|refused| ApiError {
         cause: refused.to_string(),
         ..ApiError::bad_request("URI for web-download does not pass filtering")
@@ -141,48 +138,45 @@ pub(crate) async fn create_task(
     app: &ApiState,
     context: &Context,
     image: &Image,
-    making: ImportTaskSpec,
+    spec: ImportTaskSpec,
     headers: &HeaderMap,
-) -> Result<Task, ApiError> {
+) -> ApiResult<Task> {
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
     // Resolve the signature now, because that needs the caller's token and the task record does not store it.
-    let signed = match making.kind == TaskKind::LocationImport {
+    let signed = match spec.kind == TaskKind::LocationImport {
         // As in Glance, adding a location does not verify signatures.
         true => None,
         false => {
             signatures::from_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
         }
     };
-    ensure_trust(app, context, headers, image, &making.stores).await;
+    ensure_trust(app, context, headers, image, &spec.stores).await;
     let task = NewTask {
-        kind: making.kind,
+        kind: spec.kind,
         owner: context.project_id.clone(),
         user: context.user_id.clone(),
-        request: headers
-            .get("x-openstack-request-id")
-            .and_then(|id| id.to_str().ok())
-            .map(str::to_owned),
-        input: making.input.to_string(),
+        request: header_text(headers, "x-openstack-request-id").map(str::to_owned),
+        input: spec.input.to_string(),
         plan: Plan {
             source: match signed {
                 Some((signature, _)) => Source::Signed {
-                    from: Box::new(making.source),
+                    from: Box::new(spec.source),
                     signature,
                 },
-                None => making.source,
+                None => spec.source,
             },
-            stores: making.stores,
-            must_succeed: making.must_succeed,
+            stores: spec.stores,
+            must_succeed: spec.must_succeed,
             inject: !context.roles.iter().any(|role| exempt.contains(role)),
             keep: u64::try_from(config.task_time_to_live.as_micros()).unwrap_or(u64::MAX),
         },
     };
     let id = TaskId::from_random(rand::random());
-    let held = precondition::guarded_registry(&app.registry, headers, image)?;
+    let registry = precondition::guarded_registry(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let most = u64::try_from(config.max_jobs).unwrap_or(u64::MAX);
+    let max_jobs = u64::try_from(config.max_jobs).unwrap_or(u64::MAX);
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {
             token: token.clone(),
@@ -190,29 +184,32 @@ pub(crate) async fn create_task(
         };
         app.data.jobs.keep_caller(id, caller);
     }
-    let begun = held
+    let begun = registry
         .within(allowed.bounds)
-        .begin_task(id, image.id, task, allowed.bytes, config.lock_timeout, most)
+        .begin_task(
+            id,
+            image.id,
+            task,
+            allowed.bytes,
+            config.lock_timeout,
+            max_jobs,
+        )
         .await;
     if begun.is_err() {
         app.data.jobs.forget_caller(id);
     }
     app.data.jobs.wake.notify_one();
-    begun.map_err(|error| match error {
-        RegistryError::Rejected(Rejection::ImageNotFound) => {
-            ApiError::no_image(&image.id.to_string())
-        }
-        RegistryError::Rejected(Rejection::FormatsUnset) => {
-            ApiError::conflict("the formats of the image need to be set before import")
-        }
-        error @ (RegistryError::Rejected(_)
-        | RegistryError::Unavailable(_)
-        | RegistryError::Fault(_)) => error.into(),
-    })
+    match begun {
+        Err(Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(&image.id.to_string())),
+        Err(Rejected(Rejection::FormatsUnset)) => Err(ApiError::conflict(
+            "the formats of the image need to be set before import",
+        )),
+        result => Ok(result?),
+    }
 }
 
 /// Parses an import request. Unknown keys are ignored and not stored.
-fn parse(app: &ApiState, body: &Value) -> Result<ImportRequest, ApiError> {
+fn parse(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
     let bad = |text: &str| Err(ApiError::bad_request(text));
     let Some(method) = body.get("method") else {
         return bad("Import request requires a 'method' field.");
@@ -234,9 +231,7 @@ fn parse(app: &ApiState, body: &Value) -> Result<ImportRequest, ApiError> {
             let name = name
                 .as_str()
                 .map_or_else(|| name.to_string(), str::to_owned);
-            return Err(ApiError::bad_request(format!(
-                "Unknown import method name '{name}'."
-            )));
+            return bad(&format!("Unknown import method name '{name}'."));
         }
     };
     let flag = |key: &str, default| match body.get(key) {
@@ -248,10 +243,7 @@ fn parse(app: &ApiState, body: &Value) -> Result<ImportRequest, ApiError> {
     };
     let must_succeed = flag("all_stores_must_succeed", true)?;
     let all_stores = flag("all_stores", false)?;
-    let stores = match body.get("stores") {
-        None => None,
-        Some(stores) => Some(parse_store_names(stores)?),
-    };
+    let stores = body.get("stores").map(parse_store_names).transpose()?;
     let mut shown = Map::new();
     for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
         let value = match (key, body.get(key)) {
@@ -273,7 +265,7 @@ fn parse(app: &ApiState, body: &Value) -> Result<ImportRequest, ApiError> {
 
 /// Parses the source of a `glance-download` import, an image in another region. It does not check that the image
 /// exists.
-fn parse_region_source(method: &Value) -> Result<Source, ApiError> {
+fn parse_region_source(method: &Value) -> ApiResult<Source> {
     let text = |key: &str| method.get(key).and_then(Value::as_str);
     let needed = |key: &str| {
         text(key).ok_or_else(|| {
@@ -299,11 +291,11 @@ fn parse_region_source(method: &Value) -> Result<Source, ApiError> {
 }
 
 /// Parses a non-empty list of store names, dropping duplicates.
-fn parse_store_names(value: &Value) -> Result<Vec<String>, ApiError> {
+fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
     let bad = || ApiError::bad_request("'stores' must be a list of names of stores");
     let mut names: Vec<String> = Vec::new();
-    let asked = value.as_array().filter(|names| names.len() <= MAX_STORES);
-    for name in asked.ok_or_else(bad)? {
+    let listed = value.as_array().filter(|names| names.len() <= MAX_STORES);
+    for name in listed.ok_or_else(bad)? {
         let name = name
             .as_str()
             .filter(|name| name.len() <= MAX_STRING_BYTES)
@@ -319,7 +311,7 @@ fn parse_store_names(value: &Value) -> Result<Vec<String>, ApiError> {
 }
 
 /// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
-fn known_keys(method: &Value) -> Result<Value, ApiError> {
+fn known_keys(method: &Value) -> ApiResult<Value> {
     const KEYS: [&str; 5] = [
         "name",
         "uri",
@@ -345,7 +337,7 @@ fn known_keys(method: &Value) -> Result<Value, ApiError> {
 }
 
 /// Fails with 409 if the image's status does not suit the import method, or if its formats are not set.
-fn check_state(image: &Image, source: &Source) -> Result<(), ApiError> {
+fn check_state(image: &Image, source: &Source) -> ApiResult<()> {
     let (status, refusal) = match source {
         Source::Store => (
             Status::Active,
@@ -386,7 +378,7 @@ fn check_state(image: &Image, source: &Source) -> Result<(), ApiError> {
 
 /// Fails with 409 if another task holds an unexpired import lock on the image. The registry makes the final decision
 /// when the task is created.
-fn check_lock(app: &ApiState, image: &Image) -> Result<(), ApiError> {
+fn check_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
     let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
         return Ok(());
     };
@@ -404,25 +396,19 @@ fn check_lock(app: &ApiState, image: &Image) -> Result<(), ApiError> {
 fn target_stores(
     app: &ApiState,
     image: &Image,
-    asked: &ImportRequest,
+    import: &ImportRequest,
     headers: &HeaderMap,
-) -> Result<Option<Vec<String>>, ApiError> {
+) -> ApiResult<Option<Vec<String>>> {
     let header = headers
         .get("x-image-meta-store")
         .map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
-    let takes = |name: &String| {
-        app.stores
-            .get(name)
-            .is_some_and(|s| s.store.capabilities().writable)
+    let is_writable = |name: &String| {
+        let named = app.stores.get(name);
+        named.is_some_and(|named| named.store.capabilities().writable)
     };
-    let mut stores = match (asked.all_stores, &asked.stores, header) {
-        (true, None, None) => app
-            .stores
-            .by_name
-            .keys()
-            .filter(|n| takes(n))
-            .cloned()
-            .collect(),
+    let all = app.stores.by_name.keys();
+    let mut stores = match (import.all_stores, &import.stores, header) {
+        (true, None, None) => all.filter(|name| is_writable(name)).cloned().collect(),
         (true, ..) => {
             return Err(ApiError::bad_request(
                 "All_stores parameter can't be used with x-image-meta-store header or stores \
@@ -438,23 +424,18 @@ fn target_stores(
         (false, None, Some(header)) => vec![header],
         (false, None, None) => vec![app.stores.default.clone()],
     };
-    if let Some(unknown) = stores.iter().find(|name| !takes(name)) {
+    if let Some(unknown) = stores.iter().find(|name| !is_writable(name)) {
         return Err(ApiError::conflict(match app.stores.get(unknown) {
             Some(_) => format!("store {unknown:?} takes no data"),
             None => format!("store {unknown:?} is not configured"),
         }));
     }
-    if asked.source == Source::Store {
-        if asked.all_stores {
+    if import.source == Source::Store {
+        if import.all_stores {
             stores.retain(|name| !image.is_in(name));
-        } else if let Some(held) = stores.iter().find(|name| image.is_in(name)) {
-            return Err(Rejection::StoreHolds(held.clone()).into());
+        } else if let Some(present) = stores.iter().find(|name| image.is_in(name)) {
+            return Err(Rejection::StoreHolds(present.clone()).into());
         }
     }
     Ok(Some(stores).filter(|stores| !stores.is_empty()))
-}
-
-/// Builds an empty 202 response.
-pub(crate) fn accepted() -> Response {
-    StatusCode::ACCEPTED.into_response()
 }

@@ -48,8 +48,8 @@ impl<'a> LocationAuthorizer<'a> {
         named: Option<&String>,
     ) -> Option<(&'b NamedStore, String)> {
         let stores = app.stores.by_name.values();
-        let fit = stores.filter(|store| named.is_none_or(|name| *name == store.name));
-        let fit = fit.filter_map(|store| {
+        let candidates = stores.filter(|store| named.is_none_or(|name| *name == store.name));
+        let candidates = candidates.filter_map(|store| {
             let Located { url, name } = store.store.locate(url)?;
             let refusal =
                 name.map(|name| self.denial_reason(&app.registry.read_local(), &store.name, &name));
@@ -61,7 +61,7 @@ impl<'a> LocationAuthorizer<'a> {
         });
         // Prefer healthy stores, because one that has never been reached may not know which URLs belong to it. The
         // first store wins a tie.
-        fit.min_by_key(|(store, _)| (store.health.check().is_err(), Reverse(store.weight)))
+        candidates.min_by_key(|(store, _)| (store.health.check().is_err(), Reverse(store.weight)))
     }
 
     /// Returns the reason why the caller may not use this store object as a location, or `None` if it may.

@@ -86,10 +86,8 @@ impl LocationChange {
     /// Parses an `add` at `position`, or a `replace` if there is no position.
     pub(crate) fn parse_write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
         if let Some(position) = position {
-            return Ok(Self::Add(
-                index(position)?,
-                RequestedLocation::parse(value)?,
-            ));
+            let at = index(position)?;
+            return Ok(Self::Add(at, RequestedLocation::parse(value)?));
         }
         let values = value
             .as_array()
@@ -97,11 +95,8 @@ impl LocationChange {
         if values.is_empty() {
             return Err(BadLocation::Empty);
         }
-        let wanted = values
-            .iter()
-            .map(RequestedLocation::parse)
-            .collect::<Result<_, _>>()?;
-        Ok(Self::Replace(wanted))
+        let wanted = values.iter().map(RequestedLocation::parse);
+        wanted.collect::<Result<_, _>>().map(Self::Replace)
     }
 
     /// Parses a `remove` at `position`.
@@ -139,17 +134,25 @@ fn index(position: &str) -> Result<Option<usize>, BadLocation> {
 }
 
 impl RequestedLocation {
+    /// Returns the metadata to record for this location in `store`. Clients cannot set internal keys.
+    fn metadata_in(&self, store: &str) -> BTreeMap<String, String> {
+        let mut metadata = self.metadata.clone();
+        metadata.insert("store".to_owned(), store.to_owned());
+        metadata.retain(|key, _| !is_internal(key));
+        metadata
+    }
+
     fn parse(value: &Value) -> Result<Self, BadLocation> {
-        let form = |what| BadLocation::Malformed(what);
-        let members = value.as_object().ok_or(form("each must be an object"))?;
+        let bad = |what| BadLocation::Malformed(what);
+        let members = value.as_object().ok_or(bad("each must be an object"))?;
         let url = members.get("url").and_then(Value::as_str);
-        let url = url.ok_or(form("'url' must be a string"))?;
+        let url = url.ok_or(bad("'url' must be a string"))?;
         if url.chars().count() > 255 || attribute::reject_4_byte_chars(url).is_err() {
-            return Err(form("'url' is too long or has characters above U+FFFF"));
+            return Err(bad("'url' is too long or has characters above U+FFFF"));
         }
         let metadata = members.get("metadata").and_then(Value::as_object);
-        let metadata = metadata.ok_or(form("'metadata' must be an object"))?;
-        let metadata = string_map(metadata).ok_or(form("values of 'metadata' must be strings"))?;
+        let metadata = metadata.ok_or(bad("'metadata' must be an object"))?;
+        let metadata = string_map(metadata).ok_or(bad("values of 'metadata' must be strings"))?;
         let validation = match members.get("validation_data") {
             None => BTreeMap::new(),
             Some(value) => {
@@ -157,12 +160,12 @@ impl RequestedLocation {
                     matches!(key.as_str(), "checksum" | "os_hash_algo" | "os_hash_value")
                 };
                 let data = value.as_object().and_then(string_map);
-                let data = data.ok_or(form("'validation_data' must be an object of strings"))?;
+                let data = data.ok_or(bad("'validation_data' must be an object of strings"))?;
                 if !data.keys().all(known)
                     || !data.contains_key("os_hash_algo")
                     || !data.contains_key("os_hash_value")
                 {
-                    return Err(form(
+                    return Err(bad(
                         "'validation_data' needs os_hash_algo and os_hash_value",
                     ));
                 }
@@ -200,20 +203,20 @@ impl LocationPatcher {
     pub(crate) async fn apply(
         &mut self,
         app: &ApiState,
-        namer: LocationAuthorizer<'_>,
+        authorizer: LocationAuthorizer<'_>,
         change: &LocationChange,
         data: &mut ImageData,
     ) -> Result<(), BadLocation> {
         if !app.config.api.show_multiple_locations {
             return Err(BadLocation::Hidden);
         }
-        let fit = match change {
+        let allowed = match change {
             LocationChange::Remove(_) => data.status == Status::Active,
             LocationChange::Add(..) | LocationChange::Replace(_) => {
                 matches!(data.status, Status::Active | Status::Queued)
             }
         };
-        if !fit {
+        if !allowed {
             let (what, status) = (change.verb(), data.status);
             return Err(BadLocation::Status { what, status });
         }
@@ -236,7 +239,7 @@ impl LocationPatcher {
             }
             LocationChange::Add(at, wanted) => {
                 apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
-                let location = self.validate_new(app, namer, wanted, data).await?;
+                let location = self.validate_new(app, authorizer, wanted, data).await?;
                 let end = data.locations.len();
                 data.locations
                     .insert(at.map_or(end, |at| at.min(end)), location);
@@ -245,7 +248,7 @@ impl LocationPatcher {
                 apply_validation_data(data, wanted, algorithm)?;
                 if data.locations.is_empty() {
                     for wanted in wanted {
-                        let location = self.validate_new(app, namer, wanted, data).await?;
+                        let location = self.validate_new(app, authorizer, wanted, data).await?;
                         data.locations.push(location);
                     }
                 } else {
@@ -261,11 +264,11 @@ impl LocationPatcher {
     async fn validate_new(
         &mut self,
         app: &ApiState,
-        namer: LocationAuthorizer<'_>,
+        authorizer: LocationAuthorizer<'_>,
         wanted: &RequestedLocation,
         data: &mut ImageData,
     ) -> Result<Location, BadLocation> {
-        let found = namer.find_store(app, &wanted.url, wanted.metadata.get("store"));
+        let found = authorizer.find_store(app, &wanted.url, wanted.metadata.get("store"));
         let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate);
@@ -273,12 +276,12 @@ impl LocationPatcher {
         let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
         // Allow only one location per writable store. Different URLs can name the same object, and removing either
         // would delete it.
-        let is_there = Location::any_in(&data.locations, &store.name);
-        if is_there && store.store.capabilities().writable {
+        let is_in_store = Location::any_in(&data.locations, &store.name);
+        if is_in_store && store.store.capabilities().writable {
             return Err(BadLocation::Duplicate);
         }
         let view = app.registry.read_local();
-        let is_taken = references::is_taken(&view, store, url, namer.image_id()).await;
+        let is_taken = references::is_taken(&view, store, url, authorizer.image_id()).await;
         drop(view);
         if is_taken.map_err(|_| BadLocation::Invalid)? {
             return Err(BadLocation::InUse);
@@ -294,13 +297,10 @@ impl LocationPatcher {
             return Err(BadLocation::Invalid);
         }
         data.size = Some(size);
-        let mut metadata = wanted.metadata.clone();
-        metadata.insert("store".to_owned(), store.name.clone());
-        metadata.retain(|key, _| !is_internal(key));
         Ok(Location {
             url: url.clone(),
             store: store.name.clone(),
-            metadata,
+            metadata: wanted.metadata_in(&store.name),
         })
     }
 }
@@ -319,13 +319,11 @@ fn replace_metadata(
         return Err(BadLocation::UrlsDiffer);
     }
     let mut left = Vec::from_iter(before);
-    let restate = |wanted: &RequestedLocation| {
-        let is_it =
+    let replace = |wanted: &RequestedLocation| {
+        let has_url =
             |at: &&Location| at.url == wanted.url || without_credentials(&at.url) == wanted.url;
-        let location = left.swap_remove(left.iter().position(is_it)?);
-        let mut metadata = wanted.metadata.clone();
-        metadata.insert("store".to_owned(), location.store.clone());
-        metadata.retain(|key, _| !is_internal(key));
+        let location = left.swap_remove(left.iter().position(has_url)?);
+        let mut metadata = wanted.metadata_in(&location.store);
         let own = location.metadata.clone().into_iter();
         metadata.extend(own.filter(|(key, _)| is_internal(key)));
         Some(Location {
@@ -333,7 +331,7 @@ fn replace_metadata(
             ..location.clone()
         })
     };
-    let all: Option<_> = wanted.iter().map(restate).collect();
+    let all: Option<_> = wanted.iter().map(replace).collect();
     all.ok_or(BadLocation::UrlsDiffer)
 }
 
@@ -347,10 +345,10 @@ fn apply_validation_data(
     let bad = |text: String| Err(BadLocation::Validation(text));
     let mut new = BTreeMap::new();
     for (key, value) in wanted.iter().flat_map(|wanted| &wanted.validation) {
-        if new.get(key).is_some_and(|other| *other != value) {
+        if new.get(key.as_str()).is_some_and(|other| *other != value) {
             return bad(format!("Conflicting values for {key}"));
         }
-        new.insert(key, value);
+        new.insert(key.as_str(), value);
     }
     let current = |data: &ImageData, key: &str| match key {
         "checksum" => data.checksum.clone(),
@@ -371,14 +369,12 @@ fn apply_validation_data(
     if data.status != Status::Queued {
         return bad("New hashes may only be provided when image status is 'queued'".to_owned());
     }
-    let named = new
-        .get(&"os_hash_algo".to_owned())
-        .map(|name| name.as_str());
+    let named = new.get("os_hash_algo").map(|name| name.as_str());
     if named != Some(algorithm.as_str()) {
         return bad(format!("os_hash_algo must be {}", algorithm.as_str()));
     }
     for (key, digits) in [("checksum", 32), ("os_hash_value", algorithm.hex_digits())] {
-        let Some(value) = new.get(&key.to_owned()) else {
+        let Some(value) = new.get(key) else {
             continue;
         };
         if value.len() != digits || !value.bytes().all(|byte| byte.is_ascii_hexdigit()) {

@@ -1,6 +1,6 @@
 //! Handlers for `/v2/images/{id}/locations` and `DELETE /v2/stores/{store}/{id}`.
 
-use axum::{body::Body, response::Response};
+use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::Context;
 use glimpse_data::{
     manifests::external,
@@ -9,18 +9,18 @@ use glimpse_data::{
 use glimpse_http::{error::ApiError, outbound::without_credentials};
 use glimpse_protocol::{attribute, hashes::Algorithm};
 use glimpse_registry::{
-    Error as RegistryError,
+    Error::Rejected,
     command::ImageData,
     image::Location,
     outcome::Rejection,
     status::Status,
     task::{Source, TaskKind},
 };
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    authorize,
+    ApiResult, authorize,
     images::{
         self,
         image_view::{self, write_separated},
@@ -34,39 +34,30 @@ use crate::{
 };
 
 /// `GET /v2/images/{id}/locations`
-pub(crate) async fn list(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
-    let image = authorize::find_current(app, context, id).await?;
-    authorize::check(&app.policy, "fetch_image_location", context, &image)?;
+pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+    let image = authorize::find_allowed(app, context, id, "fetch_image_location").await?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::sort_by_weight(app, image.locations.clone());
+    let visible = locations.iter().filter(|_| !withheld);
     let mut out = Vec::with_capacity(256);
     out.push(b'[');
-    write_separated(
-        &mut out,
-        locations.iter().filter(|_| !withheld),
-        image_view::write_location,
-    );
+    write_separated(&mut out, visible, image_view::write_location);
     out.push(b']');
     responses::budgeted_json(app.memory.reservation(), out)
 }
 
-/// `POST /v2/images/{id}/locations`: creates a task that adds the location (see `jobs/locate.rs`).
+/// `POST /v2/images/{id}/locations`: creates a task that adds the location.
 pub(crate) async fn add(
     app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let headers = request.headers().clone();
-    let (Value::Object(members), _room) = body::json(request, app).await? else {
+    let (Value::Object(members), _reserved) = body::json(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
-    let AddLocationRequest { url, hash } =
-        AddLocationRequest::parse(&members).map_err(ApiError::bad_request)?;
+    let (url, hash) = parse_location(&members).map_err(ApiError::bad_request)?;
     let image = authorize::find_current(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
@@ -75,9 +66,9 @@ pub(crate) async fn add(
         )));
     }
     authorize::check(&app.policy, "add_image_location", context, &image)?;
-    let namer = LocationAuthorizer::new(context, &image);
-    let found = namer.find_store(app, &url, None);
-    if !namer.is_service() && found.is_none() {
+    let authorizer = LocationAuthorizer::new(context, &image);
+    let found = authorizer.find_store(app, url, None);
+    if !authorizer.is_service() && found.is_none() {
         return Err(ApiError::forbidden(
             "http store must be enabled to use location API by normal user.",
         ));
@@ -103,38 +94,29 @@ pub(crate) async fn add(
         metadata: [("store".to_owned(), store.name.clone())].into(),
         store: store.name.clone(),
     };
-    let making = import::ImportTaskSpec {
+    let spec = import::ImportTaskSpec {
         kind: TaskKind::LocationImport,
         input,
         source: Source::Location { location, hash },
         stores: Vec::new(),
         must_succeed: true,
     };
-    import::create_task(app, context, &image, making, &headers).await?;
-    Ok(import::accepted())
+    import::create_task(app, context, &image, spec, &headers).await?;
+    Ok(StatusCode::ACCEPTED.into_response())
 }
 
-/// A location to add.
-struct AddLocationRequest {
-    url: String,
-    /// The expected hash, as algorithm name and hex digest.
-    hash: Option<(String, String)>,
-}
+/// An expected hash, as algorithm name and hex digest.
+type ExpectedHash = (String, String);
 
-impl AddLocationRequest {
-    /// Parses and validates the request body.
-    fn parse(members: &Map<String, Value>) -> Result<Self, String> {
-        let url = members.get("url").and_then(Value::as_str);
-        let url = url.ok_or("A location needs a 'url', a string.")?;
-        Ok(Self {
-            url: url.to_owned(),
-            hash: parse_validation_data(members)?,
-        })
-    }
+/// Parses the URL and the expected hash of a location to add.
+fn parse_location(members: &Map<String, Value>) -> Result<(&str, Option<ExpectedHash>), String> {
+    let url = members.get("url").and_then(Value::as_str);
+    let url = url.ok_or("A location needs a 'url', a string.")?;
+    Ok((url, parse_validation_data(members)?))
 }
 
 /// Parses `validation_data`, which must have both `os_hash_algo` and `os_hash_value` or neither.
-fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<(String, String)>, String> {
+fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<ExpectedHash>, String> {
     let data = match members.get("validation_data") {
         None => return Ok(None),
         Some(Value::Object(data)) => data,
@@ -176,15 +158,14 @@ pub(crate) async fn remove_from_store(
     store: &str,
     id: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     if app.stores.get(store).is_none() {
         return Err(ApiError::conflict(format!(
             "The selected store {store} is not available on this node."
         )));
     }
     for _ in 0..images::MAX_ATTEMPTS {
-        let image = authorize::find_current(app, context, id).await?;
-        authorize::check(&app.policy, "get_image_location", context, &image)?;
+        let image = authorize::find_allowed(app, context, id, "get_image_location").await?;
         authorize::check(&app.policy, "delete_image_location", context, &image)?;
         precondition::guarded_registry(&app.registry, headers, &image)?;
         if image.status != Status::Active {
@@ -192,17 +173,13 @@ pub(crate) async fn remove_from_store(
                 "It's not allowed to remove image data from store if image status is not 'active'",
             ));
         }
-        let found = image
-            .locations
-            .iter()
-            .position(|location| location.store == store);
         if image.locations.len() <= 1 {
             return Err(ApiError::forbidden(
                 "Cannot delete image data from the only store containing it. Consider deleting the \
                  image instead.",
             ));
         }
-        let Some(position) = found else {
+        let Some(position) = image.locations.iter().position(|at| at.store == store) else {
             return Err(ApiError::not_found(format!(
                 "Image {id} is not stored in store {store}."
             )));
@@ -218,10 +195,8 @@ pub(crate) async fn remove_from_store(
                 app.data.reaper_wake.send_replace(());
                 return Ok(responses::no_content());
             }
-            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
-            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
-                return Err(ApiError::no_image(id));
-            }
+            Err(Rejected(Rejection::VersionConflict { .. })) => {}
+            Err(Rejected(Rejection::ImageNotFound)) => return Err(ApiError::no_image(id)),
             Err(error) => return Err(error.into()),
         }
     }
@@ -236,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_location_has_a_url_and_both_hash_fields_or_none() {
-        let check = |body: Value| AddLocationRequest::parse(body.as_object().unwrap()).is_ok();
+        let check = |body: Value| parse_location(body.as_object().unwrap()).is_ok();
         let md5 = "d41d8cd98f00b204e9800998ecf8427e";
         assert!(check(json!({"url": "http://x/y"})));
         assert!(check(json!({"url": "x", "validation_data": {}})));

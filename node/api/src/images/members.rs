@@ -8,7 +8,8 @@ use glimpse_host::timestamp;
 use glimpse_http::error::ApiError;
 use glimpse_protocol::attribute;
 use glimpse_registry::{
-    Error as RegistryError, View,
+    Error::Rejected,
+    View,
     image::{Image, Member, MemberStatus, Visibility},
     outcome::Rejection,
 };
@@ -16,7 +17,7 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::Value;
 
 use crate::{
-    authorize,
+    ApiResult, authorize,
     images::image_view::{write_separated, write_string},
     request::{body, precondition},
     responses,
@@ -27,11 +28,7 @@ use crate::{
 const MAX_MEMBER_LENGTH: usize = 255;
 
 /// `GET .../members`
-pub(crate) async fn list(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
+pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
     check_shared(app, context, &image)?;
@@ -53,15 +50,10 @@ pub(crate) async fn create(
     context: &Context,
     id: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let headers = request.headers().clone();
-    let member = read_string_field(
-        app,
-        request,
-        "member",
-        "Expected a member in the form: {\"member\": \"project_id\"}",
-    )
-    .await?;
+    let expected = "Expected a member in the form: {\"member\": \"project_id\"}";
+    let member = read_string_field(app, request, "member", expected).await?;
     if member.is_empty() {
         return Err(ApiError::bad_request("Member can't be empty"));
     }
@@ -79,10 +71,10 @@ pub(crate) async fn create(
         .add_member(image.id, member.clone(), quota)
         .await;
     match added {
-        Err(RegistryError::Rejected(Rejection::MemberExists)) => Err(ApiError::conflict(format!(
+        Err(Rejected(Rejection::MemberExists)) => Err(ApiError::conflict(format!(
             "Member {member} is duplicated for image {id}"
         ))),
-        Err(RegistryError::Rejected(Rejection::CountQuota {
+        Err(Rejected(Rejection::CountQuota {
             attempted, limit, ..
         })) => Err(ApiError::too_large(format!(
             "Image member limit exceeded for image {id}: attempted: {attempted}, maximum: {limit}."
@@ -92,12 +84,7 @@ pub(crate) async fn create(
 }
 
 /// `GET .../members/{member}`. A denial is reported as 404 rather than 403.
-pub(crate) async fn show(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-    member: &str,
-) -> Result<Response, ApiError> {
+pub(crate) async fn show(app: &ApiState, context: &Context, id: &str, member: &str) -> ApiResult {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
     check_shared(app, context, &image)
@@ -116,15 +103,10 @@ pub(crate) async fn update(
     id: &str,
     member: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let headers = request.headers().clone();
-    let status = read_string_field(
-        app,
-        request,
-        "status",
-        "Expected a status in the form: {\"status\": \"status\"}",
-    )
-    .await?;
+    let expected = "Expected a status in the form: {\"status\": \"status\"}";
+    let status = read_string_field(app, request, "status", expected).await?;
     let image = find_with_member(app, context, id, member).await?;
     authorize::check_member(&app.policy, "modify_member", context, &image, member)?;
     let status = MemberStatus::parse(&status).ok_or_else(|| {
@@ -145,7 +127,7 @@ pub(crate) async fn delete(
     id: &str,
     member: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let image = find_with_member(app, context, id, member).await?;
     authorize::check_member(&app.policy, "delete_member", context, &image, member)?;
     precondition::guarded_registry(&app.registry, headers, &image)?
@@ -160,7 +142,7 @@ async fn find_with_member(
     context: &Context,
     id: &str,
     member: &str,
-) -> Result<Arc<Image>, ApiError> {
+) -> ApiResult<Arc<Image>> {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
     check_shared(app, context, &image)?;
@@ -176,7 +158,7 @@ fn look_up(
     view: &View,
     image: &Image,
     member: &str,
-) -> Result<Member, ApiError> {
+) -> ApiResult<Member> {
     let found = if may_see_member(app, context, image, member) {
         view.member(image.id, member)?
     } else {
@@ -202,7 +184,7 @@ fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str
 
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
-fn check_shared(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
+fn check_shared(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
     authorize::check(&app.policy, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
@@ -217,7 +199,7 @@ async fn read_string_field(
     request: Request<Body>,
     name: &str,
     expected: &str,
-) -> Result<String, ApiError> {
+) -> ApiResult<String> {
     let (Value::Object(mut members), _) = body::json(request, app).await? else {
         return Err(ApiError::bad_request(expected));
     };

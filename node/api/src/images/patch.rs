@@ -147,16 +147,12 @@ fn parse_operation(
                 Some(_) => "",
                 None => return Err(malformed("Unable to find 'op' in the operation.")),
             };
-            let kind = OPERATIONS
-                .iter()
-                .find(|(known, _)| *known == name)
-                .ok_or_else(|| {
-                    malformed(format!(
-                        "Invalid operation: `{name:.32}`. It must be one of the following: \
-                         add, remove, replace."
-                    ))
-                })?
-                .1;
+            let Some(&(_, kind)) = OPERATIONS.iter().find(|(known, _)| *known == name) else {
+                return Err(malformed(format!(
+                    "Invalid operation: `{name:.32}`. It must be one of the following: \
+                     add, remove, replace."
+                )));
+            };
             let pointer = members
                 .get("path")
                 .ok_or_else(|| malformed("Unable to find 'path' in the operation."))?;
@@ -224,39 +220,23 @@ fn parse_operation(
 
 /// Splits a JSON pointer into unescaped tokens. Whitespace around a token is trimmed, and empty tokens are rejected.
 fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
+    let invalid = |problem: &str| Err(malformed(format!("Pointer `{pointer:.64}` {problem}.")));
     let Some(path) = pointer.strip_prefix('/') else {
-        return Err(malformed(format!(
-            "Pointer `{pointer:.64}` does not start with \"/\"."
-        )));
+        return invalid("does not start with \"/\"");
     };
-    path.split('/')
-        .map(|token| {
-            let token = token.trim();
-            if token.is_empty() {
-                return Err(malformed(format!(
-                    "Pointer `{pointer:.64}` contains an empty token."
-                )));
-            }
-            let mut plain = String::with_capacity(token.len());
-            let mut characters = token.chars();
-            while let Some(character) = characters.next() {
-                plain.push(match character {
-                    '~' => match characters.next() {
-                        Some('0') => '~',
-                        Some('1') => '/',
-                        _ => {
-                            return Err(malformed(format!(
-                                "Pointer `{pointer:.64}` contains \"~\" not part of a \
-                                 recognized escape sequence."
-                            )));
-                        }
-                    },
-                    other => other,
-                });
-            }
-            Ok(plain)
-        })
-        .collect()
+    let mut tokens = Vec::new();
+    for token in path.split('/').map(str::trim) {
+        if token.is_empty() {
+            return invalid("contains an empty token");
+        }
+        let mut escapes = token.split('~').skip(1);
+        if !escapes.all(|rest| rest.starts_with(['0', '1'])) {
+            return invalid("contains \"~\" not part of a recognized escape sequence");
+        }
+        // In this order, `~01` becomes `~1` and not `/` (RFC 6901 4).
+        tokens.push(token.replace("~1", "/").replace("~0", "~"));
+    }
+    Ok(tokens)
 }
 
 /// Applies one operation to the attributes of an image whose status is `status`.
@@ -281,8 +261,7 @@ pub(crate) fn apply(
             attributes.properties.remove(name);
             Ok(())
         }
-        // Not reached, because `attribute::kind` above rejects `locations`. The `placement` module applies these
-        // changes.
+        // Not reached, because `attribute::kind` above rejects `locations`. `location_patch` applies these changes.
         Change::Locations(_) => Ok(()),
         Change::Add { value, .. } | Change::Replace { value, .. } => {
             let format = match name {
@@ -305,7 +284,7 @@ impl From<BadPatch> for ApiError {
             BadPatch::MediaType => Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, bad.to_string())
                 .with_header(
                     HeaderName::from_static("accept-patch"),
-                    HeaderValue::from_static(crate::images::patch::ACCEPT_PATCH),
+                    HeaderValue::from_static(ACCEPT_PATCH),
                 ),
             BadPatch::Malformed(_) => Self::bad_request(bad.to_string()),
             BadPatch::Location(bad) => bad.into(),

@@ -5,7 +5,7 @@ use glimpse_auth::{
     Context,
     policy::{Policy, protection::Action},
 };
-use glimpse_protocol::attribute::AttributeError;
+use glimpse_protocol::attribute::{self, AttributeError, AttributeKind};
 use glimpse_registry::{image::Attributes, query::Filter};
 
 use crate::images::patch::Change;
@@ -39,23 +39,20 @@ pub(crate) fn check_change(
 ) -> Result<(), AttributeError> {
     let name = change.name();
     // Protections apply only to custom properties, never to base attributes.
-    if !policy.rules().protects()
-        || glimpse_protocol::attribute::kind(name)
-            != Ok(glimpse_protocol::attribute::AttributeKind::Custom)
-    {
+    if !policy.rules().protects() || attribute::kind(name) != Ok(AttributeKind::Custom) {
         return Ok(());
     }
     let may = |action| policy.may(action, name, context);
-    let there = attributes.properties.contains_key(name);
+    let exists = attributes.properties.contains_key(name);
     let allowed = match change {
-        Change::Remove { .. } | Change::Replace { .. } if there && !may(Action::Read) => {
+        Change::Remove { .. } | Change::Replace { .. } if exists && !may(Action::Read) => {
             return Err(AttributeError::Absent(name.to_owned()));
         }
         // A missing property is reported when the change is applied.
-        Change::Remove { .. } | Change::Replace { .. } if !there => true,
+        Change::Remove { .. } | Change::Replace { .. } if !exists => true,
         Change::Remove { .. } => may(Action::Delete),
         Change::Replace { .. } => may(Action::Update),
-        Change::Add { .. } => policy.may_write(name, there, context),
+        Change::Add { .. } => policy.may_write(name, exists, context),
         Change::Locations(_) => true,
     };
     match allowed {

@@ -1,17 +1,14 @@
 //! Forwards requests for images that were staged by a Glance worker. The staged data is on that worker's local disk, so
 //! import and delete requests are proxied to it with the caller's credentials, as another Glance worker would do.
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::keystone::transport::{Transport, TransportSettings};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{image::Image, status::Status, task::STAGE_HOST};
 use http::{HeaderMap, Method, StatusCode, header};
 use serde_json::Value;
 
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 /// The `Via` value that detects forwarding loops, which occur if a worker recorded the load balancer's URL as its own.
 const VIA: &str = "1.1 glimpse-stage";
@@ -26,14 +23,15 @@ pub(crate) fn find_stage_host<'i>(
     image: &'i Image,
     headers: &HeaderMap,
 ) -> Option<&'i str> {
-    let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
-    if !app.config.registry.is_database() || image.status != Status::Uploading || is_ours {
+    let import = image.import.as_ref();
+    let is_staged_here = import.is_some_and(|import| import.staged.is_some());
+    if !app.config.registry.is_database() || image.status != Status::Uploading || is_staged_here {
         return None;
     }
     let mut via = headers.get_all(header::VIA).iter();
-    let has_come_back = via.any(|via| via.to_str().is_ok_and(|via| via.contains(VIA)));
+    let is_loop = via.any(|via| via.to_str().is_ok_and(|via| via.contains(VIA)));
     let host = image.attributes.properties.get(STAGE_HOST)?.as_deref();
-    host.filter(|host| !has_come_back && !host.is_empty())
+    host.filter(|host| !is_loop && !host.is_empty())
 }
 
 /// Forwards a request for `/v2/images/{id}{rest}` to the worker and returns its status.
@@ -47,37 +45,37 @@ pub(crate) async fn forward_request(
     (method, rest): (Method, &str),
     headers: &HeaderMap,
     body: Option<&Value>,
-) -> Result<Response, ApiError> {
-    let away = |cause: String| ApiError {
+) -> ApiResult {
+    let unavailable = |cause: String| ApiError {
         cause,
         ..ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable")
     };
-    let bounds = &app.config.outbound;
-    let reach = TransportSettings {
+    let limits = &app.config.outbound;
+    let settings = TransportSettings {
         section: "outbound",
         base: host.trim_end_matches('/').to_owned(),
         plain: host.starts_with("http://"),
         cafile: None,
         identity: None,
         insecure: false,
-        connect_timeout: bounds.connect_timeout,
+        connect_timeout: limits.connect_timeout,
         retries: 0,
         concurrent_calls: 1,
         max_response_bytes: app.config.limits.json_body_bytes,
     };
-    let transport = Transport::new(reach).map_err(|cause| away(cause.to_string()))?;
-    let believes_headers = app.auth.tokens().is_none();
-    let passed = headers.iter().filter(|(name, _)| {
+    let transport = Transport::new(settings).map_err(|cause| unavailable(cause.to_string()))?;
+    let trusts_headers = app.auth.tokens().is_none();
+    let forwarded = headers.iter().filter(|(name, _)| {
         FORWARDED_HEADERS.contains(&name.as_str())
-            || (believes_headers && name.as_str().starts_with("x-"))
+            || (trusts_headers && name.as_str().starts_with("x-"))
     });
-    let passed: HeaderMap = passed
+    let forwarded: HeaderMap = forwarded
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
     let make = || {
         let request = transport.request(method.clone(), &format!("/v2/images/{}{rest}", image.id));
-        let request = request.headers(passed.clone()).header(header::VIA, VIA);
-        let request = request.timeout(bounds.connect_timeout + bounds.idle_timeout);
+        let request = request.headers(forwarded.clone()).header(header::VIA, VIA);
+        let request = request.timeout(limits.connect_timeout + limits.idle_timeout);
         match body {
             Some(body) => request
                 .header(header::CONTENT_TYPE, "application/json")
@@ -88,13 +86,13 @@ pub(crate) async fn forward_request(
     let status = transport
         .call(make)
         .await
-        .map_err(|cause| away(cause.to_string()))?
+        .map_err(|cause| unavailable(cause.to_string()))?
         .status;
     match status.is_success() {
         true => Ok((status, Body::empty()).into_response()),
         false if status.as_u16() >= 400 => {
             Err(ApiError::new(status, "The stage host has refused it"))
         }
-        false => Err(away(format!("it answers {status}"))),
+        false => Err(unavailable(format!("it answers {status}"))),
     }
 }

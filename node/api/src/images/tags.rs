@@ -1,13 +1,12 @@
 //! Handlers for `/v2/images/{id}/tags/{tag}`.
 
-use axum::response::Response;
 use glimpse_auth::Context;
 use glimpse_http::error::ApiError;
 use glimpse_protocol::attribute;
-use glimpse_registry::{Error as RegistryError, Registry, image::ImageId, outcome::Rejection};
+use glimpse_registry::{Error::Rejected, outcome::Rejection};
 use http::HeaderMap;
 
-use crate::{authorize, request::precondition, responses, state::ApiState};
+use crate::{ApiResult, authorize, request::precondition, responses, state::ApiState};
 
 /// `PUT`: adds the tag. Also returns 204 if the image already has it.
 pub(crate) async fn add(
@@ -16,12 +15,13 @@ pub(crate) async fn add(
     id: &str,
     tag: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     attribute::check_tag(tag)?;
-    let (image, registry) = check_modifiable(app, context, id, headers).await?;
+    let image = authorize::find_allowed(app, context, id, "modify_image").await?;
+    let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     let quota = app.config.limits.image_tag_quota;
-    match registry.add_tag(image, tag.to_owned(), quota).await {
-        Err(RegistryError::Rejected(Rejection::CountQuota {
+    match registry.add_tag(image.id, tag.to_owned(), quota).await {
+        Err(Rejected(Rejection::CountQuota {
             attempted, limit, ..
         })) => Err(ApiError::too_large(format!(
             "Image tag limit exceeded for image {id}: attempted: {attempted}, maximum: {limit}."
@@ -40,22 +40,9 @@ pub(crate) async fn remove(
     id: &str,
     tag: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
-    let (image, registry) = check_modifiable(app, context, id, headers).await?;
-    registry.remove_tag(image, tag.to_owned()).await?;
-    Ok(responses::no_content())
-}
-
-/// Checks that the caller may modify the image. Returns its ID and a registry handle that enforces the request's
-/// `If-Match`.
-async fn check_modifiable(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-    headers: &HeaderMap,
-) -> Result<(ImageId, Registry), ApiError> {
-    let image = authorize::find_current(app, context, id).await?;
-    authorize::check(&app.policy, "modify_image", context, &image)?;
+) -> ApiResult {
+    let image = authorize::find_allowed(app, context, id, "modify_image").await?;
     let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
-    Ok((image.id, registry))
+    registry.remove_tag(image.id, tag.to_owned()).await?;
+    Ok(responses::no_content())
 }

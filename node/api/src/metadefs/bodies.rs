@@ -4,12 +4,13 @@ use std::sync::LazyLock;
 
 use axum::body::Body;
 use glimpse_http::error::ApiError;
-use glimpse_protocol::attribute::{self, AttributeError};
+use glimpse_protocol::attribute;
 use glimpse_registry::metadef::{Kind, NamespaceAttributes, NewDefinition};
 use http::Request;
 use serde_json::{Map, Value};
 
 use crate::{
+    ApiResult,
     memory::MemoryReservation,
     request::body,
     schemas::{MetadefBodies, metadef_bodies, schema_check},
@@ -48,8 +49,8 @@ pub(super) async fn namespace(
     app: &ApiState,
     request: Request<Body>,
     project: Option<&str>,
-) -> Result<NewNamespace, ApiError> {
-    let (members, room) = read(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
+) -> ApiResult<NewNamespace> {
+    let (members, reserved) = read(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
     let mut children = members;
     let attributes = attributes(&mut children, project)?;
     let definitions = definitions(&mut children)?;
@@ -57,7 +58,7 @@ pub(super) async fn namespace(
         attributes,
         definitions,
         children,
-        _reservation: room,
+        _reservation: reserved,
     })
 }
 
@@ -69,14 +70,14 @@ pub(super) async fn definition(
     app: &ApiState,
     request: Request<Body>,
     kind: Kind,
-) -> Result<NewDefinition, ApiError> {
+) -> ApiResult<NewDefinition> {
     let (read_only, schema): (&[&str], _) = match kind {
         Kind::Object => (&READ_ONLY, &SCHEMAS.object),
         Kind::Property => (&READ_ONLY_TIMES, &SCHEMAS.property),
         Kind::Tag => (&READ_ONLY_TIMES, &SCHEMAS.tag),
         Kind::ResourceType => (&READ_ONLY_TIMES, &SCHEMAS.resource_type),
     };
-    let (members, _room) = read(app, request, read_only, schema).await?;
+    let (members, _reserved) = read(app, request, read_only, schema).await?;
     to_definition(kind, members)
 }
 
@@ -84,19 +85,16 @@ pub(super) async fn definition(
 ///
 /// # Errors
 /// 400 if the body does not match the schema, 403 if it sets a read-only field.
-pub(super) async fn tags(
-    app: &ApiState,
-    request: Request<Body>,
-) -> Result<Vec<NewDefinition>, ApiError> {
-    let (members, _room) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
-    parse_each(members.get("tags"), |tag| to_definition(Kind::Tag, tag)).collect()
+pub(super) async fn tags(app: &ApiState, request: Request<Body>) -> ApiResult<Vec<NewDefinition>> {
+    let (members, _reserved) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
+    to_definitions(Kind::Tag, members.get("tags"))
 }
 
 /// Builds a tag definition from a name.
 ///
 /// # Errors
 /// 400 if the name is invalid.
-pub(super) fn tag(name: &str) -> Result<NewDefinition, ApiError> {
+pub(super) fn tag(name: &str) -> ApiResult<NewDefinition> {
     check_name(name)?;
     Ok(NewDefinition {
         kind: Kind::Tag,
@@ -110,8 +108,8 @@ async fn read(
     request: Request<Body>,
     read_only: &[&str],
     schema: &Value,
-) -> Result<(Map<String, Value>, MemoryReservation), ApiError> {
-    let (value, room) = body::json(request, app).await?;
+) -> ApiResult<(Map<String, Value>, MemoryReservation)> {
+    let (value, reserved) = body::json(request, app).await?;
     if let Some(name) = read_only.iter().find(|name| value.get(**name).is_some()) {
         return Err(ApiError::forbidden(format!(
             "Attribute '{name}' is read-only."
@@ -121,14 +119,14 @@ async fn read(
     let Value::Object(members) = value else {
         return Err(ApiError::bad_request("The body must be a JSON object."));
     };
-    Ok((members, room))
+    Ok((members, reserved))
 }
 
 /// Removes the namespace's own attributes from the JSON object and returns them.
 fn attributes(
     members: &mut Map<String, Value>,
     project: Option<&str>,
-) -> Result<NamespaceAttributes, ApiError> {
+) -> ApiResult<NamespaceAttributes> {
     let mut text = |name: &str| match members.remove(name) {
         Some(Value::String(text)) => attribute::reject_4_byte_chars(&text).map(|()| Some(text)),
         _ => Ok(None),
@@ -146,7 +144,7 @@ fn attributes(
 }
 
 /// Returns the definitions nested in a namespace body, in creation order.
-fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, ApiError> {
+fn definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDefinition>> {
     let mut found = Vec::new();
     for (key, kind) in [
         ("resource_type_associations", Kind::ResourceType),
@@ -160,9 +158,7 @@ fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, A
                 item.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
             }
         }
-        for new in parse_each(members.get(key), |item| to_definition(kind, item)) {
-            found.push(new?);
-        }
+        found.extend(to_definitions(kind, members.get(key))?);
     }
     if let Some(Value::Object(properties)) = members.get("properties") {
         for (name, definition) in properties {
@@ -182,17 +178,15 @@ fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, A
     Ok(found)
 }
 
-fn parse_each<T>(
-    list: Option<&Value>,
-    read: impl Fn(Map<String, Value>) -> T,
-) -> impl Iterator<Item = T> {
+fn to_definitions(kind: Kind, list: Option<&Value>) -> ApiResult<Vec<NewDefinition>> {
     let items = list.and_then(Value::as_array).into_iter().flatten();
-    items.filter_map(move |item| item.as_object().cloned().map(&read))
+    let items = items.filter_map(Value::as_object).cloned();
+    items.map(|item| to_definition(kind, item)).collect()
 }
 
 /// Converts a validated body into a definition. The name is stored separately from the body. A property also keeps it
 /// in the body, because lists show it there.
-fn to_definition(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiError> {
+fn to_definition(kind: Kind, mut body: Map<String, Value>) -> ApiResult<NewDefinition> {
     let name = match kind {
         Kind::Property => body.get("name").cloned(),
         Kind::ResourceType | Kind::Object | Kind::Tag => body.remove("name"),
@@ -212,10 +206,9 @@ fn to_definition(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefiniti
 }
 
 /// Validates a name. Empty names and names with a slash are rejected, because no URL path could address them.
-fn check_name(name: &str) -> Result<(), ApiError> {
-    attribute::reject_4_byte_chars(name).map_err(|_: AttributeError| {
-        ApiError::bad_request("Name can't contain 4 byte unicode characters.")
-    })?;
+fn check_name(name: &str) -> ApiResult<()> {
+    attribute::reject_4_byte_chars(name)
+        .map_err(|_| ApiError::bad_request("Name can't contain 4 byte unicode characters."))?;
     if name.is_empty() || name.contains('/') {
         return Err(ApiError::bad_request(
             "A name must not be empty and must not contain '/'.",

@@ -1,22 +1,29 @@
 //! Handlers for the contents of a namespace: objects, properties, tags and resource type associations.
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query;
 use glimpse_registry::{
     Error as RegistryError,
-    metadef::{Definition, Kind, MetadefCommand, Namespace},
+    Error::Rejected,
+    View,
+    metadef::{Definition, Kind, MetadefCommand, Namespace, NewDefinition},
     outcome::Rejection,
 };
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Value, json};
 
 use super::{
-    bodies, check, created, expected_version, find, json_response, list::Listing,
-    map_registry_error, metadef_limits, parse_bool_header, record_response, render, with_etag,
+    bodies, check, expected_version, find, list::Listing, map_registry_error, metadef_limits,
+    record_response, render,
 };
-use crate::{responses, state::ApiState};
+use crate::{
+    ApiResult,
+    request::{forwarded::header_text, precondition::with_etag},
+    responses::{self, budgeted_value, with_status},
+    state::ApiState,
+};
 
 /// The name used in error messages and the policy rules for one kind of definition.
 struct KindRules {
@@ -66,54 +73,235 @@ const fn kind_rules(kind: Kind) -> KindRules {
     }
 }
 
-/// `GET .../{part}`
-pub(super) async fn list(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
+/// The definitions of one kind in the namespace that a request names.
+pub(super) struct Definitions<'a> {
+    app: &'a ApiState,
+    context: &'a Context,
+    namespace: &'a str,
     kind: Kind,
-    query: &str,
-) -> Result<Response, ApiError> {
-    let listing = match kind {
-        Kind::Tag => Some(Listing::for_tags(query)?),
-        Kind::Object => {
+}
+
+impl<'a> Definitions<'a> {
+    pub(super) fn new(
+        app: &'a ApiState,
+        context: &'a Context,
+        namespace: &'a str,
+        kind: Kind,
+    ) -> Self {
+        Self {
+            app,
+            context,
+            namespace,
+            kind,
+        }
+    }
+
+    /// `GET .../{part}`
+    pub(super) async fn list(&self, query: &str) -> ApiResult {
+        let (kind, rules) = (self.kind, kind_rules(self.kind));
+        let listing = match kind {
+            Kind::Tag => Some(Listing::for_tags(query)?),
             // The query is validated but otherwise ignored: all objects are returned.
-            if Listing::for_tags(query)?.limit == 0 {
+            Kind::Object if Listing::for_tags(query)?.limit == 0 => {
                 return Err(list_query::BadQuery::Limit("positive").into());
             }
-            None
-        }
-        Kind::Property | Kind::ResourceType => None,
-    };
-    let (view, namespace) = find(app, context, name).await?;
-    check(app, kind_rules(kind).list, context, &namespace)?;
-    let mut found = view.definitions(namespace.id, kind)?;
-    if let Some(listing) = listing {
-        let marker = match &listing.marker {
-            Some(marker) => Some(
-                view.definition(namespace.id, kind, marker)?
-                    .ok_or_else(|| not_found(kind, marker))?,
-            ),
-            None => None,
+            Kind::Object | Kind::Property | Kind::ResourceType => None,
         };
-        listing.page(&mut found, marker.as_ref());
+        let (view, namespace) = self.find_allowed(rules.list).await?;
+        let mut found = view.definitions(namespace.id, kind)?;
+        if let Some(listing) = listing {
+            let marker = listing.marker.as_deref();
+            let marker = marker.map(|name| find_definition(&view, &namespace, kind, name));
+            listing.page(&mut found, marker.transpose()?.as_ref());
+        }
+        // Only these two lists are also filtered by a per-item rule. All items have the same policy target, so one
+        // check is enough.
+        let hides = matches!(kind, Kind::Object | Kind::ResourceType);
+        if hides && check(self.app, rules.get, self.context, &namespace).is_err() {
+            found.clear();
+        }
+        budgeted_value(self.app, &render_list(&namespace, kind, &found))
     }
-    // Only these two lists are also filtered by a per-item rule. All items have the same policy target, so one check
-    // is enough.
-    let hides = matches!(kind, Kind::Object | Kind::ResourceType);
-    if hides && check(app, kind_rules(kind).get, context, &namespace).is_err() {
-        found.clear();
+
+    /// `POST .../{part}` for every kind except tags.
+    pub(super) async fn add(&self, request: Request<Body>) -> ApiResult {
+        let definition = bodies::definition(self.app, request, self.kind).await?;
+        let (_, namespace) = self.find_allowed(kind_rules(self.kind).add).await?;
+        self.create(&namespace, "", definition).await
     }
-    json_response(app, &render_list(&namespace, kind, &found))
+
+    /// `POST .../tags/{tag}`
+    pub(super) async fn add_tag(&self, tag: &str) -> ApiResult {
+        let (_, namespace) = find(self.app, self.context, self.namespace).await?;
+        let definition = bodies::tag(tag)?;
+        check(self.app, "add_metadef_tag", self.context, &namespace)?;
+        self.create(&namespace, tag, definition).await
+    }
+
+    /// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty
+    /// list changes nothing.
+    pub(super) async fn add_tags(&self, request: Request<Body>) -> ApiResult {
+        let append = header_text(request.headers(), "x-openstack-append").is_some_and(is_true);
+        let definitions = bodies::tags(self.app, request).await?;
+        let (_, namespace) = self.find_allowed("add_metadef_tags").await?;
+        let names = definitions.iter().map(|tag| tag.name.as_str());
+        let shown = json!({"tags": render::tags(names)});
+        if !definitions.is_empty() {
+            let command = MetadefCommand::AddDefinitions {
+                id: namespace.id,
+                replace: (!append).then_some(Kind::Tag),
+                definitions,
+                bounds: metadef_limits(self.app),
+            };
+            let added = self.app.registry.change_metadefs(command).await;
+            added.map_err(|error| self.change_error(error, &namespace, ""))?;
+        }
+        let response = budgeted_value(self.app, &shown)?;
+        Ok(with_status(response, StatusCode::CREATED))
+    }
+
+    /// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
+    pub(super) async fn show(&self, item: &str, query: &str, headers: &HeaderMap) -> ApiResult {
+        let (app, kind) = (self.app, self.kind);
+        let query = list_query::decode(query)?;
+        let resource_type = query.iter().rev().find(|(name, value)| {
+            kind == Kind::Property && name == "resource_type" && !value.is_empty()
+        });
+        let (view, namespace) = self.find_allowed(kind_rules(kind).get).await?;
+        let mut wanted = item;
+        if let Some((_, name)) = resource_type {
+            check(app, "get_metadef_resource_type", self.context, &namespace)?;
+            let association = find_definition(&view, &namespace, Kind::ResourceType, name)?;
+            let prefix = render::prefix(&association).filter(|prefix| !prefix.is_empty());
+            let prefix = prefix.as_deref();
+            let unprefixed = prefix.and_then(|prefix| item.strip_prefix(prefix));
+            wanted = unprefixed.ok_or_else(|| {
+                ApiError::not_found(format!(
+                    "Property {item} does not start with the expected resource type association \
+                     prefix of '{}'.",
+                    prefix.unwrap_or("None")
+                ))
+            })?;
+        }
+        let found = find_definition(&view, &namespace, kind, wanted)?;
+        let shown = render_definition(&namespace, kind, &found);
+        record_response(app, headers, found.version, &shown)
+    }
+
+    /// `PUT .../{part}/{name}`
+    pub(super) async fn update(&self, item: &str, request: Request<Body>) -> ApiResult {
+        let headers = request.headers().clone();
+        let definition = bodies::definition(self.app, request, self.kind).await?;
+        let (view, namespace) = self.find_allowed(kind_rules(self.kind).modify).await?;
+        let found = find_definition(&view, &namespace, self.kind, item)?;
+        let command = MetadefCommand::UpdateDefinition {
+            id: namespace.id,
+            name: item.to_owned(),
+            expected: expected_version(&headers, found.version)?,
+            definition,
+            bounds: metadef_limits(self.app),
+        };
+        self.change(&namespace, item, command).await
+    }
+
+    /// `DELETE .../{part}/{name}`
+    pub(super) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
+        let (view, namespace) = self.find_allowed(kind_rules(self.kind).remove).await?;
+        let found = find_definition(&view, &namespace, self.kind, item)?;
+        let command = MetadefCommand::RemoveDefinition {
+            id: namespace.id,
+            kind: self.kind,
+            name: item.to_owned(),
+            expected: expected_version(headers, found.version)?,
+        };
+        let removed = self.app.registry.change_metadefs(command).await;
+        removed.map_err(|error| self.change_error(error, &namespace, item))?;
+        Ok(responses::no_content())
+    }
+
+    /// `DELETE .../{part}`
+    pub(super) async fn clear(&self) -> ApiResult {
+        let (_, namespace) = self.find_allowed("delete_metadef_namespace").await?;
+        let (id, kind) = (namespace.id, self.kind);
+        if kind == Kind::Tag {
+            check(self.app, "delete_metadef_tags", self.context, &namespace)?;
+        }
+        let command = MetadefCommand::ClearDefinitions { id, kind };
+        let cleared = self.app.registry.change_metadefs(command).await;
+        cleared.map_err(|error| map_registry_error(error, self.namespace))?;
+        Ok(responses::no_content())
+    }
+
+    /// Looks up the namespace and checks a policy rule against it.
+    async fn find_allowed(&self, rule: &str) -> ApiResult<(View, Namespace)> {
+        let (view, namespace) = find(self.app, self.context, self.namespace).await?;
+        check(self.app, rule, self.context, &namespace)?;
+        Ok((view, namespace))
+    }
+
+    async fn create(&self, namespace: &Namespace, item: &str, new: NewDefinition) -> ApiResult {
+        let command = MetadefCommand::AddDefinition {
+            id: namespace.id,
+            definition: new,
+            bounds: metadef_limits(self.app),
+        };
+        let response = self.change(namespace, item, command).await?;
+        Ok(with_status(response, StatusCode::CREATED))
+    }
+
+    /// Proposes a change to one definition and responds with the resulting definition.
+    async fn change(
+        &self,
+        namespace: &Namespace,
+        item: &str,
+        command: MetadefCommand,
+    ) -> ApiResult {
+        let changed = self.app.registry.change_definition(command).await;
+        let changed = changed.map_err(|error| self.change_error(error, namespace, item))?;
+        let shown = match self.kind == Kind::Object {
+            true => render::changed_object(namespace, &changed),
+            false => render_definition(namespace, self.kind, &changed),
+        };
+        let response = budgeted_value(self.app, &shown)?;
+        Ok(with_etag(response, changed.version))
+    }
+
+    fn change_error(&self, error: RegistryError, namespace: &Namespace, item: &str) -> ApiError {
+        let namespace = &namespace.attributes.name;
+        if let Rejected(Rejection::DefinitionNotFound) = error {
+            return not_found(self.kind, item);
+        }
+        if let Rejected(Rejection::DefinitionExists { name }) = error {
+            return ApiError::conflict(format!(
+                "A {} with name={name} already exists in namespace={namespace}.",
+                kind_rules(self.kind).label
+            ));
+        }
+        map_registry_error(error, namespace)
+    }
+}
+
+fn find_definition(
+    view: &View,
+    namespace: &Namespace,
+    kind: Kind,
+    name: &str,
+) -> ApiResult<Definition> {
+    let found = view.definition(namespace.id, kind, name)?;
+    found.ok_or_else(|| not_found(kind, name))
+}
+
+/// Parses a boolean header value the way Glance does.
+fn is_true(text: &str) -> bool {
+    let mut words = ["1", "t", "true", "on", "y", "yes"].into_iter();
+    words.any(|word| word.eq_ignore_ascii_case(text.trim()))
 }
 
 fn render_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
     match kind {
         Kind::Object => {
-            let objects = found.iter();
-            let objects: Value = objects
-                .map(|object| render::object(namespace, object, ""))
-                .collect();
+            let show = |object: &Definition| render::object(namespace, object, "");
+            let objects: Value = found.iter().map(show).collect();
             // Clients expect this link without a leading slash.
             json!({"objects": objects, "schema": "v2/schemas/metadefs/objects"})
         }
@@ -129,207 +317,6 @@ fn render_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value
     }
 }
 
-/// `POST .../{part}` for every kind except tags.
-pub(super) async fn add(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    kind: Kind,
-    request: Request<Body>,
-) -> Result<Response, ApiError> {
-    let definition = bodies::definition(app, request, kind).await?;
-    let (_, namespace) = find(app, context, name).await?;
-    check(app, kind_rules(kind).add, context, &namespace)?;
-    let command = MetadefCommand::AddDefinition {
-        id: namespace.id,
-        definition,
-        bounds: metadef_limits(app),
-    };
-    change(app, &namespace, kind, "", command)
-        .await
-        .map(created)
-}
-
-/// `POST .../tags/{tag}`
-pub(super) async fn add_tag(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    tag: &str,
-) -> Result<Response, ApiError> {
-    let (_, namespace) = find(app, context, name).await?;
-    let definition = bodies::tag(tag)?;
-    check(app, "add_metadef_tag", context, &namespace)?;
-    let command = MetadefCommand::AddDefinition {
-        id: namespace.id,
-        definition,
-        bounds: metadef_limits(app),
-    };
-    change(app, &namespace, Kind::Tag, tag, command)
-        .await
-        .map(created)
-}
-
-/// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty list
-/// changes nothing.
-pub(super) async fn add_tags(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    request: Request<Body>,
-) -> Result<Response, ApiError> {
-    let append = parse_bool_header(request.headers().get("x-openstack-append"));
-    let definitions = bodies::tags(app, request).await?;
-    let (_, namespace) = find(app, context, name).await?;
-    check(app, "add_metadef_tags", context, &namespace)?;
-    let names = definitions.iter().map(|tag| tag.name.as_str());
-    let shown = json!({"tags": render::tags(names)});
-    if !definitions.is_empty() {
-        let command = MetadefCommand::AddDefinitions {
-            id: namespace.id,
-            replace: (!append).then_some(Kind::Tag),
-            definitions,
-            bounds: metadef_limits(app),
-        };
-        let added = app.registry.change_metadefs(command).await;
-        added.map_err(|error| map_change_error(error, &namespace, Kind::Tag, ""))?;
-    }
-    json_response(app, &shown).map(created)
-}
-
-/// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
-pub(super) async fn show(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    kind: Kind,
-    item: &str,
-    query: &str,
-    headers: &HeaderMap,
-) -> Result<Response, ApiError> {
-    let query = list_query::decode(query)?;
-    let resource_type = query.iter().rev().find(|(name, value)| {
-        kind == Kind::Property && name == "resource_type" && !value.is_empty()
-    });
-    let (view, namespace) = find(app, context, name).await?;
-    check(app, kind_rules(kind).get, context, &namespace)?;
-    let mut wanted = item;
-    if let Some((_, resource_type)) = resource_type {
-        check(app, "get_metadef_resource_type", context, &namespace)?;
-        let association = view
-            .definition(namespace.id, Kind::ResourceType, resource_type)?
-            .ok_or_else(|| not_found(Kind::ResourceType, resource_type))?;
-        let prefix = render::prefix(&association).filter(|prefix| !prefix.is_empty());
-        wanted = prefix
-            .as_deref()
-            .and_then(|prefix| item.strip_prefix(prefix))
-            .ok_or_else(|| {
-                ApiError::not_found(format!(
-                    "Property {item} does not start with the expected resource type association \
-                     prefix of '{}'.",
-                    prefix.as_deref().unwrap_or("None")
-                ))
-            })?;
-    }
-    let found = view
-        .definition(namespace.id, kind, wanted)?
-        .ok_or_else(|| not_found(kind, wanted))?;
-    let shown = render_definition(&namespace, kind, &found);
-    record_response(app, headers, found.version, &shown)
-}
-
-/// `PUT .../{part}/{name}`
-pub(super) async fn update(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    kind: Kind,
-    item: &str,
-    request: Request<Body>,
-) -> Result<Response, ApiError> {
-    let headers = request.headers().clone();
-    let definition = bodies::definition(app, request, kind).await?;
-    let (view, namespace) = find(app, context, name).await?;
-    check(app, kind_rules(kind).modify, context, &namespace)?;
-    let found = view
-        .definition(namespace.id, kind, item)?
-        .ok_or_else(|| not_found(kind, item))?;
-    let command = MetadefCommand::UpdateDefinition {
-        id: namespace.id,
-        name: item.to_owned(),
-        expected: expected_version(&headers, found.version)?,
-        definition,
-        bounds: metadef_limits(app),
-    };
-    change(app, &namespace, kind, item, command).await
-}
-
-/// `DELETE .../{part}/{name}`
-pub(super) async fn remove(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    kind: Kind,
-    item: &str,
-    headers: &HeaderMap,
-) -> Result<Response, ApiError> {
-    let (view, namespace) = find(app, context, name).await?;
-    check(app, kind_rules(kind).remove, context, &namespace)?;
-    let found = view
-        .definition(namespace.id, kind, item)?
-        .ok_or_else(|| not_found(kind, item))?;
-    let command = MetadefCommand::RemoveDefinition {
-        id: namespace.id,
-        kind,
-        name: item.to_owned(),
-        expected: expected_version(headers, found.version)?,
-    };
-    let removed = app.registry.change_metadefs(command).await;
-    removed.map_err(|error| map_change_error(error, &namespace, kind, item))?;
-    Ok(responses::no_content())
-}
-
-/// `DELETE .../{part}`
-pub(super) async fn clear(
-    app: &ApiState,
-    context: &Context,
-    name: &str,
-    kind: Kind,
-) -> Result<Response, ApiError> {
-    let (_, namespace) = find(app, context, name).await?;
-    check(app, "delete_metadef_namespace", context, &namespace)?;
-    if kind == Kind::Tag {
-        check(app, "delete_metadef_tags", context, &namespace)?;
-    }
-    let command = MetadefCommand::ClearDefinitions {
-        id: namespace.id,
-        kind,
-    };
-    let cleared = app.registry.change_metadefs(command).await;
-    cleared.map_err(|error| map_registry_error(error, name))?;
-    Ok(responses::no_content())
-}
-
-/// Proposes a change to one definition and responds with the resulting definition.
-async fn change(
-    app: &ApiState,
-    namespace: &Namespace,
-    kind: Kind,
-    item: &str,
-    command: MetadefCommand,
-) -> Result<Response, ApiError> {
-    let changed = app.registry.change_definition(command).await;
-    let changed = changed.map_err(|error| map_change_error(error, namespace, kind, item))?;
-    let shown = match kind {
-        Kind::Object => render::changed_object(namespace, &changed),
-        Kind::Property | Kind::Tag | Kind::ResourceType => {
-            render_definition(namespace, kind, &changed)
-        }
-    };
-    let response = json_response(app, &shown)?;
-    Ok(with_etag(response, changed.version))
-}
-
 fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
     match kind {
         Kind::Object => render::object(namespace, definition, ""),
@@ -341,23 +328,4 @@ fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition)
 
 fn not_found(kind: Kind, name: &str) -> ApiError {
     ApiError::not_found(format!("Could not find {} {name}", kind_rules(kind).label))
-}
-
-fn map_change_error(
-    error: RegistryError,
-    namespace: &Namespace,
-    kind: Kind,
-    item: &str,
-) -> ApiError {
-    let of = &namespace.attributes.name;
-    if let RegistryError::Rejected(Rejection::DefinitionNotFound) = error {
-        return not_found(kind, item);
-    }
-    if let RegistryError::Rejected(Rejection::DefinitionExists { name }) = error {
-        return ApiError::conflict(format!(
-            "A {} with name={name} already exists in namespace={of}.",
-            kind_rules(kind).label
-        ));
-    }
-    map_registry_error(error, of)
 }

@@ -5,12 +5,14 @@ use std::cmp::Ordering;
 
 use glimpse_config::Limits;
 use glimpse_http::error::ApiError;
-use glimpse_protocol::list_query::{BadQuery, decode, encode, parse_limit};
+use glimpse_protocol::list_query::{BadQuery, decode, parse_limit};
 use glimpse_registry::{
     View,
     image::Timestamp,
     metadef::{Definition, Kind, Namespace},
 };
+
+use crate::{ApiResult, responses::page_link};
 
 /// The value of a sort key. All items of one list, across all its pages, use the same variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,7 +107,7 @@ impl Listing {
     ///
     /// # Errors
     /// 400 if the query is invalid.
-    pub(super) fn for_namespaces(query: &str, limits: &Limits) -> Result<Self, ApiError> {
+    pub(super) fn for_namespaces(query: &str, limits: &Limits) -> ApiResult<Self> {
         let listing = Self::parse(query, &NAMESPACE_KEYS, &["public", "private"])?;
         let limit = match listing.limit {
             usize::MAX => limits.limit_param_default,
@@ -121,11 +123,11 @@ impl Listing {
     ///
     /// # Errors
     /// 400 if the query is invalid.
-    pub(super) fn for_tags(query: &str) -> Result<Self, ApiError> {
+    pub(super) fn for_tags(query: &str) -> ApiResult<Self> {
         Self::parse(query, &TAG_KEYS, &["public", "private", "shared"])
     }
 
-    fn parse(query: &str, keys: &[&str], visibilities: &[&str]) -> Result<Self, ApiError> {
+    fn parse(query: &str, keys: &[&str], visibilities: &[&str]) -> ApiResult<Self> {
         let mut parameters = decode(query)?;
         let mut listing = Self {
             marker: None,
@@ -136,9 +138,9 @@ impl Listing {
             resource_types: None,
             parameters: Vec::new(),
         };
-        for (place, (name, value)) in parameters.iter().enumerate() {
+        for (index, (name, value)) in parameters.iter().enumerate() {
             // The first occurrence wins, as in Glance.
-            let mut before = parameters.iter().take(place);
+            let mut before = parameters.iter().take(index);
             if SINGLE_VALUE_PARAMETERS.contains(&name.as_str())
                 && before.any(|(known, _)| known == name)
             {
@@ -187,7 +189,7 @@ impl Listing {
         &self,
         view: &View,
         found: &mut Vec<Namespace>,
-    ) -> Result<(), ApiError> {
+    ) -> ApiResult<()> {
         if let Some(visibility) = &self.visibility {
             found.retain(|namespace| namespace.attributes.visibility() == visibility);
         }
@@ -227,18 +229,7 @@ impl Listing {
 
     /// Builds the link to the first page, or to the page after `marker`.
     pub(super) fn link(&self, path: &str, marker: Option<&str>) -> String {
-        let mut out = path.as_bytes().to_vec();
-        let mut separator = b'?';
-        let parameters = self.parameters.iter();
-        let parameters = parameters.map(|(name, value)| (name.as_str(), value.as_str()));
-        for (name, value) in parameters.chain(marker.map(|marker| ("marker", marker))) {
-            out.push(separator);
-            separator = b'&';
-            encode(&mut out, name);
-            out.push(b'=');
-            encode(&mut out, value);
-        }
-        String::from_utf8_lossy(&out).into_owned()
+        page_link(path, &self.parameters, marker.map(str::to_owned))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Handlers for metadefs namespaces: list, create, show, update and delete.
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use glimpse_auth::{
     Context,
     policy::metadef::{self, check_project},
@@ -8,42 +8,39 @@ use glimpse_auth::{
 use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query;
 use glimpse_registry::{
-    Error as RegistryError, View,
+    Error::Rejected,
+    View,
     metadef::{Kind, MetadefCommand, Namespace, NamespaceId},
     outcome::Rejection,
 };
-use http::{HeaderMap, HeaderValue, Request, header};
+use http::{HeaderMap, Request};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    bodies, check, created, expected_version, find, json_response, list::Listing,
-    map_registry_error, metadef_limits, no_namespace, record_response, render, with_etag,
+    bodies, check, expected_version, find, list::Listing, map_registry_error, metadef_limits,
+    no_namespace, record_response, render,
 };
-use crate::{responses, state::ApiState};
+use crate::{
+    ApiResult,
+    request::precondition::with_etag,
+    responses::{self, budgeted_value},
+    state::ApiState,
+};
 
 /// `GET /v2/metadefs/namespaces`
-pub(super) async fn list(
-    app: &ApiState,
-    context: &Context,
-    query: &str,
-) -> Result<Response, ApiError> {
+pub(super) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
     let listing = Listing::for_namespaces(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let view = app.registry.read().await?;
     let mut found = view.namespaces()?;
     found.retain(|namespace| metadef::is_visible(context, namespace));
-    let marker = match &listing.marker {
-        None => None,
-        Some(name) => Some(
-            found
-                .iter()
-                .find(|namespace| namespace.attributes.name == *name)
-                .cloned()
-                .ok_or_else(|| no_namespace(name))?,
-        ),
-    };
+    let marker = listing.marker.as_deref().map(|name| {
+        let marker = found.iter().find(|it| it.attributes.name == name);
+        marker.cloned().ok_or_else(|| no_namespace(name))
+    });
+    let marker = marker.transpose()?;
     listing.filter_namespaces(&view, &mut found)?;
     listing.page(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
@@ -55,23 +52,23 @@ pub(super) async fn list(
             full = true;
             break;
         }
-        let mut one = render::namespace(namespace);
-        add_associations(&view, namespace, &mut one)?;
-        let one = Value::Object(one);
-        bytes += one.to_string().len();
-        shown.push(one);
+        let mut item = render::namespace(namespace);
+        add_associations(&view, namespace, &mut item)?;
+        let item = Value::Object(item);
+        bytes += item.to_string().len();
+        shown.push(item);
         last = Some(namespace);
     }
-    let mut answer = json!({
+    let mut page = json!({
         "namespaces": shown,
         "first": listing.link("/v2/metadefs/namespaces", None),
         "schema": "/v2/schemas/metadefs/namespaces",
     });
     if let Some(last) = last.filter(|_| full) {
         let marker = Some(last.attributes.name.as_str());
-        answer["next"] = listing.link("/v2/metadefs/namespaces", marker).into();
+        page["next"] = listing.link("/v2/metadefs/namespaces", marker).into();
     }
-    json_response(app, &answer)
+    budgeted_value(app, &page)
 }
 
 /// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions. `base` is the base URL for the
@@ -81,7 +78,7 @@ pub(super) async fn create(
     context: &Context,
     request: Request<Body>,
     base: &str,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let new = bodies::namespace(app, request, context.project_id.as_deref()).await?;
     check_project(&app.policy, "add_metadef_namespace", context)?;
     for (kind, rule) in [
@@ -102,23 +99,19 @@ pub(super) async fn create(
         bounds: metadef_limits(app),
     };
     let made = match app.registry.change_namespace(command).await {
-        Err(RegistryError::Rejected(Rejection::NamespaceExists)) => {
-            return Err(already_exists(&name));
-        }
-        Err(RegistryError::Rejected(Rejection::DefinitionExists { name: twice })) => {
+        Err(Rejected(Rejection::NamespaceExists)) => return Err(already_exists(&name)),
+        Err(Rejected(Rejection::DefinitionExists { name: duplicate })) => {
             return Err(ApiError::conflict(format!(
-                "A metadata definition with name={twice} already exists in namespace={name}."
+                "A metadata definition with name={duplicate} already exists in namespace={name}."
             )));
         }
         result => result?,
     };
     let mut shown = render::namespace(&made);
     shown.extend(new.children);
-    let mut response = created(json_response(app, &Value::Object(shown))?);
     let name = utf8_percent_encode(&name, NON_ALPHANUMERIC);
-    if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/metadefs/namespaces/{name}")) {
-        response.headers_mut().insert(header::LOCATION, location);
-    }
+    let url = format!("{base}/v2/metadefs/namespaces/{name}");
+    let response = responses::created_at(budgeted_value(app, &Value::Object(shown))?, url);
     Ok(with_etag(response, made.version))
 }
 
@@ -129,13 +122,11 @@ pub(super) async fn show(
     name: &str,
     query: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let query = list_query::decode(query)?;
     let value_of = |wanted: &str| {
-        let mut pairs = query.iter().rev();
-        pairs
-            .find(|(name, _)| name == wanted)
-            .map(|(_, value)| value)
+        let last = query.iter().rfind(|(name, _)| name == wanted);
+        last.map(|(_, value)| value)
     };
     if let Some(other) = value_of("visibility")
         && !matches!(other.as_str(), "" | "public" | "private")
@@ -166,11 +157,7 @@ pub(super) async fn show(
 }
 
 /// Renders a namespace with all its definitions, prepending `prefix` to property names.
-fn render_full(
-    view: &View,
-    namespace: &Namespace,
-    prefix: &str,
-) -> Result<Map<String, Value>, ApiError> {
+fn render_full(view: &View, namespace: &Namespace, prefix: &str) -> ApiResult<Map<String, Value>> {
     let mut shown = render::namespace(namespace);
     let id = namespace.id;
     let objects = view.definitions(id, Kind::Object)?;
@@ -197,7 +184,7 @@ fn add_associations(
     view: &View,
     namespace: &Namespace,
     shown: &mut Map<String, Value>,
-) -> Result<(), ApiError> {
+) -> ApiResult<()> {
     let found = view.definitions(namespace.id, Kind::ResourceType)?;
     if !found.is_empty() {
         let found = found.iter().map(render::association).collect();
@@ -213,7 +200,7 @@ pub(super) async fn update(
     context: &Context,
     name: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let headers = request.headers().clone();
     let new = bodies::namespace(app, request, context.project_id.as_deref()).await?;
     let (_, namespace) = find(app, context, name).await?;
@@ -225,13 +212,11 @@ pub(super) async fn update(
         attributes: new.attributes,
     };
     let updated = match app.registry.change_namespace(command).await {
-        Err(RegistryError::Rejected(Rejection::NamespaceExists)) => {
-            return Err(already_exists(&wanted));
-        }
+        Err(Rejected(Rejection::NamespaceExists)) => return Err(already_exists(&wanted)),
         result => result.map_err(|error| map_registry_error(error, name))?,
     };
     let shown = Value::Object(render::namespace(&updated));
-    Ok(with_etag(json_response(app, &shown)?, updated.version))
+    Ok(with_etag(budgeted_value(app, &shown)?, updated.version))
 }
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
@@ -240,7 +225,7 @@ pub(super) async fn delete(
     context: &Context,
     name: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let (_, namespace) = find(app, context, name).await?;
     check(app, "delete_metadef_namespace", context, &namespace)?;
     let command = MetadefCommand::DeleteNamespace {

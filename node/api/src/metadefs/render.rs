@@ -12,9 +12,7 @@ use serde_json::{Map, Value, json};
 pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     let attributes = &namespace.attributes;
     let mut shown = Map::new();
-    let mut put = |name: &str, value: Value| {
-        shown.insert(name.to_owned(), value);
-    };
+    let mut put = |name: &str, value: Value| shown.insert(name.to_owned(), value);
     put("namespace", attributes.name.as_str().into());
     for (name, text) in [
         ("display_name", &attributes.display_name),
@@ -40,12 +38,12 @@ fn path(namespace: &Namespace) -> String {
 }
 
 /// Renders an object for the response to a create or update, omitting the fields that the client did not send.
-pub(super) fn changed_object(of: &Namespace, definition: &Definition) -> Value {
-    full_object(of, definition, body(definition))
+pub(super) fn changed_object(parent: &Namespace, definition: &Definition) -> Value {
+    full_object(parent, definition, body(definition))
 }
 
 /// Renders an object, prepending `prefix` to its property names.
-pub(super) fn object(of: &Namespace, definition: &Definition, prefix: &str) -> Value {
+pub(super) fn object(parent: &Namespace, definition: &Definition, prefix: &str) -> Value {
     let mut shown = body(definition);
     let mut required = shown.remove("required").unwrap_or_else(|| json!([]));
     for name in required.as_array_mut().into_iter().flatten() {
@@ -62,12 +60,16 @@ pub(super) fn object(of: &Namespace, definition: &Definition, prefix: &str) -> V
         .map(|(name, property)| (format!("{prefix}{name}"), property));
     shown.insert("required".to_owned(), required);
     shown.insert("properties".to_owned(), properties.collect());
-    full_object(of, definition, shown)
+    full_object(parent, definition, shown)
 }
 
-fn full_object(of: &Namespace, definition: &Definition, mut shown: Map<String, Value>) -> Value {
+fn full_object(
+    parent: &Namespace,
+    definition: &Definition,
+    mut shown: Map<String, Value>,
+) -> Value {
     name_and_times(&mut shown, definition);
-    let link = format!("{}/objects/{}", path(of), definition.name);
+    let link = format!("{}/objects/{}", path(parent), definition.name);
     shown.insert("self".to_owned(), link.into());
     shown.insert("schema".to_owned(), "/v2/schemas/metadefs/object".into());
     Value::Object(shown)
@@ -82,9 +84,8 @@ pub(super) fn property(definition: &Definition) -> Value {
 
 /// Renders properties as a map keyed by name, prepending `prefix` to each name.
 pub(super) fn properties(definitions: &[Definition], prefix: &str) -> Value {
-    let each = definitions.iter();
-    each.map(|one| (format!("{prefix}{}", one.name), Value::Object(body(one))))
-        .collect()
+    let entry = |item: &Definition| (format!("{prefix}{}", item.name), Value::Object(body(item)));
+    definitions.iter().map(entry).collect()
 }
 
 /// Renders a single tag.

@@ -7,11 +7,12 @@ use glimpse_config::Limits;
 use glimpse_http::error::ApiError;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use http_body::Body as _;
-use http_body_util::BodyExt;
+use http_body_util::BodyExt as _;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::{
+    ApiResult,
     memory::{MAX_UNCOUNTED_BYTES, MemoryBudget, MemoryReservation},
     state::ApiState,
 };
@@ -39,7 +40,7 @@ const DRAIN_LIMIT_FACTOR: usize = 8;
 pub(crate) async fn json(
     request: Request<Body>,
     app: &ApiState,
-) -> Result<(Value, MemoryReservation), ApiError> {
+) -> ApiResult<(Value, MemoryReservation)> {
     read_bounded(request, &app.config.limits, &app.memory).await
 }
 
@@ -47,22 +48,17 @@ async fn read_bounded(
     request: Request<Body>,
     limits: &Limits,
     memory: &Arc<MemoryBudget>,
-) -> Result<(Value, MemoryReservation), ApiError> {
+) -> ApiResult<(Value, MemoryReservation)> {
     if !has_body(request.method(), request.headers()) {
         return Err(ApiError::bad_request("Body expected in request."));
     }
-    let mut room = memory.reservation();
-    let read = read(request.into_body(), limits.json_body_bytes, &mut room);
-    let bytes = match timeout(limits.json_timeout, read).await {
-        Ok(read) => read?,
-        Err(_) => {
-            return Err(incomplete_body_error(
-                "The request body did not arrive in time.",
-            ));
-        }
-    };
+    let mut reserved = memory.reservation();
+    let read = read(request.into_body(), limits.json_body_bytes, &mut reserved);
+    let timed_out = |_| incomplete_body_error("The request body did not arrive in time.");
+    let read = timeout(limits.json_timeout, read).await;
+    let bytes = read.map_err(timed_out)??;
     match serde_json::from_slice(&bytes) {
-        Ok(value @ (Value::Object(_) | Value::Array(_))) => Ok((value, room)),
+        Ok(value @ (Value::Object(_) | Value::Array(_))) => Ok((value, reserved)),
         Ok(_) => Err(ApiError::bad_request(
             "Unexpected body type. Expected list/dict.",
         )),
@@ -75,8 +71,8 @@ async fn read_bounded(
 async fn read(
     mut body: Body,
     limit: usize,
-    room: &mut MemoryReservation,
-) -> Result<Vec<u8>, ApiError> {
+    reserved: &mut MemoryReservation,
+) -> ApiResult<Vec<u8>> {
     let announced = body.size_hint().exact();
     let announced = announced.and_then(|bytes| usize::try_from(bytes).ok());
     let mut bytes = Vec::new();
@@ -89,21 +85,18 @@ async fn read(
         };
         length = length.saturating_add(data.len());
         if refused.is_none() {
-            refused = append(&mut bytes, &data, announced, limit, room).err();
+            refused = append(&mut bytes, &data, announced, limit, reserved).err();
         }
         if refused.is_some() {
             // Release the buffer and its reservation while discarding the rest.
             bytes = Vec::new();
-            room.resize(0)?;
+            reserved.resize(0)?;
             if length > limit.saturating_mul(DRAIN_LIMIT_FACTOR) {
                 break;
             }
         }
     }
-    match refused {
-        Some(error) => Err(error),
-        None => Ok(bytes),
-    }
+    refused.map_or(Ok(bytes), Err)
 }
 
 /// Appends `data`, reserving memory from the budget before allocating it. A large body of known length is allocated in
@@ -113,8 +106,8 @@ fn append(
     data: &[u8],
     announced: Option<usize>,
     limit: usize,
-    room: &mut MemoryReservation,
-) -> Result<(), ApiError> {
+    reserved: &mut MemoryReservation,
+) -> ApiResult<()> {
     let length = bytes.len().saturating_add(data.len());
     if length > limit {
         return Err(ApiError::too_large(format!(
@@ -127,7 +120,7 @@ fn append(
             .filter(|_| length > MAX_UNCOUNTED_BYTES)
             .unwrap_or(doubled);
         let capacity = length.max(wanted).min(limit);
-        room.resize(capacity)?;
+        reserved.resize(capacity)?;
         bytes.reserve_exact(capacity - bytes.len());
     }
     bytes.extend_from_slice(data);

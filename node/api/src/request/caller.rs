@@ -7,18 +7,16 @@ use glimpse_auth::{AuthError, AuthRequest, Context};
 use glimpse_http::error::ApiError;
 use http::{HeaderValue, Method, StatusCode, header};
 
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 /// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
 /// and HEAD.
 pub(crate) async fn authenticate_caller(
     app: &ApiState,
     call: &AuthRequest<'_>,
-) -> Result<Arc<Context>, ApiError> {
-    let context = match app.auth.caller(call, &app.policy).await {
-        Ok(context) => context,
-        Err(cause) => return Err(auth_error(app, &cause)),
-    };
+) -> ApiResult<Arc<Context>> {
+    let context = app.auth.caller(call, &app.policy).await;
+    let context = context.map_err(|cause| auth_error(app, &cause))?;
     if context.read_only && !matches!(*call.method, Method::GET | Method::HEAD) {
         return Err(ApiError::forbidden("Anonymous callers may only read."));
     }
@@ -26,18 +24,16 @@ pub(crate) async fn authenticate_caller(
 }
 
 fn auth_error(app: &ApiState, cause: &AuthError) -> ApiError {
-    let error = match cause {
-        AuthError::Unauthorized(_) => ApiError::new(StatusCode::UNAUTHORIZED, ""),
-        AuthError::Unavailable(_) => {
-            return ApiError {
-                cause: cause.to_string(),
-                ..ApiError::unavailable("The identity service cannot be asked; try again later")
-            };
-        }
-    };
-    let error = ApiError {
+    let with_cause = |error: ApiError| ApiError {
         cause: cause.to_string(),
         ..error
+    };
+    let error = match cause {
+        AuthError::Unauthorized(_) => with_cause(ApiError::new(StatusCode::UNAUTHORIZED, "")),
+        AuthError::Unavailable(_) => {
+            let message = "The identity service cannot be asked; try again later";
+            return with_cause(ApiError::unavailable(message));
+        }
     };
     // Tell the client where to get a token. The URI comes from the configuration, never from the request.
     let uri = app.config.auth.keystone.www_authenticate_uri();

@@ -37,7 +37,7 @@ impl<'a> Forwarded<'a> {
                 header_text(headers, "x-forwarded-host"),
             ),
         };
-        let of_a_path = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte);
+        let is_path_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte);
         Self {
             scheme: proto.and_then(|proto| {
                 ["http", "https"]
@@ -46,7 +46,7 @@ impl<'a> Forwarded<'a> {
             }),
             host: host.filter(|host| !host.is_empty() && framing::is_authority(host.as_bytes())),
             prefix: header_text(headers, "x-forwarded-prefix")
-                .filter(|path| path.starts_with('/') && path.bytes().all(of_a_path))
+                .filter(|path| path.starts_with('/') && path.bytes().all(is_path_byte))
                 .map(|path| path.trim_end_matches('/')),
         }
     }

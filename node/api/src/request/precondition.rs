@@ -1,6 +1,7 @@
 //! Evaluates `If-Match` and `If-None-Match` against an image record (RFC 9110 13.1.1, 13.1.2, 13.2.2). The record's
 //! version is its strong `ETag`.
 
+use axum::response::{IntoResponse as _, Response};
 use glimpse_http::{
     conditional::{self, Condition},
     error::ApiError,
@@ -9,7 +10,9 @@ use glimpse_registry::{
     Registry,
     image::{Image, Version},
 };
-use http::{HeaderMap, HeaderValue, Method, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+
+use crate::responses;
 
 /// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,9 +28,19 @@ pub(crate) enum ReadOutcome {
 }
 
 /// Formats a record version as an `ETag`.
-pub(crate) fn etag(version: Version) -> HeaderValue {
+fn etag(version: Version) -> HeaderValue {
     // Digits and quotes always form a valid header value.
     HeaderValue::try_from(quoted(version)).unwrap_or(HeaderValue::from_static("\"0\""))
+}
+
+/// Sets the `ETag` of a response to a record version.
+pub(crate) fn with_etag(response: Response, version: Version) -> Response {
+    responses::with_header(response, header::ETAG, etag(version))
+}
+
+/// Builds the 304 for a record that the client already has.
+pub(crate) fn not_modified(version: Version) -> Response {
+    with_etag(StatusCode::NOT_MODIFIED.into_response(), version)
 }
 
 /// Returns whether the request has `If-Match` or `If-None-Match`.

@@ -5,12 +5,11 @@
 use std::time::Duration;
 
 use axum::response::Response;
-use glimpse_http::error::ApiError;
 use glimpse_registry::{Registry, View};
 use http::{HeaderMap, header};
 use tokio::time::Instant;
 
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 /// The last time at which a response's data is known to have been current, or `None` if the request did not allow a
 /// stale read.
@@ -31,35 +30,32 @@ impl Age {
 
 /// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
 /// allows it.
-pub(crate) async fn read(app: &ApiState, headers: &HeaderMap) -> Result<(View, Age), ApiError> {
+pub(crate) async fn read(app: &ApiState, headers: &HeaderMap) -> ApiResult<(View, Age)> {
     match allowed_staleness(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
-        Some(most) => read_within(&app.registry, most).await,
+        Some(max_age) => read_within(&app.registry, max_age).await,
     }
 }
 
-/// Returns a registry view that is stale by no more than `most`.
-pub(crate) async fn read_within(
-    registry: &Registry,
-    most: Duration,
-) -> Result<(View, Age), ApiError> {
-    let (view, since) = registry.read_within(most).await?;
+/// Returns a registry view that is stale by no more than `max_age`.
+pub(crate) async fn read_within(registry: &Registry, max_age: Duration) -> ApiResult<(View, Age)> {
+    let (view, since) = registry.read_within(max_age).await?;
     Ok((view, Age(Some(since))))
 }
 
-/// Returns the staleness that the request allows, capped at `most`. `max-stale` without a value would mean any age, and
-/// is ignored.
-pub(crate) fn allowed_staleness(headers: &HeaderMap, most: Duration) -> Option<Duration> {
+/// Returns the staleness that the request allows, capped at `max_age`. `max-stale` without a value would mean any age,
+/// and is ignored.
+pub(crate) fn allowed_staleness(headers: &HeaderMap, max_age: Duration) -> Option<Duration> {
     let values = headers.get_all(header::CACHE_CONTROL).iter();
     let mut directives = values
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','));
     directives.find_map(|directive| {
         let (name, seconds) = directive.split_once('=')?;
-        let is_meant = name.trim().eq_ignore_ascii_case("max-stale");
+        let is_max_stale = name.trim().eq_ignore_ascii_case("max-stale");
         let seconds = seconds.trim().trim_matches('"').parse().ok()?;
-        let age = Duration::from_secs(seconds).min(most);
-        (is_meant && !age.is_zero()).then_some(age)
+        let age = Duration::from_secs(seconds).min(max_age);
+        (is_max_stale && !age.is_zero()).then_some(age)
     })
 }
 

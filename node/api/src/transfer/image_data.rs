@@ -3,10 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    body::Body,
-    response::{IntoResponse as _, Response},
-};
+use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{
     Context,
     signatures::{self, Signature},
@@ -30,11 +27,11 @@ use glimpse_registry::{
     outcome::Rejection,
     status::Status,
 };
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 
 use crate::{
-    authorize,
-    request::{precondition, staleness},
+    ApiResult, authorize,
+    request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     state::ApiState,
     transfer::{
@@ -48,8 +45,8 @@ pub async fn upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
-    request: http::Request<Body>,
-) -> Result<Response, ApiError> {
+    request: Request<Body>,
+) -> ApiResult {
     receive(app, context, id, request, UploadTarget::Store).await
 }
 
@@ -58,8 +55,8 @@ pub(crate) async fn stage(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
-    request: http::Request<Body>,
-) -> Result<Response, ApiError> {
+    request: Request<Body>,
+) -> ApiResult {
     receive(app, context, id, request, UploadTarget::Staging).await
 }
 
@@ -74,9 +71,9 @@ async fn receive(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
-    request: http::Request<Body>,
+    request: Request<Body>,
     target: UploadTarget,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let (parts, body) = request.into_parts();
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let declared = declared_size(&parts.headers);
@@ -94,27 +91,19 @@ pub(crate) async fn store_upload(
     accepted: AcceptedUpload,
     body: Body,
     expects_continue: bool,
-) -> Result<Response, ApiError> {
-    let AcceptedUpload {
-        image,
-        registry,
-        store,
-        declared,
-        signature,
-        slot,
-    } = accepted;
+) -> ApiResult {
     let job = UploadJob {
-        image,
-        registry,
-        store,
-        declared,
-        signature,
+        image: accepted.image,
+        registry: accepted.registry,
+        store: accepted.store,
+        declared: accepted.declared,
+        signature: accepted.signature,
         expected: None,
         body,
         expects_continue,
         in_parts: false,
     };
-    match upload::run(Arc::clone(app), job, slot).await {
+    match upload::run(Arc::clone(app), job, accepted.slot).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
         Err(error) => Err(with_connection_close(ApiError::of_upload(error, id))),
     }
@@ -137,9 +126,9 @@ pub(crate) async fn accept_upload(
     context: &Context,
     id: &str,
     headers: &HeaderMap,
-    declared: Result<Option<u64>, ApiError>,
+    declared: ApiResult<Option<u64>>,
     target: UploadTarget,
-) -> Result<AcceptedUpload, ApiError> {
+) -> ApiResult<AcceptedUpload> {
     let staging = target == UploadTarget::Staging;
     if staging && !app.config.import.offers("glance-direct") {
         return Err(ApiError::not_found(
@@ -156,7 +145,7 @@ pub(crate) async fn accept_upload(
         UploadTarget::Store => ("upload_image", Status::Saving),
         UploadTarget::Staging => ("modify_image", Status::Uploading),
     };
-    let image = find(app, context, id, &[rule]).await?;
+    let image = authorize::find_allowed(app, context, id, rule).await?;
     let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     let store = match target {
         UploadTarget::Store => target_store(app, headers)?,
@@ -167,11 +156,8 @@ pub(crate) async fn accept_upload(
         let from = image.status;
         return Err(Rejection::ForbiddenMove { from, to }.into());
     }
-    let formats = (
-        &image.attributes.disk_format,
-        &image.attributes.container_format,
-    );
-    if !staging && (formats.0.is_none() || formats.1.is_none()) {
+    let attributes = &image.attributes;
+    if !staging && (attributes.disk_format.is_none() || attributes.container_format.is_none()) {
         return Err(Rejection::FormatsUnset.into());
     }
     let cap = app.config.limits.image_size_cap;
@@ -200,11 +186,11 @@ pub(crate) async fn accept_upload(
 }
 
 /// Takes an upload permit, or fails with 503 if the node or the project is at its limit.
-pub(crate) fn upload_permit(app: &ApiState, context: &Context) -> Result<Slot, ApiError> {
+pub(crate) fn upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
     let slot = app.upload_slots.take(context.project_id.as_deref());
-    slot.map_err(|taken| {
+    slot.map_err(|exhausted| {
         app.metrics.refuse_upload("slots");
-        ApiError::busy(match taken {
+        ApiError::busy(match exhausted {
             SlotsExhausted::Node => "uploads",
             SlotsExhausted::Project => "uploads of the project",
         })
@@ -216,8 +202,8 @@ pub async fn download(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
-    request: http::Request<Body>,
-) -> Result<Response, ApiError> {
+    request: Request<Body>,
+) -> ApiResult {
     // The router has already rejected requests with a body.
     let (request, _) = request.into_parts();
     let prefer = preferred_stores(request.uri.query().unwrap_or_default());
@@ -244,7 +230,7 @@ pub async fn download(
         None => delivery.not_modified(),
         Some(wanted) => {
             let range = download.select(&wanted);
-            let had = match context.read_only {
+            let status = match context.read_only {
                 true => None,
                 false => {
                     cache_status::header_value(app, &range.names, &range.bytes, &range.locations)
@@ -256,8 +242,9 @@ pub async fn download(
                 false => range.body(chunks.cloned().unwrap_or_default()).await?,
             };
             let mut response = delivery.build_response(&wanted, body);
-            let had = had.map(|had| (header::HeaderName::from_static("cache-status"), had));
-            response.headers_mut().extend(had);
+            let status =
+                status.map(|status| (header::HeaderName::from_static("cache-status"), status));
+            response.headers_mut().extend(status);
             response
         }
     };
@@ -277,15 +264,14 @@ async fn authorize_download(
     id: &str,
     headers: &HeaderMap,
     prefer: &[String],
-) -> Result<(Arc<Image>, staleness::Age, Option<HeaderValue>), ApiError> {
-    let rules: &[&str] = match prefer.is_empty() {
-        true => &["download_image"],
-        false => &["download_image", "download_from_store"],
-    };
+) -> ApiResult<(Arc<Image>, staleness::Age, Option<HeaderValue>)> {
     let (view, age) = staleness::read(app, headers).await?;
     let image = authorize::find(&view, context, id)?;
     let issuer = tickets::is_requested(app, headers).then(|| TicketIssuer::new(app, view));
-    check(app, context, &image, rules)?;
+    authorize::check(&app.policy, "download_image", context, &image)?;
+    if !prefer.is_empty() {
+        authorize::check(&app.policy, "download_from_store", context, &image)?;
+    }
     let ticket = match issuer {
         Some(issuer) => issuer?.header(image.id)?,
         None => None,
@@ -293,20 +279,16 @@ async fn authorize_download(
     let image = location_repair::repair_and_save(app, image).await;
     check_not_deactivated(context, &image)?;
     if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {
-        return Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            format!("store {unknown:?} is not configured"),
-        ));
+        return Err(unknown_store(unknown));
     }
     log_rejected_member(app, context, &image)?;
     Ok((image, age, ticket))
 }
 
 /// Fails with 403 if the image is deactivated and the caller is not an admin.
-pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> Result<(), ApiError> {
+pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> ApiResult<()> {
     if image.status == Status::Deactivated && !context.is_admin {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
+        return Err(ApiError::forbidden(
             "the image has been deactivated; its data cannot be downloaded",
         ));
     }
@@ -314,13 +296,11 @@ pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> Result<
 }
 
 /// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
-fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
-    let Some(project) = context.project_id.as_deref() else {
+fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
+    let project = context.project_id.as_deref();
+    let Some(project) = project.filter(|_| authorize::is_member(context, image)) else {
         return Ok(());
     };
-    if !authorize::is_member(context, image) {
-        return Ok(());
-    }
     let member = app.registry.read_local().member(image.id, project)?;
     if member.is_some_and(|member| member.status == MemberStatus::Rejected) {
         tracing::info!(image.id = %image.id, project.id = project, "a member downloads an image that it has rejected");
@@ -328,49 +308,19 @@ fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> Resu
     Ok(())
 }
 
-/// Looks up an image and checks that the caller passes every policy rule in `rules`.
-pub(crate) async fn find(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-    rules: &[&str],
-) -> Result<Arc<Image>, ApiError> {
-    let image = authorize::find_current(app, context, id).await?;
-    check(app, context, &image, rules)?;
-    Ok(image)
-}
-
-fn check(app: &ApiState, context: &Context, image: &Image, rules: &[&str]) -> Result<(), ApiError> {
-    for rule in rules {
-        authorize::check(&app.policy, rule, context, image)?;
-    }
-    Ok(())
-}
-
 fn is_octet_stream(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::CONTENT_TYPE)
-        .and_then(|value| value.to_str().ok())
-        .and_then(|value| value.split(';').next())
-        .is_some_and(|media| {
-            media
-                .trim()
-                .eq_ignore_ascii_case("application/octet-stream")
-        })
+    let content_type = header_text(headers, "content-type").unwrap_or_default();
+    let media = content_type.split(';').next().unwrap_or_default().trim();
+    media.eq_ignore_ascii_case("application/octet-stream")
 }
 
 /// Returns the store named by `x-image-meta-store`, or the default store.
-fn target_store(app: &ApiState, headers: &HeaderMap) -> Result<NamedStore, ApiError> {
+fn target_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedStore> {
     let name = match headers.get("x-image-meta-store") {
         Some(value) => String::from_utf8_lossy(value.as_bytes()).into_owned(),
         None => app.stores.default.clone(),
     };
-    let store = app.stores.get(&name).ok_or_else(|| {
-        ApiError::new(
-            StatusCode::BAD_REQUEST,
-            format!("store {name:?} is not configured"),
-        )
-    })?;
+    let store = app.stores.get(&name).ok_or_else(|| unknown_store(&name))?;
     if !store.store.capabilities().writable {
         return Err(ApiError::new(
             StatusCode::GONE,
@@ -380,37 +330,35 @@ fn target_store(app: &ApiState, headers: &HeaderMap) -> Result<NamedStore, ApiEr
     Ok(store.clone())
 }
 
+fn unknown_store(name: &str) -> ApiError {
+    ApiError::bad_request(format!("store {name:?} is not configured"))
+}
+
 /// Returns the upload size declared by `x-openstack-image-size` or `Content-Length`. If both are present, they must
 /// agree.
-fn declared_size(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+fn declared_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
     let read = |name| byte_count(headers, name);
     match (read("x-openstack-image-size")?, read("content-length")?) {
-        (Some(declared), Some(length)) if declared != length => Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            format!(
+        (Some(declared), Some(length)) if declared != length => {
+            Err(ApiError::bad_request(format!(
                 "x-openstack-image-size announces {declared} bytes, Content-Length {length} bytes"
-            ),
-        )),
+            )))
+        }
         (declared, length) => Ok(declared.or(length)),
     }
 }
 
 /// Parses a header's value as a byte count.
-pub(crate) fn byte_count(headers: &HeaderMap, name: &str) -> Result<Option<u64>, ApiError> {
-    match headers.get(name) {
-        None => Ok(None),
-        Some(value) => value
-            .to_str()
-            .ok()
-            .filter(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
-            .and_then(|text| text.parse::<u64>().ok())
-            .map(Some)
-            .ok_or_else(|| {
-                ApiError::new(
-                    StatusCode::BAD_REQUEST,
-                    format!("{name} is not a number of bytes"),
-                )
-            }),
+pub(crate) fn byte_count(headers: &HeaderMap, name: &str) -> ApiResult<Option<u64>> {
+    let Some(value) = headers.get(name) else {
+        return Ok(None);
+    };
+    let text = value.to_str().unwrap_or_default();
+    match text.parse::<u64>() {
+        Ok(count) if text.bytes().all(|byte| byte.is_ascii_digit()) => Ok(Some(count)),
+        Ok(_) | Err(_) => Err(ApiError::bad_request(format!(
+            "{name} is not a number of bytes"
+        ))),
     }
 }
 

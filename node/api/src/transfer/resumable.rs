@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use glimpse_auth::{
     Context,
     signatures::{self, Signature},
@@ -29,12 +29,13 @@ use http::{
 use serde_json::json;
 
 use crate::{
+    ApiResult, authorize,
     request::{body, precondition},
     responses::{self, with_connection_close},
     state::ApiState,
     transfer::{
         chunks::Expansion,
-        image_data::{self, AcceptedUpload, UploadTarget, reject_unread_body},
+        image_data::{self, UploadTarget, reject_unread_body},
     },
 };
 
@@ -70,41 +71,30 @@ pub(crate) async fn create(
     id: &str,
     request: Request<Body>,
     base: &str,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let (head, body) = request.into_parts();
     let part = PartHeaders::parse(&head, 0);
-    let accepted = accept(app, context, id, &head, &part).await;
-    let begun = match accepted {
-        Ok(accepted) => begin(app, id, accepted).await,
-        Err(error) => Err(error),
-    };
-    let (upload, signature, slot) = match begun {
+    let (upload, signature, slot) = match begin(app, context, id, &head, &part).await {
         Ok(begun) => begun,
         Err(error) => return Err(reject_unread_body(app, error, body, part.expects_continue)),
     };
-    let place = upload_url(base, upload.image, upload.upload);
-    send_interim_response(&app.config, &head, &place).await;
-    let outcome = resumable::append(
-        Arc::clone(app),
-        upload,
-        part.append(0, signature),
-        body,
-        slot,
-    )
-    .await;
+    let url = upload_url(base, upload.image, upload.upload);
+    send_interim_response(&app.config, &head, &url).await;
+    let append = part.append(0, signature);
+    let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
     let outcome = outcome.map_err(|error| with_connection_close(ApiError::of_upload(error, id)))?;
-    append_response(&app.config, outcome, 0, Some(&place))
+    append_response(&app.config, outcome, 0, Some(&url))
 }
 
 /// Sends a 104 interim response with the upload's URL before the data is read, if the client declared the supported
 /// interop version.
-async fn send_interim_response(config: &Config, head: &Parts, place: &str) {
-    let speaks = fields::integer(&head.headers, &VERSION) == Some(INTEROP_VERSION);
+async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
+    let has_version = fields::integer(&head.headers, &VERSION) == Some(INTEROP_VERSION);
     let client = head.extensions.get::<Client>();
     // The interim response bypasses hyper, so validate the URL here.
-    let plain = place.bytes().all(|byte| byte.is_ascii_graphic());
+    let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
     if let Some(client) = client
-        && speaks
+        && has_version
         && plain
         && head.version == Version::HTTP_11
     {
@@ -112,39 +102,21 @@ async fn send_interim_response(config: &Config, head: &Parts, place: &str) {
         let limits = limits.to_str().unwrap_or_default();
         client
             .interim(format!(
-                "HTTP/1.1 104 Upload Resumption Supported\r\nLocation: {place}\r\n\
+                "HTTP/1.1 104 Upload Resumption Supported\r\nLocation: {url}\r\n\
                  Upload-Limit: {limits}\r\nUpload-Draft-Interop-Version: {INTEROP_VERSION}\r\n\r\n"
             ))
             .await;
     }
 }
 
+/// Runs all checks needed before a resumable upload starts, and then starts it.
 async fn begin(
-    app: &Arc<ApiState>,
-    id: &str,
-    accepted: AcceptedUpload,
-) -> Result<(Arc<parts::ResumableUpload>, Option<Arc<Signature>>, Slot), ApiError> {
-    let AcceptedUpload {
-        image,
-        registry,
-        store,
-        declared,
-        signature,
-        slot,
-    } = accepted;
-    let begun = resumable::begin(Arc::clone(app), registry, image, store.name, declared).await;
-    let begun = begun.map_err(|error| ApiError::of_upload(error, id))?;
-    Ok((begun, signature, slot))
-}
-
-/// Runs all checks needed before a resumable upload starts.
-async fn accept(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     head: &Parts,
     part: &PartHeaders,
-) -> Result<AcceptedUpload, ApiError> {
+) -> ApiResult<(Arc<parts::ResumableUpload>, Option<Arc<Signature>>, Slot)> {
     if !is_supported_version(&head.headers) {
         return Err(ApiError::bad_request(format!(
             "Upload-Draft-Interop-Version {INTEROP_VERSION} is spoken here, no other."
@@ -156,12 +128,15 @@ async fn accept(
             .await?;
     part.check(&app.config)?;
     // Resumable uploads hold their slots for a long time, so one owner may use only about three quarters of them.
-    let (parts, most) = (&app.staging.parts, app.config.limits.resumable_uploads);
+    let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
     let owner = accepted.image.attributes.owner.as_deref();
-    if parts.count() >= most || parts.count_of(owner) >= most - most / 4 {
+    if parts.count() >= limit || parts.count_of(owner) >= limit - limit / 4 {
         return Err(ApiError::busy("uploads in parts"));
     }
-    Ok(accepted)
+    let (registry, image, store) = (accepted.registry, accepted.image, accepted.store.name);
+    let begun = resumable::begin(Arc::clone(app), registry, image, store, accepted.declared).await;
+    let upload = begun.map_err(|error| ApiError::of_upload(error, id))?;
+    Ok((upload, accepted.signature, accepted.slot))
 }
 
 /// Handles `/v2/images/{id}/uploads/{upload}`, relaying the request if another node holds the data received so far.
@@ -171,7 +146,7 @@ pub(crate) async fn handle_request(
     id: &str,
     name: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     if let Some(cluster) = &app.cluster
         && request.extensions().get::<Relayed>().is_none()
         && let Some(node) = owning_node(app, id, name).await?
@@ -194,7 +169,7 @@ pub(crate) async fn handle_request(
 }
 
 /// Returns the ID of the node that holds an upload's parts.
-async fn owning_node(app: &ApiState, id: &str, name: &str) -> Result<Option<u64>, ApiError> {
+async fn owning_node(app: &ApiState, id: &str, name: &str) -> ApiResult<Option<u64>> {
     if name != CURRENT {
         return Ok(parse_upload_id(name).map(resumable::node_of));
     }
@@ -210,7 +185,7 @@ async fn append(
     id: &str,
     name: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let (head, body) = request.into_parts();
     let offset = fields::integer(&head.headers, &OFFSET);
     let part = PartHeaders::parse(&head, offset.unwrap_or(0));
@@ -247,12 +222,8 @@ async fn append(
             FoundUpload::Open(_) | FoundUpload::Ended(_) => None,
         };
         let slot = image_data::upload_permit(app, context)?;
-        Ok((
-            offset,
-            found,
-            signature.map(|(_, signature)| signature),
-            slot,
-        ))
+        let signature = signature.map(|(_, signature)| signature);
+        Ok((offset, found, signature, slot))
     };
     let (offset, found, signature, slot) = match accepted.await {
         Ok(accepted) => accepted,
@@ -289,12 +260,7 @@ async fn append(
 }
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
-async fn upload_status(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-    name: &str,
-) -> Result<Response, ApiError> {
+async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) -> ApiResult {
     let (image, found) = find(app, context, id, name).await?;
     let state = match &found {
         FoundUpload::Open(part) => resumable::current_state(part).await,
@@ -311,8 +277,8 @@ async fn upload_status(
     }
     headers.insert(LIMIT, limit_header(&app.config, left));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if let Ok(place) = HeaderValue::try_from(upload_url("", image.id, state.upload)) {
-        headers.insert(header::CONTENT_LOCATION, place);
+    if let Ok(url) = HeaderValue::try_from(upload_url("", image.id, state.upload)) {
+        headers.insert(header::CONTENT_LOCATION, url);
     }
     Ok(response)
 }
@@ -324,7 +290,7 @@ async fn cancel(
     id: &str,
     name: &str,
     headers: &HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let (image, found) = find(app, context, id, name).await?;
     precondition::check_subresource_write(headers, &image)?;
     let cancelled = match found {
@@ -349,8 +315,8 @@ async fn find(
     context: &Context,
     id: &str,
     name: &str,
-) -> Result<(Arc<Image>, FoundUpload), ApiError> {
-    let image = image_data::find(app, context, id, &["upload_image"]).await?;
+) -> ApiResult<(Arc<Image>, FoundUpload)> {
+    let image = authorize::find_allowed(app, context, id, "upload_image").await?;
     let wanted = match name {
         CURRENT => None,
         name => Some(parse_upload_id(name).ok_or_else(no_upload)?),
@@ -379,11 +345,11 @@ fn upload_url(base: &str, image: ImageId, upload: UploadId) -> String {
 struct PartHeaders {
     complete: bool,
     /// The total size of the upload in bytes, or an error if the headers disagree.
-    length: Result<Option<u64>, ApiError>,
+    length: ApiResult<Option<u64>>,
     /// The size of this part in bytes, if known.
     part_size: Option<u64>,
     expects_continue: bool,
-    /// Whether the body holds delta entries (see `data/delta.rs`) rather than image data.
+    /// Whether the body holds delta entries (see `glimpse_protocol::delta`) rather than image data.
     is_delta: bool,
     /// The expected hashes of the whole image. `Some(None)` means that the header is malformed.
     expected: Option<Option<ExpectedHashes>>,
@@ -400,27 +366,27 @@ impl PartHeaders {
         let complete = fields::boolean(headers, &COMPLETE).unwrap_or(false);
         let is_delta = has_media_type(headers, delta::MEDIA_TYPE);
         let expected = headers.get(ExpectedHashes::HEADER);
-        let coming = match body::has_body(&head.method, headers) {
+        let part_size = match body::has_body(&head.method, headers) {
             true if is_delta => None,
             true => fields::integer(headers, &header::CONTENT_LENGTH),
             false => Some(0),
         };
-        let whole = coming.filter(|_| complete);
+        let whole = part_size.filter(|_| complete);
         // All sources of the total length that are present must agree.
-        let told = [
+        let lengths = [
             fields::integer(headers, &LENGTH),
             fields::integer(headers, &HeaderName::from_static("x-openstack-image-size")),
-            whole.map(|coming| offset.saturating_add(coming)),
+            whole.map(|size| offset.saturating_add(size)),
         ];
-        let mut told = told.into_iter().flatten();
-        let length = told.next();
+        let mut lengths = lengths.into_iter().flatten();
+        let length = lengths.next();
         Self {
             complete,
-            length: match told.all(|other| Some(other) == length) {
+            length: match lengths.all(|other| Some(other) == length) {
                 true => Ok(length),
                 false => Err(inconsistent_length()),
             },
-            part_size: coming,
+            part_size,
             expects_continue: headers.contains_key(header::EXPECT),
             is_delta,
             expected: expected.map(|text| ExpectedHashes::parse(text.to_str().ok()?)),
@@ -428,7 +394,7 @@ impl PartHeaders {
     }
 
     /// Checks the hashes header and the size limits for a single part.
-    fn check(&self, config: &Config) -> Result<(), ApiError> {
+    fn check(&self, config: &Config) -> ApiResult<()> {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(
                 "{} must be md5=HEX, and may have other hashes after commas",
@@ -436,14 +402,14 @@ impl PartHeaders {
             )));
         }
         let limits = &config.limits;
-        let coming = self.part_size.unwrap_or(0);
-        if coming > limits.resumable_max_append {
+        let size = self.part_size.unwrap_or(0);
+        if size > limits.resumable_max_append {
             return Err(too_large_error(config));
         }
-        if !self.complete && coming > 0 && coming < limits.resumable_min_append {
-            let least = limits.resumable_min_append;
+        if !self.complete && size > 0 && size < limits.resumable_min_append {
+            let minimum = limits.resumable_min_append;
             return Err(ApiError::bad_request(format!(
-                "a part that is not the last must have at least {least} bytes"
+                "a part that is not the last must have at least {minimum} bytes"
             ))
             .with_header(LIMIT, new_upload_limits(config)));
         }
@@ -480,8 +446,8 @@ fn append_response(
     outcome: AppendOutcome,
     offset: u64,
     created: Option<&str>,
-) -> Result<Response, ApiError> {
-    let location = created.and_then(|place| HeaderValue::try_from(place).ok());
+) -> ApiResult {
+    let location = created.and_then(|url| HeaderValue::try_from(url).ok());
     let (error, complete) = match outcome {
         AppendOutcome::Open(offset) => {
             let mut response = responses::no_content();
@@ -494,18 +460,18 @@ fn append_response(
             headers.insert(LIMIT, new_upload_limits(config));
             let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
             headers.extend(media_types.ok().map(|types| (ACCEPT_PATCH, types)));
-            headers.extend(location.map(|place| (header::LOCATION, place)));
+            headers.extend(location.map(|url| (header::LOCATION, url)));
             return Ok(response);
         }
-        AppendOutcome::Ended(told) if told == FinalResponse::done() => {
+        AppendOutcome::Ended(response) if response == FinalResponse::done() => {
             let mut response = responses::no_content();
             response
                 .headers_mut()
                 .insert(COMPLETE, complete_header(true));
             return Ok(response);
         }
-        AppendOutcome::Ended(told) => (failure_to_error(told), true),
-        AppendOutcome::Failed(told) => (failure_to_error(told), false),
+        AppendOutcome::Ended(response) => (failure_to_error(response), true),
+        AppendOutcome::Failed(response) => (failure_to_error(response), false),
         AppendOutcome::Busy => {
             let text = "Another request is at work on this upload; ask for its offset.";
             (ApiError::conflict(text), false)
@@ -524,23 +490,22 @@ fn append_response(
         AppendOutcome::Gone => (no_upload(), true),
     };
     let mut error = with_connection_close(error).with_header(COMPLETE, complete_header(complete));
-    if let Some(place) = location.filter(|_| !complete) {
-        error = error.with_header(header::LOCATION, place);
+    if let Some(url) = location.filter(|_| !complete) {
+        error = error.with_header(header::LOCATION, url);
     }
     Err(error)
 }
 
-fn failure_to_error(told: FinalResponse) -> ApiError {
-    match StatusCode::from_u16(told.status) {
-        Ok(StatusCode::SERVICE_UNAVAILABLE) | Err(_) => ApiError::unavailable(told.message),
-        Ok(status) => ApiError::new(status, told.message),
+fn failure_to_error(response: FinalResponse) -> ApiError {
+    match StatusCode::from_u16(response.status) {
+        Ok(StatusCode::SERVICE_UNAVAILABLE) | Err(_) => ApiError::unavailable(response.message),
+        Ok(status) => ApiError::new(status, response.message),
     }
 }
 
 fn too_large_error(config: &Config) -> ApiError {
-    let most = config.limits.resumable_max_append;
-    ApiError::from(TransferError::TooLarge { cap: most })
-        .with_header(LIMIT, new_upload_limits(config))
+    let cap = config.limits.resumable_max_append;
+    ApiError::from(TransferError::TooLarge { cap }).with_header(LIMIT, new_upload_limits(config))
 }
 
 /// Builds the 409 with the draft's `mismatching-upload-offset` problem type.
@@ -579,14 +544,14 @@ fn complete_header(complete: bool) -> HeaderValue {
 /// Builds the `Upload-Limit` header value for an upload that expires after `age`.
 fn limit_header(config: &Config, age: Duration) -> HeaderValue {
     /// The largest integer that an HTTP structured field can hold.
-    const MOST: u64 = 999_999_999_999_999;
+    const MAX_INTEGER: u64 = 999_999_999_999_999;
     let limits = &config.limits;
     let text = format!(
         "max-size={}, min-append-size={}, max-append-size={}, max-age={}",
-        limits.image_size_cap.min(MOST),
-        limits.resumable_min_append.min(MOST),
-        limits.resumable_max_append.min(MOST),
-        age.as_secs().min(MOST),
+        limits.image_size_cap.min(MAX_INTEGER),
+        limits.resumable_min_append.min(MAX_INTEGER),
+        limits.resumable_max_append.min(MAX_INTEGER),
+        age.as_secs().min(MAX_INTEGER),
     );
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("min-size=0"))
 }

@@ -15,23 +15,19 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{edges::EdgeApiState, find_downloadable};
-use crate::{concurrency, request::body, responses, state::ApiState};
+use crate::{ApiResult, concurrency, request::body, responses, state::ApiState};
 
 #[derive(Deserialize)]
 struct BootReport {
     chunks: Vec<u32>,
 }
 
-pub(crate) async fn show(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-) -> Result<Response, ApiError> {
+pub(crate) async fn show(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let Some(image) = find_downloadable(app, context, id).await? else {
         return Ok(boot_set_response(&StoredBoots::default(), 0));
     };
-    let kept = StoredBoots::load(&app.registry.read_local(), image.id)?;
-    Ok(boot_set_response(&kept, chunk_count(&image)))
+    let boots = StoredBoots::load(&app.registry.read_local(), image.id)?;
+    Ok(boot_set_response(&boots, chunk_count(&image)))
 }
 
 pub(crate) async fn add(
@@ -40,29 +36,29 @@ pub(crate) async fn add(
     context: &Context,
     id: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
-    let (report, _room) = body::json(request, app).await?;
+) -> ApiResult {
+    let (report, _reserved) = body::json(request, app).await?;
     let image = find_downloadable(app, context, id).await?;
     let image = image.ok_or_else(|| ApiError::conflict("the image has no data"))?;
     let count = chunk_count(&image);
-    let no_boot = || {
+    let invalid = || {
         ApiError::bad_request(format!(
             "chunks must be 1 to {MAX_BOOT_CHUNKS} indexes below {count}"
         ))
     };
-    let BootReport { chunks } = serde_json::from_value(report).map_err(|_| no_boot())?;
+    let BootReport { chunks } = serde_json::from_value(report).map_err(|_| invalid())?;
     // The lock is per node, so one of two concurrent reports to different nodes may be lost. That is acceptable for a
     // hint.
-    let _turn = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
+    let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
     let before = StoredBoots::load(&app.registry.read_local(), image.id)?;
-    let mut kept = before.clone();
-    if !kept.add(context.project_id.as_deref(), chunks, count) {
-        return Err(no_boot());
+    let mut boots = before.clone();
+    if !boots.add(context.project_id.as_deref(), chunks, count) {
+        return Err(invalid());
     }
-    if kept != before {
-        kept.save(&app.registry, image.id).await?;
+    if boots != before {
+        boots.save(&app.registry, image.id).await?;
     }
-    Ok(boot_set_response(&kept, count))
+    Ok(boot_set_response(&boots, count))
 }
 
 fn chunk_count(image: &Image) -> u32 {
@@ -70,6 +66,6 @@ fn chunk_count(image: &Image) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn boot_set_response(kept: &StoredBoots, count: u32) -> Response {
-    responses::json(json!(kept.boot_set(count)).to_string())
+fn boot_set_response(boots: &StoredBoots, count: u32) -> Response {
+    responses::json(json!(boots.boot_set(count)).to_string())
 }

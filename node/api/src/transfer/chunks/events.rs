@@ -12,16 +12,13 @@ use std::{
     time::Duration,
 };
 
-use axum::{
-    body::{Body, to_bytes},
-    response::Response,
-};
+use axum::body::{Body, to_bytes};
 use blake3::Hash;
 use futures_util::{StreamExt as _, stream};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderName, HeaderValue, StatusCode};
 use serde::Deserialize;
 use tokio::{
     sync::{Mutex, OwnedSemaphorePermit},
@@ -29,7 +26,11 @@ use tokio::{
 };
 
 use super::{edges::EdgeApiState, tickets::TicketIssuer};
-use crate::{concurrency, responses::with_connection_close, state::ApiState};
+use crate::{
+    ApiResult, concurrency,
+    responses::{self, with_connection_close},
+    state::ApiState,
+};
 
 const MAX_BODY_BYTES: usize = 256 << 10;
 
@@ -53,7 +54,7 @@ pub(super) struct TicketSnapshot {
 }
 
 impl TicketSnapshot {
-    async fn take(app: &ApiState) -> Result<Self, ApiError> {
+    async fn take(app: &ApiState) -> ApiResult<Self> {
         Ok(Self {
             taken_at: Instant::now(),
             issuer: TicketIssuer::new(app, app.registry.read().await?)?,
@@ -75,10 +76,10 @@ pub(crate) async fn events(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     // Take the permit before reading the body, because this endpoint is unauthenticated.
-    let place = Arc::clone(&edges.streams).try_acquire_owned();
-    let place = place.map_err(|_| with_connection_close(ApiError::busy("streams of events")))?;
+    let permit = Arc::clone(&edges.streams).try_acquire_owned();
+    let permit = permit.map_err(|_| with_connection_close(ApiError::busy("streams of events")))?;
     let tickets = parse_tickets(app, body).await?;
     app.metrics.http_event_streams.inc();
     let mut watch = EventStream {
@@ -87,7 +88,7 @@ pub(crate) async fn events(
         snapshot: edges.shared_snapshot(),
         tickets,
         seen: None,
-        _permit: place,
+        _permit: permit,
     };
     let first = watch.remove_outdated(Instant::now()).await?;
     let rest = stream::unfold(watch, |mut watch| async move {
@@ -101,30 +102,22 @@ pub(crate) async fn events(
             false => lines,
         })
     });
-    let mut response = Response::new(Body::from_stream(lines));
-    for (name, value) in [
-        (header::CONTENT_TYPE, "text/plain"),
-        // Stop an nginx in front of this node from buffering the lines.
-        (header::HeaderName::from_static("x-accel-buffering"), "no"),
-    ] {
-        let value = HeaderValue::from_static(value);
-        response.headers_mut().insert(name, value);
-    }
-    Ok(response)
+    let response = responses::typed("text/plain", Body::from_stream(lines));
+    // Stop an nginx in front of this node from buffering the lines.
+    let buffering = HeaderName::from_static("x-accel-buffering");
+    let off = HeaderValue::from_static("no");
+    Ok(responses::with_header(response, buffering, off))
 }
 
 /// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
-async fn parse_tickets(app: &ApiState, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
+async fn parse_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<(ImageId, Hash)>> {
     let malformed = || {
         ApiError::bad_request(format!(
             "The body must be {{\"tickets\": {{ID: TICKET}}}}, with {MAX_TICKETS} images at most."
         ))
     };
-    let body = timeout(
-        app.config.limits.json_timeout,
-        to_bytes(body, MAX_BODY_BYTES),
-    )
-    .await;
+    let read = to_bytes(body, MAX_BODY_BYTES);
+    let body = timeout(app.config.limits.json_timeout, read).await;
     let body =
         body.map_err(|_| with_connection_close(ApiError::new(StatusCode::REQUEST_TIMEOUT, "")))?;
     let body = body.map_err(|_| with_connection_close(malformed()))?;
@@ -167,30 +160,30 @@ impl EventStream {
 
     /// Checks the tickets against a snapshot taken after `since`, removes the outdated ones, and returns a line for
     /// each.
-    async fn remove_outdated(&mut self, since: Instant) -> Result<String, ApiError> {
-        let patience = self.edges.config.patience;
+    async fn remove_outdated(&mut self, since: Instant) -> ApiResult<String> {
+        let limit = self.edges.config.patience;
         let late = |_| ApiError::unavailable("This node cannot be sure what has changed.");
-        timeout(patience, self.check_tickets(since))
+        timeout(limit, self.check_tickets(since))
             .await
             .map_err(late)?
     }
 
-    async fn check_tickets(&mut self, since: Instant) -> Result<String, ApiError> {
+    async fn check_tickets(&mut self, since: Instant) -> ApiResult<String> {
         let mut last = Arc::clone(&self.snapshot).lock_owned().await;
-        let mut look = match last.take().filter(|look| look.taken_at > since) {
-            Some(look) => look,
+        let mut snapshot = match last.take().filter(|snapshot| snapshot.taken_at > since) {
+            Some(snapshot) => snapshot,
             None => TicketSnapshot::take(&self.app).await?,
         };
-        let moment = Some(look.issuer.snapshot_id());
-        if std::mem::replace(&mut self.seen, moment) == moment {
-            *last = Some(look);
+        let snapshot_id = Some(snapshot.issuer.snapshot_id());
+        if std::mem::replace(&mut self.seen, snapshot_id) == snapshot_id {
+            *last = Some(snapshot);
             return Ok(String::new());
         }
         let mut tickets = std::mem::take(&mut self.tickets);
         let sorted = concurrency::run_blocking(move || {
-            let old = tickets.extract_if(.., |(id, ticket)| !look.is_current(*id, *ticket));
+            let old = tickets.extract_if(.., |(id, ticket)| !snapshot.is_current(*id, *ticket));
             let lines: String = old.map(|(id, _)| format!("{id}\n")).collect();
-            *last = Some(look);
+            *last = Some(snapshot);
             (tickets, lines)
         });
         let lines;

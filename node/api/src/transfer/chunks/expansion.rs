@@ -25,7 +25,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 
 use super::find_downloadable;
-use crate::state::ApiState;
+use crate::{ApiResult, state::ApiState};
 
 pub(crate) struct Expansion {
     app: Arc<ApiState>,
@@ -72,13 +72,13 @@ impl Expansion {
 
     /// Returns the expanded data as a body, and a channel that receives the error if expansion fails.
     pub(crate) fn into_body(self) -> (Body, oneshot::Receiver<ApiError>) {
-        let (tell, told) = oneshot::channel();
-        let pieces = stream::try_unfold((self, tell), |(mut this, tell)| async move {
+        let (sender, receiver) = oneshot::channel();
+        let pieces = stream::try_unfold((self, sender), |(mut this, sender)| async move {
             match this.next_piece().await {
-                Ok(piece) => Ok(piece.map(|piece| (piece, (this, tell)))),
+                Ok(piece) => Ok(piece.map(|piece| (piece, (this, sender)))),
                 Err(error) => {
                     let cause = std::io::Error::other(error.message.clone());
-                    drop(tell.send(error));
+                    drop(sender.send(error));
                     // Drain the body, or a client that is still sending might never see the error that says which
                     // source image to avoid.
                     drain(&this.app, this.entries);
@@ -86,12 +86,12 @@ impl Expansion {
                 }
             }
         });
-        (Body::from_stream(pieces), told)
+        (Body::from_stream(pieces), receiver)
     }
 
-    async fn next_piece(&mut self) -> Result<Option<Bytes>, ApiError> {
-        if let Some(sent) = self.inline.take() {
-            return self.read_inline(sent).await.map(Some);
+    async fn next_piece(&mut self) -> ApiResult<Option<Bytes>> {
+        if let Some(entry) = self.inline.take() {
+            return self.read_inline(entry).await.map(Some);
         }
         if self.remaining.is_empty() {
             return match self.read(1).await? {
@@ -100,15 +100,15 @@ impl Expansion {
             };
         }
         let (entry, chunk) = (self.read_entry().await?, u64::from(CHUNK_SIZE));
-        let most = self.remaining.end - self.remaining.start;
+        let max_len = self.remaining.end - self.remaining.start;
         let left = match entry {
-            DeltaEntry::Raw(length) if (1..=most).contains(&length) => length,
+            DeltaEntry::Raw(length) if (1..=max_len).contains(&length) => length,
             DeltaEntry::Raw(_) => return Err(malformed("has bare bytes of a wrong length")),
             DeltaEntry::Zeros | DeltaEntry::Inline(_) | DeltaEntry::Reference(..) => {
                 if !self.remaining.start.is_multiple_of(chunk) {
                     return Err(malformed("has a chunk that begins within another"));
                 }
-                most.min(chunk)
+                max_len.min(chunk)
             }
         };
         self.remaining.start += left;
@@ -118,25 +118,18 @@ impl Expansion {
                 self.read_referenced(name, holder, left as u32).await?
             }
             DeltaEntry::Inline(name) => {
-                let proof = Some((name, blake3::Hasher::new()));
-                self.read_inline(InlineEntry {
-                    verifier: proof,
-                    left,
-                })
-                .await?
+                let verifier = Some((name, blake3::Hasher::new()));
+                self.read_inline(InlineEntry { verifier, left }).await?
             }
             DeltaEntry::Raw(_) => {
-                self.read_inline(InlineEntry {
-                    verifier: None,
-                    left,
-                })
-                .await?
+                let verifier = None;
+                self.read_inline(InlineEntry { verifier, left }).await?
             }
         };
         Ok(Some(piece))
     }
 
-    async fn read_entry(&mut self) -> Result<DeltaEntry, ApiError> {
+    async fn read_entry(&mut self) -> ApiResult<DeltaEntry> {
         let unknown = || malformed("has an entry of no known kind");
         let first = *self.read_required(1).await?.first().ok_or_else(unknown)?;
         let length = DeltaEntry::remaining_len(first).ok_or_else(unknown)?;
@@ -147,17 +140,17 @@ impl Expansion {
         DeltaEntry::decode(first, &rest).ok_or_else(unknown)
     }
 
-    async fn read_inline(&mut self, mut sent: InlineEntry) -> Result<Bytes, ApiError> {
-        let most = usize::try_from(sent.left).unwrap_or(usize::MAX);
-        let piece = self.read_required(most).await?;
-        sent.left -= piece.len() as u64;
-        if let Some((name, hasher)) = &mut sent.verifier {
+    async fn read_inline(&mut self, mut entry: InlineEntry) -> ApiResult<Bytes> {
+        let max_len = usize::try_from(entry.left).unwrap_or(usize::MAX);
+        let piece = self.read_required(max_len).await?;
+        entry.left -= piece.len() as u64;
+        if let Some((name, hasher)) = &mut entry.verifier {
             hasher.update(&piece);
-            if sent.left == 0 && hasher.finalize() != name.0 {
+            if entry.left == 0 && hasher.finalize() != name.0 {
                 return Err(malformed("has a chunk that is not what its name says"));
             }
         }
-        self.inline = Some(sent).filter(|sent| sent.left > 0);
+        self.inline = Some(entry).filter(|entry| entry.left > 0);
         Ok(piece)
     }
 
@@ -166,15 +159,11 @@ impl Expansion {
         name: ChunkName,
         at: ChunkAddress,
         length: u32,
-    ) -> Result<Bytes, ApiError> {
+    ) -> ApiResult<Bytes> {
         let ChunkAddress { image, index } = at;
         // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
         let not_held = || ApiError::conflict(format!("image {image} has no such chunk {index}"));
-        if self
-            .last_source
-            .as_ref()
-            .is_none_or(|(id, ..)| *id != image)
-        {
+        if !matches!(&self.last_source, Some((id, ..)) if *id == image) {
             self.last_source = open_source(&self.app, &self.context, &self.headers, image).await?;
         }
         let (_, known, locations) = self.last_source.clone().ok_or_else(not_held)?;
@@ -183,33 +172,24 @@ impl Expansion {
             return Err(not_held());
         }
         let start = u64::from(index) * u64::from(CHUNK_SIZE);
-        let (app, range) = (Arc::clone(&self.app), start..start + u64::from(length));
-        let (names, slot) = (
-            ChunkDigests::Known(known),
-            download_slot(&app, &self.context)?,
-        );
-        let mut body = ChunkBody::from_plane(
-            Arc::clone(&app.plane),
-            names,
-            locations,
-            Arc::default(),
-            range,
-            slot,
-        )
-        .of_part();
+        let range = start..start + u64::from(length);
+        let slot = download_slot(&self.app, &self.context)?;
+        let (plane, digests) = (Arc::clone(&self.app.plane), ChunkDigests::Known(known));
+        let mut body =
+            ChunkBody::from_plane(plane, digests, locations, Arc::default(), range, slot).of_part();
         let unreadable = |error| unreadable_source_error(image, error);
         body.first().await.map_err(unreadable)?;
         Ok(body.collect().await.map_err(unreadable)?.to_bytes())
     }
 
-    /// Reads between 1 and `most` bytes of the delta. Fails at the end of the body.
-    async fn read_required(&mut self, most: usize) -> Result<Bytes, ApiError> {
-        let piece = self.read(most).await?;
+    /// Reads between 1 and `max_len` bytes of the delta. Fails at the end of the body.
+    async fn read_required(&mut self, max_len: usize) -> ApiResult<Bytes> {
+        let piece = self.read(max_len).await?;
         piece.ok_or_else(|| malformed("ends before the last chunk does"))
     }
 
-    /// Reads up to `most` bytes of the delta, or returns `None` at the end of the body.
-    async fn read(&mut self, most: usize) -> Result<Option<Bytes>, ApiError> {
+    /// Reads up to `max_len` bytes of the delta, or returns `None` at the end of the body.
+    async fn read(&mut self, max_len: usize) -> ApiResult<Option<Bytes>> {
         while self.unread.is_empty() {
             let Some(frame) = self.entries.frame().await else {
                 return Ok(None);
@@ -217,7 +197,7 @@ impl Expansion {
             let frame = frame.map_err(|_| malformed("was cut off"))?;
             self.unread = frame.into_data().unwrap_or_default();
         }
-        Ok(Some(self.unread.split_to(most.min(self.unread.len()))))
+        Ok(Some(self.unread.split_to(max_len.min(self.unread.len()))))
     }
 }
 
@@ -227,7 +207,7 @@ async fn open_source(
     context: &Arc<Context>,
     headers: &HeaderMap,
     id: ImageId,
-) -> Result<Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>, ApiError> {
+) -> ApiResult<Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>> {
     let image = match find_downloadable(app, context, &id.to_string()).await {
         Ok(Some(image)) => image,
         Err(error) if error.status.is_server_error() => return Err(error),
@@ -235,12 +215,12 @@ async fn open_source(
     };
     // Reject sources with a read-only location: the operator of its server could learn what others upload, and could
     // stall their uploads.
-    let is_kept_here = |at: &Location| {
+    let is_writable = |at: &Location| {
         app.stores
             .get(&at.store)
             .is_some_and(|named| named.store.capabilities().writable)
     };
-    if !image.locations.iter().all(is_kept_here) {
+    if !image.locations.iter().all(is_writable) {
         return Ok(None);
     }
     if app.stores.has_multi_tenant() {

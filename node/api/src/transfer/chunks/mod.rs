@@ -13,7 +13,7 @@ pub(crate) mod tickets;
 
 use std::sync::Arc;
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_data::{download::open::download_slot, stores::location_repair};
 use glimpse_http::error::ApiError;
@@ -21,9 +21,10 @@ use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
 
 use crate::{
-    responses,
+    ApiResult, authorize,
+    responses::{self, with_connection_close},
     state::ApiState,
-    transfer::image_data::{self, UploadTarget},
+    transfer::image_data::{self, UploadTarget, reject_unread_body},
 };
 
 pub(crate) use self::{batch::batch, events::events, expansion::Expansion};
@@ -37,7 +38,7 @@ pub(crate) async fn manifest(
     context: &Context,
     id: &str,
     query: Option<&str>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
     let image = find_downloadable(app, context, id).await?;
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
@@ -54,13 +55,13 @@ pub(crate) async fn manifest(
     Ok(response)
 }
 
-/// `PUT .../delta`: expands a delta (see `data/delta.rs`) and stores the result like a regular upload.
+/// `PUT .../delta`: expands a delta (see `glimpse_protocol::delta`) and stores the result like a regular upload.
 pub(crate) async fn delta(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
     request: Request<Body>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
     let expects_continue = headers.contains_key(header::EXPECT);
@@ -71,25 +72,14 @@ pub(crate) async fn delta(
     let accepted = image_data::accept_upload(app, context, id, &headers, size, UploadTarget::Store);
     let accepted = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => {
-            return Err(image_data::reject_unread_body(
-                app,
-                error,
-                body,
-                expects_continue,
-            ));
-        }
+        Err(error) => return Err(reject_unread_body(app, error, body, expects_continue)),
     };
     let size = accepted.declared.unwrap_or_default();
     let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
     let (data, mut refusal) = expansion.into_body();
-    let taken = image_data::store_upload(app, id, accepted, data, expects_continue).await;
+    let stored = image_data::store_upload(app, id, accepted, data, expects_continue).await;
     // The upload only knows that its body failed, so prefer the expansion's more specific error.
-    taken.map_err(|error| {
-        refusal
-            .try_recv()
-            .map_or(error, responses::with_connection_close)
-    })
+    stored.map_err(|error| refusal.try_recv().map_or(error, with_connection_close))
 }
 
 /// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.
@@ -97,8 +87,8 @@ async fn find_downloadable(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
-) -> Result<Option<Arc<Image>>, ApiError> {
-    let image = image_data::find(app, context, id, &["download_image"]).await?;
+) -> ApiResult<Option<Arc<Image>>> {
+    let image = authorize::find_allowed(app, context, id, "download_image").await?;
     image_data::check_not_deactivated(context, &image)?;
     let image = location_repair::repair_and_save(app, image).await;
     Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))

@@ -26,7 +26,7 @@ pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
         return;
     }
     let make = async {
-        let _turn = edges.ticket_key_lock.lock().await;
+        let _guard = edges.ticket_key_lock.lock().await;
         if registry.read().await?.note(KEY_NOTE)?.is_some() {
             return Ok(());
         }
