@@ -43,7 +43,7 @@ impl Api {
         let pages = app.config.limits.concurrent_pages;
         Self {
             openapi: openapi::document(&app.config, &schemas),
-            edges: Arc::new(EdgeApiState::new(&app.config.api.events)),
+            edges: Arc::new(EdgeApiState::new(&app.config)),
             app,
             schemas,
             retry_locks: RetryLocks::new(),
