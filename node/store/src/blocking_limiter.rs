@@ -33,13 +33,13 @@ impl BlockingLimiter {
             let permit = Arc::clone(&self.permits)
                 .acquire_owned()
                 .await
-                .map_err(|_| StoreError::Unavailable("the store is closed".into()))?;
+                .map_err(|_| StoreError::unavailable("the store is closed"))?;
             tokio::task::spawn_blocking(move || {
                 let _permit = permit;
                 work()
             })
             .await
-            .map_err(|_| StoreError::Unavailable("a call did not end".into()))?
+            .map_err(|_| StoreError::unavailable("a call did not end"))?
             .map_err(|error| StoreError::from_io(&error))
         };
         match self.timeout {

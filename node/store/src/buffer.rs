@@ -73,19 +73,19 @@ pub struct Buffers {
     /// Number of buffers that have not been created yet.
     unallocated: usize,
     free: mpsc::UnboundedReceiver<Block>,
-    return_sender: mpsc::UnboundedSender<Block>,
+    pool: mpsc::UnboundedSender<Block>,
 }
 
 impl Buffers {
     /// Creates a pool of at most `count` buffers of `size` bytes, which are created on demand.
     pub fn new(count: usize, size: usize) -> Self {
         // The channel never holds more messages than there are buffers.
-        let (back, free) = mpsc::unbounded_channel();
+        let (pool, free) = mpsc::unbounded_channel();
         Self {
             size: size.max(1),
             unallocated: count.max(1),
             free,
-            return_sender: back,
+            pool,
         }
     }
 
@@ -101,11 +101,8 @@ impl Buffers {
         };
         let mut block = block.unwrap_or_else(|| Block::new(self.size));
         block.clear();
-        let back = self.return_sender.clone();
-        Buffer {
-            block,
-            return_sender: back,
-        }
+        let pool = self.pool.clone();
+        Buffer { block, pool }
     }
 }
 
@@ -113,7 +110,7 @@ impl Buffers {
 /// from the pool for good.
 pub struct Buffer {
     block: Block,
-    return_sender: mpsc::UnboundedSender<Block>,
+    pool: mpsc::UnboundedSender<Block>,
 }
 
 impl Buffer {
@@ -129,19 +126,15 @@ impl Buffer {
 
     /// Converts the buffer's contents into `Bytes`. The buffer returns to its pool when the last clone is dropped.
     pub fn freeze(self) -> Bytes {
-        let block = Some(self.block);
-        let back = self.return_sender;
-        Bytes::from_owner(BorrowedBlock {
-            block,
-            return_sender: back,
-        })
+        let (block, pool) = (Some(self.block), self.pool);
+        Bytes::from_owner(BorrowedBlock { block, pool })
     }
 }
 
 /// A block that is on loan and returns to its pool when dropped.
 struct BorrowedBlock {
     block: Option<Block>,
-    return_sender: mpsc::UnboundedSender<Block>,
+    pool: mpsc::UnboundedSender<Block>,
 }
 
 impl AsRef<[u8]> for BorrowedBlock {
@@ -154,7 +147,7 @@ impl Drop for BorrowedBlock {
     fn drop(&mut self) {
         if let Some(block) = self.block.take() {
             // The receiver is gone once the upload has ended.
-            let _ = self.return_sender.send(block);
+            let _ = self.pool.send(block);
         }
     }
 }

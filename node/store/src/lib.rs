@@ -17,6 +17,7 @@ mod secret;
 pub mod swift;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod upload;
 
 use std::ops::Range;
 

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::{Config, disk::Disk};
@@ -76,18 +77,15 @@ impl FreeSpace {
 
 /// Rate-limits a log message that many calls would otherwise emit.
 #[derive(Default)]
-pub(super) struct LogThrottle(std::sync::Mutex<Option<Instant>>);
+pub(super) struct LogThrottle(Mutex<Option<Instant>>);
 
 impl LogThrottle {
     /// Returns true if the message has not been logged recently, and records it as logged now.
     pub(super) fn allow(&self) -> bool {
-        let mut said = self
-            .0
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
-        let due = said.is_none_or(|said| said.elapsed() >= LOG_INTERVAL);
+        let mut logged_at = self.0.lock();
+        let due = logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
         if due {
-            *said = Some(Instant::now());
+            *logged_at = Some(Instant::now());
         }
         due
     }

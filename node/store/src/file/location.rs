@@ -44,10 +44,8 @@ impl Locations {
     /// Returns the URL of a file in the root directory.
     pub(super) fn url(&self, name: &str) -> String {
         let path = self.root.join(name);
-        format!(
-            "file://{}",
-            percent_encode(path.as_os_str().as_bytes(), ESCAPED)
-        )
+        let path = percent_encode(path.as_os_str().as_bytes(), ESCAPED);
+        format!("file://{path}")
     }
 
     /// Extracts the key from a URL, or fails if the URL is not a location of this store.

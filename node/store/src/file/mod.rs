@@ -23,9 +23,8 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures_util::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 
@@ -36,8 +35,10 @@ use self::{
     write::FileWrite,
 };
 use crate::{
-    Capabilities, Listed, Result, Stat, Store, StoreError, Write,
-    blocking_limiter::BlockingLimiter, key::is_key,
+    Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Write,
+    blocking_limiter::BlockingLimiter,
+    errors::is_media_error,
+    key::{is_key, validate_key},
 };
 
 pub use config::Config;
@@ -113,17 +114,17 @@ impl FileStore {
 
     /// Returns the location URL for `key`, or `BadLocation` if the key is invalid.
     pub fn url(&self, key: &str) -> Result<String> {
-        if !is_key(key) {
-            return Err(StoreError::BadLocation);
-        }
-        Ok(self.locations.url(key))
+        Ok(self.locations.url(validate_key(key)?))
     }
 
-    /// Returns the number of free bytes on the store's disk.
-    async fn free_bytes(&self) -> Result<u64> {
+    /// Checks the directory's owner, and then runs blocking `work` on it.
+    async fn run_owned<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Disk) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
         self.check_ownership().await?;
         let disk = Arc::clone(&self.disk);
-        self.limiter.run(move || disk.free()).await
+        self.limiter.run(move || work(&*disk)).await
     }
 
     /// Fails if the directory is missing or has another owner, so that an empty mount point is never mistaken for the
@@ -138,20 +139,18 @@ impl FileStore {
             if self.closed_log.allow() {
                 tracing::error!(%problem, "a store is closed");
             }
-            StoreError::Unavailable("its directory is not there or not its own".into())
+            StoreError::unavailable("its directory is not there or not its own")
         })
     }
 
     async fn open_object(&self, url: &str, direct: bool) -> Result<(Arc<dyn File>, u64)> {
         let key = self.locations.key(url)?;
         let disk = Arc::clone(&self.disk);
-        self.limiter
-            .run(move || {
-                let file = disk.open(&key, direct)?;
-                let size = file.size()?;
-                Ok((file, size))
-            })
-            .await
+        let open = move || {
+            let file = disk.open(&key, direct)?;
+            file.size().map(|size| (file, size))
+        };
+        self.limiter.run(open).await
     }
 }
 
@@ -183,34 +182,29 @@ impl Store for FileStore {
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let url = self.url(key)?;
         self.check_ownership().await?;
-        let (disk, room) = (Arc::clone(&self.disk), Arc::clone(&self.free_space));
-        let calls = self.limiter.clone();
-        let write = FileWrite::begin(disk, calls, &self.config, room, key, url, size).await?;
-        Ok(Box::new(write))
+        Ok(Box::new(FileWrite::begin(self, key, url, size).await?))
     }
 
-    async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
         // Long reads are cached by the chunk cache. Reading them through the page cache would only pollute it, at
         // twice the cost.
         let direct = range.end.saturating_sub(range.start) >= MIN_DIRECT_READ_BYTES;
         let (file, _) = self.open_object(url, direct).await?;
-        let calls = self.limiter.clone();
+        let limiter = self.limiter.clone();
         let pieces = stream::try_unfold(range, move |rest| {
-            let (calls, file) = (calls.clone(), Arc::clone(&file));
+            let (limiter, file) = (limiter.clone(), Arc::clone(&file));
             async move {
                 let left = rest.end.saturating_sub(rest.start);
                 if left == 0 {
                     return Ok(None);
                 }
-                let len = usize::try_from(left)
-                    .unwrap_or(PIECE_BYTES)
-                    .min(PIECE_BYTES);
+                let len = left.min(PIECE_BYTES as u64) as usize;
                 let start = rest.start;
                 let read = move || match file.read_at(start, len) {
-                    Err(error) if crate::errors::is_media_error(&error) => Ok(Err(error)),
+                    Err(error) if is_media_error(&error) => Ok(Err(error)),
                     read => read.map(Ok),
                 };
-                let piece = calls.run(read).await?.map_err(|error| {
+                let piece = limiter.run(read).await?.map_err(|error| {
                     StoreError::Damaged(format!("the disk does not give byte {start} on: {error}"))
                 })?;
                 if piece.len() < len {
@@ -243,54 +237,39 @@ impl Store for FileStore {
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        let (from, to) = (
-            self.locations.key(url)?,
-            crate::key::validate_key(key)?.to_owned(),
-        );
-        self.check_ownership().await?;
-        let disk = Arc::clone(&self.disk);
-        let link = move || match disk.link(&from, &to) {
+        let (from, to) = (self.locations.key(url)?, validate_key(key)?.to_owned());
+        let link = move |disk: &dyn Disk| match disk.link(&from, &to) {
             Ok(()) => disk.sync().map(Ok),
             // File systems without hard links report that with many different errors.
             Err(_) => Ok(Err(StoreError::Unsupported("the file cannot be linked"))),
         };
-        self.limiter.run(link).await?
+        self.run_owned(link).await?
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
         let key = self.locations.key(url)?;
-        self.check_ownership().await?;
-        let disk = Arc::clone(&self.disk);
-        self.limiter
-            .run(move || {
-                disk.remove(&key)?;
-                disk.sync()
-            })
-            .await
+        let remove = move |disk: &dyn Disk| disk.remove(&key).and_then(|()| disk.sync());
+        self.run_owned(remove).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        self.check_ownership().await?;
-        let disk = Arc::clone(&self.disk);
-        let entries = self.limiter.run(move || disk.list()).await?;
-        let (calls, locations) = (self.limiter.clone(), Arc::clone(&self.locations));
+        let entries = self.run_owned(|disk| disk.list()).await?;
+        let (limiter, locations) = (self.limiter.clone(), Arc::clone(&self.locations));
         let batches = stream::try_unfold(Some(entries), move |entries| {
-            let (calls, locations) = (calls.clone(), Arc::clone(&locations));
+            let (limiter, locations) = (limiter.clone(), Arc::clone(&locations));
             async move {
                 let Some(entries) = entries else {
                     return Ok(None);
                 };
-                let (batch, rest) = calls.run(move || next_batch(entries, &locations)).await?;
+                let (batch, rest) = limiter.run(move || next_batch(entries, &locations)).await?;
                 Ok::<_, StoreError>(Some((stream::iter(batch.into_iter().map(Ok)), rest)))
             }
         });
-        Ok(futures_util::TryStreamExt::try_flatten(batches).boxed())
+        Ok(batches.try_flatten().boxed())
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        self.check_ownership().await?;
-        let disk = Arc::clone(&self.disk);
-        self.limiter.run(move || remove_unlocked(&*disk)).await
+        self.run_owned(remove_unlocked).await
     }
 }
 

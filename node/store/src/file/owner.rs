@@ -163,21 +163,13 @@ impl Owner {
     }
 
     fn mark(&self, dir: &Path) -> Result<(), NotOurs> {
-        self.write(dir, newest_mtime(dir).map_err(io_error_at(dir))?)
-    }
-
-    fn write(&self, dir: &Path, since: Duration) -> Result<(), NotOurs> {
+        let since = newest_mtime(dir).map_err(io_error_at(dir))?;
         // The time and process ID make the name differ from another node's.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let unique = format!(
-            "{}-{}",
-            now.unwrap_or_default().as_nanos(),
-            std::process::id()
-        );
-        let (path, new) = (
-            dir.join(MARKER),
-            dir.join(format!("{TEMP_MARKER_PREFIX}{unique}")),
-        );
+        let nanos = now.unwrap_or_default().as_nanos();
+        let unique = format!("{nanos}-{}", std::process::id());
+        let path = dir.join(MARKER);
+        let new = dir.join(format!("{TEMP_MARKER_PREFIX}{unique}"));
         let write = || {
             let mut file = File::create(&new)?;
             file.write_all(self.format_marker(since, &unique).as_bytes())?;
@@ -237,10 +229,7 @@ fn newest_mtime(dir: &Path) -> io::Result<Duration> {
 
 /// Returns true for entries that are ignored when deciding whether a directory is empty.
 fn is_ignored_entry(name: &OsStr) -> bool {
-    name == "lost+found"
-        || name
-            .as_encoded_bytes()
-            .starts_with(TEMP_MARKER_PREFIX.as_bytes())
+    name == "lost+found" || name.to_string_lossy().starts_with(TEMP_MARKER_PREFIX)
 }
 
 fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {

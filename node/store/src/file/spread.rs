@@ -7,14 +7,13 @@
 use std::{cmp::Reverse, ops::Range};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
 
 use super::FileStore;
-use crate::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
+use crate::{Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Write};
 
 /// A file store that spans several directories.
 pub struct SpreadStore {
@@ -30,12 +29,16 @@ impl SpreadStore {
         Self { directories }
     }
 
+    fn stores(&self) -> impl Iterator<Item = &FileStore> {
+        self.directories.iter().map(|(_, files)| files)
+    }
+
     /// Returns the directories in the order in which an upload should try them.
     async fn upload_order(&self) -> Vec<&FileStore> {
         let mut ranked = Vec::new();
         for (weight, files) in &self.directories {
             // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
-            let free = files.free_bytes().await.unwrap_or(0);
+            let free = files.run_owned(|disk| disk.free()).await.unwrap_or(0);
             ranked.push((Reverse((*weight, free)), files));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -45,18 +48,16 @@ impl SpreadStore {
     /// Returns the directory that a URL refers to. After a store was moved, several can match. The first that has the
     /// object is then chosen, or else the first match.
     async fn directory_for(&self, url: &str) -> Result<&FileStore> {
-        let all = self.directories.iter().map(|(_, files)| files);
-        let meant: Vec<_> = all
-            .filter(|files| files.locations.key(url).is_ok())
-            .collect();
-        if meant.len() > 1 {
-            for files in &meant {
+        let mut matching = Vec::from_iter(self.stores());
+        matching.retain(|files| files.locations.key(url).is_ok());
+        if matching.len() > 1 {
+            for files in &matching {
                 if files.stat(url).await.is_ok() {
                     return Ok(files);
                 }
             }
         }
-        meant.first().copied().ok_or(StoreError::BadLocation)
+        matching.first().copied().ok_or(StoreError::BadLocation)
     }
 }
 
@@ -67,24 +68,21 @@ impl Store for SpreadStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let all = self.directories.iter().map(|(_, files)| files);
         Capabilities {
             writable: true,
             random_access: true,
-            thin: all.map(Store::capabilities).all(|each| each.thin),
+            thin: self.stores().all(|files| files.capabilities().thin),
             ..Capabilities::default()
         }
     }
 
     fn problem(&self) -> Option<String> {
-        let all = self.directories.iter();
-        let problems: Vec<String> = all.filter_map(|(_, files)| files.problem()).collect();
+        let problems: Vec<String> = self.stores().filter_map(FileStore::problem).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
-        let all = self.directories.iter();
-        all.map(|(_, files)| files.url(key)).collect()
+        self.stores().map(|files| files.url(key)).collect()
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
@@ -107,7 +105,7 @@ impl Store for SpreadStore {
         Err(failed)
     }
 
-    async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
         self.directory_for(url).await?.get(url, range).await
     }
 

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use tokio::{runtime::Handle, task::JoinHandle};
 
 use super::{
-    Config, TEMP_PREFIX,
+    FileStore, TEMP_PREFIX,
     disk::{Disk, File},
     free_space::FreeSpace,
 };
@@ -24,16 +24,14 @@ use crate::{
     Result, StoreError, Stored, Write,
     blocking_limiter::BlockingLimiter,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
+    upload::{SizeCheck, nonzero_ranges},
 };
 
-/// With thin provisioning, zero blocks of this many bytes become holes.
-const HOLE_BYTES: usize = 64 << 10;
 /// Bytes preallocated ahead of the incoming data.
 const PREALLOCATE_BYTES: u64 = 64 << 20;
 /// Maximum number of retries when a cleanup takes a new temporary file before it is locked. Only one cleanup runs at a
 /// time.
 const CREATE_ATTEMPTS: u32 = 10;
-static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
 
 /// A guard that removes a temporary file when dropped, unless the file was published. It is moved into the blocking
 /// calls, so the file is also removed if they are cancelled or time out.
@@ -54,10 +52,8 @@ impl TempFileGuard {
     }
 
     fn remove(mut self) -> io::Result<()> {
-        match self.name.take() {
-            Some(name) => self.disk.remove(&name),
-            None => Ok(()),
-        }
+        let name = self.name.take();
+        name.map_or(Ok(()), |name| self.disk.remove(&name))
     }
 
     /// Returns the guard if `result` is `Ok`. Otherwise removes the file immediately and returns the error.
@@ -112,18 +108,24 @@ struct WritePlan {
 }
 
 impl WritePlan {
-    fn write(&self, file: &dyn File, room: &FreeSpace, run: &[u8]) -> io::Result<()> {
+    fn write(&self, file: &dyn File, space: &FreeSpace, run: &[u8]) -> io::Result<()> {
         if self.checks_space {
-            room.check(run.len() as u64)?;
+            space.check(run.len() as u64)?;
         }
         if let Some(ahead) = &self.preallocate {
             let len = ahead.end.saturating_sub(ahead.start);
-            if room.has_reserve() {
-                room.check(len)?;
+            if space.has_reserve() {
+                space.check(len)?;
             }
             file.allocate(ahead.start, len)?;
         }
-        write_block(file, self.offset, run, self.thin)
+        if !self.thin {
+            return file.write_at(self.offset, run);
+        }
+        for range in nonzero_ranges(run) {
+            file.write_at(self.offset + range.start as u64, &run[range])?;
+        }
+        Ok(())
     }
 }
 
@@ -158,7 +160,7 @@ pub(super) struct FileWrite {
     temporary: TempFileGuard,
     key: String,
     url: String,
-    declared_size: Option<u64>,
+    count: SizeCheck,
     thin: bool,
     free_space: Arc<FreeSpace>,
     /// End offset of the preallocated space.
@@ -168,69 +170,60 @@ pub(super) struct FileWrite {
     offset: u64,
     /// The write of the previous run, which may still be in progress.
     writing: Option<JoinHandle<Result<WriteData>>>,
-    /// Bytes accepted so far.
-    size: u64,
     /// Set when a run was lost to an error or a cancelled call. The upload cannot continue.
     broken: bool,
 }
 
 impl FileWrite {
     pub(super) async fn begin(
-        disk: Arc<dyn Disk>,
-        calls: BlockingLimiter,
-        config: &Config,
-        room: Arc<FreeSpace>,
+        store: &FileStore,
         key: &str,
         url: String,
         declared: Option<u64>,
     ) -> Result<Self> {
+        let (disk, space) = (Arc::clone(&store.disk), Arc::clone(&store.free_space));
+        let config = &store.config;
         let thin = config.thin_provisioning;
         let (mode, object) = (config.file_mode, key.to_owned());
         let path = config.path.join(key);
-        let room_at_first = Arc::clone(&room);
-        let (file, temporary) = calls
-            .run(move || {
-                // Fail early if the key exists. The authoritative check is the final rename.
-                match disk.open(&object, false) {
-                    Ok(_) => return Err(Errno::EXIST.into()),
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(error)
-                        if matches!(StoreError::from_io(&error), StoreError::BadLocation) =>
-                    {
-                        let file = path.display();
-                        tracing::error!(%file, "not a file: nothing can be uploaded under this name");
-                        return Err(Errno::EXIST.into());
-                    }
-                    Err(error) => return Err(error),
+        let create = store.limiter.run(move || {
+            // Fail early if the key exists. The authoritative check is the final rename.
+            match disk.open(&object, false) {
+                Ok(_) => return Err(Errno::EXIST.into()),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) if matches!(StoreError::from_io(&error), StoreError::BadLocation) => {
+                    let file = path.display();
+                    tracing::error!(%file, "not a file: nothing can be uploaded under this name");
+                    return Err(Errno::EXIST.into());
                 }
-                // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
-                let whole = declared.filter(|_| !thin || room_at_first.has_reserve());
-                if whole.is_some() || room_at_first.has_reserve() {
-                    room_at_first.warn_if_full(room_at_first.check(whole.unwrap_or(0)))?;
-                }
-                let direct = declared.is_none_or(|size| size >= BLOCK as u64);
-                let (file, name) = create_temp_file(&*disk, &object, direct)?;
-                let name = Some(name);
-                let temporary = TempFileGuard { disk, name };
-                let prepared = mode.map_or(Ok(()), |mode| file.set_mode(mode));
-                Ok((file, temporary.remove_on_error(prepared)?))
-            })
-            .await
-            .map_err(not_found_as_unavailable)?;
+                Err(error) => return Err(error),
+            }
+            // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
+            let whole = declared.filter(|_| !thin || space.has_reserve());
+            if whole.is_some() || space.has_reserve() {
+                space.warn_if_full(space.check(whole.unwrap_or(0)))?;
+            }
+            let direct = declared.is_none_or(|size| size >= BLOCK as u64);
+            let (file, name) = create_temp_file(&*disk, &object, direct)?;
+            let name = Some(name);
+            let temporary = TempFileGuard { disk, name };
+            let prepared = mode.map_or(Ok(()), |mode| file.set_mode(mode));
+            Ok((file, temporary.remove_on_error(prepared)?))
+        });
+        let (file, temporary) = create.await.map_err(not_found_as_unavailable)?;
         Ok(Self {
-            limiter: calls,
+            limiter: store.limiter.clone(),
             file,
             temporary,
             key: key.to_owned(),
             url,
-            declared_size: declared,
+            count: SizeCheck::new(declared),
             thin,
-            free_space: room,
+            free_space: Arc::clone(&store.free_space),
             allocated: 0,
             block: Block::new(BLOCK),
             offset: 0,
             writing: None,
-            size: 0,
             broken: false,
         })
     }
@@ -250,14 +243,12 @@ impl FileWrite {
             Some(data) => WriteData::ZeroCopy(data),
             None => WriteData::Copied(std::mem::replace(&mut self.block, free)),
         };
-        let (calls, file) = (self.limiter.clone(), Arc::clone(&self.file));
-        let (place, room) = (
-            self.plan_write(run.as_slice().len()),
-            Arc::clone(&self.free_space),
-        );
+        let (limiter, file) = (self.limiter.clone(), Arc::clone(&self.file));
+        let plan = self.plan_write(run.as_slice().len());
+        let space = Arc::clone(&self.free_space);
         self.writing = Some(tokio::spawn(async move {
-            let call = calls.run(move || {
-                room.warn_if_full(place.write(&*file, &room, run.as_slice()))?;
+            let call = limiter.run(move || {
+                space.warn_if_full(plan.write(&*file, &space, run.as_slice()))?;
                 Ok(run)
             });
             call.await.map_err(not_found_as_unavailable)
@@ -273,7 +264,7 @@ impl FileWrite {
     fn plan_write(&mut self, len: usize) -> WritePlan {
         let offset = self.offset;
         self.offset += len as u64;
-        let whole = self.declared_size.filter(|_| !self.thin);
+        let whole = self.count.declared.filter(|_| !self.thin);
         let ahead = whole.filter(|_| self.offset > self.allocated).map(|size| {
             let step = self.allocated.saturating_add(PREALLOCATE_BYTES);
             let start = std::mem::replace(&mut self.allocated, size.min(step.max(self.offset)));
@@ -294,25 +285,15 @@ impl FileWrite {
         }
         Ok(())
     }
-
-    fn wrong_size(&self) -> StoreError {
-        let declared = self.declared_size.unwrap_or_default();
-        let text = format!("{} bytes came, {declared} were declared", self.size);
-        StoreError::Damaged(text)
-    }
 }
 
 #[async_trait]
 impl Write for FileWrite {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.check_usable()?;
-        self.size = self.size.saturating_add(data.len() as u64);
-        if self
-            .declared_size
-            .is_some_and(|declared| self.size > declared)
-        {
+        if let Err(error) = self.count.add(data.len()) {
             self.broken = true;
-            return Err(self.wrong_size());
+            return Err(error);
         }
         while !data.is_empty() {
             if self.block.is_full() {
@@ -329,12 +310,7 @@ impl Write for FileWrite {
     async fn finish(mut self: Box<Self>) -> Result<Stored> {
         let last = async {
             self.check_usable()?;
-            if self
-                .declared_size
-                .is_some_and(|declared| self.size != declared)
-            {
-                return Err(self.wrong_size());
-            }
+            self.count.finish()?;
             match self.writing.take() {
                 Some(writing) => await_write(writing).await.map(drop),
                 None => Ok(()),
@@ -346,15 +322,15 @@ impl Write for FileWrite {
             return Err(error);
         }
         let mut this = *self;
-        let place = this.plan_write(this.block.as_slice().len());
-        let (file, block, room) = (this.file, this.block, this.free_space);
-        let (key, size, thin) = (this.key, this.size, this.thin);
+        let plan = this.plan_write(this.block.as_slice().len());
+        let (file, block, space) = (this.file, this.block, this.free_space);
+        let (key, size, thin) = (this.key, this.count.written, this.thin);
         let mut object = this.temporary;
         let waiting = CancelOnDrop::default();
         let abandoned = Arc::clone(&waiting.0);
         let finish = this.limiter.run(move || {
             let publish = |object: &mut TempFileGuard| {
-                room.warn_if_full(place.write(&*file, &room, block.as_slice()))?;
+                space.warn_if_full(plan.write(&*file, &space, block.as_slice()))?;
                 if thin {
                     // Set the size in case the file ends with a hole.
                     file.set_size(size)?;
@@ -409,34 +385,13 @@ fn create_temp_file(
 
 async fn await_write(writing: JoinHandle<Result<WriteData>>) -> Result<WriteData> {
     let ended = writing.await;
-    ended.unwrap_or_else(|_| Err(StoreError::Unavailable("a write did not end".into())))
+    ended.unwrap_or_else(|_| Err(StoreError::unavailable("a write did not end")))
 }
 
 /// Maps `NotFound` to `Unavailable`: for a writer, a file that vanishes is a store failure, not a missing object.
 fn not_found_as_unavailable(error: StoreError) -> StoreError {
     if matches!(error, StoreError::NotFound) {
-        return StoreError::Unavailable("the store's directory or file has gone".into());
+        return StoreError::unavailable("the store's directory or file has gone");
     }
     error
-}
-
-/// Writes a block. With thin provisioning, writes only the parts that are not zeros.
-fn write_block(file: &dyn File, offset: u64, block: &[u8], thin: bool) -> io::Result<()> {
-    if !thin {
-        return file.write_at(offset, block);
-    }
-    let is_zero = |part: &[u8]| ZEROS.get(..part.len()) == Some(part);
-    let mut at = offset;
-    let parts: Vec<&[u8]> = block.chunks(HOLE_BYTES).collect();
-    let mut rest = block;
-    for run in parts.chunk_by(|a, b| is_zero(a) == is_zero(b)) {
-        let len = run.iter().map(|part| part.len()).sum();
-        let (data, after) = rest.split_at_checked(len).unwrap_or((rest, &[]));
-        if !run.first().is_some_and(|part| is_zero(part)) {
-            file.write_at(at, data)?;
-        }
-        at += len as u64;
-        rest = after;
-    }
-    Ok(())
 }

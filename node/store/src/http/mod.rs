@@ -11,13 +11,12 @@ mod tests;
 use std::{ops::Range, sync::Arc};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
 
-use crate::{Capabilities, Listed, Located, Result, Stat, Store, StoreError, Write};
+use crate::{Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write};
 
 /// The transport that fetches objects by URL.
 #[async_trait]
@@ -27,12 +26,7 @@ pub trait Fetcher: Send + Sync + 'static {
     async fn stat(&self, url: &str) -> Result<Stat>;
     /// Streams a non-empty range. The stream yields an error if the object is too short. If `data` is given, the object
     /// must still have that version tag (from [`Stat::parts`]), or the result is `Damaged`.
-    async fn get(
-        &self,
-        url: &str,
-        range: Range<u64>,
-        data: Option<&str>,
-    ) -> Result<BoxStream<'static, Result<Bytes>>>;
+    async fn get(&self, url: &str, range: Range<u64>, data: Option<&str>) -> Result<Pieces>;
 }
 
 /// A read-only store of objects on other HTTP servers.
@@ -65,17 +59,16 @@ impl Store for HttpStore {
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let (url, name) = (url.to_owned(), None);
-        location::validate_url(&url)
-            .is_ok()
-            .then_some(Located { url, name })
+        location::validate_url(url).ok()?;
+        let url = url.to_owned();
+        Some(Located { url, name: None })
     }
 
     async fn put(&self, _: &str, _: Option<u64>) -> Result<Box<dyn Write>> {
         Err(READ_ONLY)
     }
 
-    async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
         location::validate_url(url)?;
         if range.is_empty() {
             return Ok(stream::empty().boxed());
@@ -83,12 +76,7 @@ impl Store for HttpStore {
         self.0.get(url, range, None).await
     }
 
-    async fn get_part(
-        &self,
-        url: &str,
-        range: Range<u64>,
-        data: &str,
-    ) -> Result<BoxStream<'static, Result<Bytes>>> {
+    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
         location::validate_url(url)?;
         self.0.get(url, range, Some(data)).await
     }

@@ -17,9 +17,8 @@ pub struct Limit(Arc<Semaphore>);
 impl Limit {
     /// Allows at most `calls` concurrent calls. Further calls wait for a permit.
     pub fn new(calls: usize) -> Self {
-        Self(Arc::new(Semaphore::new(
-            calls.clamp(1, Semaphore::MAX_PERMITS),
-        )))
+        let permits = calls.clamp(1, Semaphore::MAX_PERMITS);
+        Self(Arc::new(Semaphore::new(permits)))
     }
 }
 
@@ -29,14 +28,14 @@ impl Layer for Limit {
         if operation == Operation::Write {
             return call.await;
         }
-        let _turn = self.0.acquire().await;
+        let _permit = self.0.acquire().await;
         call.await
     }
 
     async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
-        let turn = Arc::clone(&self.0).acquire_owned().await;
+        let permit = Arc::clone(&self.0).acquire_owned().await;
         let pieces = open(range).await?.inspect(move |_| {
-            let _held_by_the_stream = &turn;
+            let _held_by_the_stream = &permit;
         });
         Ok(pieces.boxed())
     }

@@ -103,11 +103,8 @@ pub trait Layer: Send + Sync + 'static {
 }
 
 /// Wraps a store in a layer.
-pub fn around<L: Layer>(within: Arc<dyn Store>, layer: Arc<L>) -> Arc<dyn Store> {
-    Arc::new(Layered {
-        inner: within,
-        layer,
-    })
+pub fn around<L: Layer>(inner: Arc<dyn Store>, layer: Arc<L>) -> Arc<dyn Store> {
+    Arc::new(Layered { inner, layer })
 }
 
 /// Wraps a remote driver in the layers that a node uses: retry, then timeout, then concurrency limit. Each attempt has
@@ -129,11 +126,8 @@ struct Layered<W, L> {
 
 impl<L: Layer> Layered<Arc<dyn Store>, L> {
     async fn read(&self, url: &str, range: Range<u64>, data: Option<&str>) -> Result<Pieces> {
-        let object = Arc::new((
-            Arc::clone(&self.inner),
-            url.to_owned(),
-            data.map(str::to_owned),
-        ));
+        let (store, version) = (Arc::clone(&self.inner), data.map(str::to_owned));
+        let object = Arc::new((store, url.to_owned(), version));
         let open: Open = Box::new(move |range| {
             let object = Arc::clone(&object);
             Box::pin(async move {
@@ -176,11 +170,8 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let layer = Arc::clone(&self.layer);
-        let within = layer.put(key, &|| self.inner.put(key, size)).await?;
-        Ok(Box::new(Layered {
-            inner: within,
-            layer,
-        }))
+        let inner = layer.put(key, &|| self.inner.put(key, size)).await?;
+        Ok(Box::new(Layered { inner, layer }))
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
@@ -227,9 +218,8 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         // Do not retry the whole call, because drivers retry each page themselves.
-        self.layer
-            .once(Operation::List, self.inner.attempts(key))
-            .await
+        let call = self.inner.attempts(key);
+        self.layer.once(Operation::List, call).await
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {

@@ -86,11 +86,8 @@ impl Client {
         // connection.
         let connecting = tokio::spawn(async move {
             let connect = async || {
-                let session = client
-                    .limiter
-                    .clone()
-                    .run(move || Ok(client.connect()))
-                    .await;
+                let limiter = client.limiter.clone();
+                let session = limiter.run(move || Ok(client.connect())).await;
                 (session.flatten().map(Arc::new), Instant::now())
             };
             connected.get_or_init(connect).await.0.clone()
@@ -116,11 +113,12 @@ impl Client {
             (c"err_to_stderr", "false"),
         ];
         // Never return `NotFound` here, because callers would take it to mean that an image is missing.
-        let refused = |(step, error): (&str, io::Error)| match error.kind()
-            == io::ErrorKind::PermissionDenied
-        {
-            true => StoreError::Denied(format!("{step}: {error}")),
-            false => StoreError::Unavailable(format!("{step}: {error}")),
+        let refused = |(step, error): (&str, io::Error)| {
+            let reason = format!("{step}: {error}");
+            match error.kind() == io::ErrorKind::PermissionDenied {
+                true => StoreError::Denied(reason),
+                false => StoreError::Unavailable(reason),
+            }
         };
         let pool = Pool::connect(Ceph::load().ok_or_else(missing)?, &self.config, &options);
         let pool = Arc::new(pool.map_err(refused)?);

@@ -163,9 +163,9 @@ fn ptr_or_null(text: &CStr) -> CStrPtr {
 
 /// Passes a buffer of [`STRING_BUFFER_BYTES`] bytes to `call` and returns the string that it writes there.
 fn read_c_string(call: impl FnOnce(*mut u8) -> c_int) -> io::Result<String> {
-    let mut room = [0; STRING_BUFFER_BYTES];
-    check_errno(call(room.as_mut_ptr()))?;
-    let text = CStr::from_bytes_until_nul(&room).unwrap_or_default();
+    let mut buffer = [0; STRING_BUFFER_BYTES];
+    check_errno(call(buffer.as_mut_ptr()))?;
+    let text = CStr::from_bytes_until_nul(&buffer).unwrap_or_default();
     Ok(text.to_string_lossy().into_owned())
 }
 
@@ -187,42 +187,31 @@ impl Pool {
     ) -> Result<Self, (&'static str, io::Error)> {
         let at = |step, result| check_errno(result).map_err(|error| (step, error));
         let text = |text: &str| CString::new(text).map_err(|error| ("its settings", error.into()));
-        let (user, file, name) = (
-            text(&config.user)?,
-            text(&config.ceph_conf)?,
-            text(&config.pool)?,
-        );
+        let (user, file) = (text(&config.user)?, text(&config.ceph_conf)?);
+        let name = text(&config.pool)?;
         let mut cluster = NONE;
         // SAFETY: all strings outlive their calls, and the output pointers are valid. From the second statement on,
         // `pool` owns every handle that has been created.
         unsafe {
-            at(
-                "starting",
-                (ceph.rados_create)(&raw mut cluster, ptr_or_null(&user)),
-            )?;
+            let created = (ceph.rados_create)(&raw mut cluster, ptr_or_null(&user));
+            at("starting", created)?;
             let mut pool = Self {
                 ceph,
                 cluster,
                 io: NONE,
             };
-            at(
-                "reading ceph_conf",
-                (ceph.rados_conf_read_file)(cluster, ptr_or_null(&file)),
-            )?;
+            let read = (ceph.rados_conf_read_file)(cluster, ptr_or_null(&file));
+            at("reading ceph_conf", read)?;
             for (option, value) in options {
                 let value = text(value)?;
-                at(
-                    "its settings",
-                    (ceph.rados_conf_set)(cluster, option.as_ptr(), value.as_ptr()),
-                )?;
+                let set = (ceph.rados_conf_set)(cluster, option.as_ptr(), value.as_ptr());
+                at("its settings", set)?;
             }
             let connected = (ceph.rados_connect)(cluster);
             skip_destructors();
             at("connecting with its keyring", connected)?;
-            at(
-                "opening its pool",
-                (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io),
-            )?;
+            let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
+            at("opening its pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.
             (ceph.rados_set_pool_full_try)(pool.io);
             Ok(pool)
@@ -232,8 +221,8 @@ impl Pool {
     /// Returns the cluster's ID.
     pub(super) fn fsid(&self) -> io::Result<String> {
         // SAFETY: the handle is live, and the buffer is passed with its true length.
-        read_c_string(|room| unsafe {
-            (self.ceph.rados_cluster_fsid)(self.cluster, room, STRING_BUFFER_BYTES)
+        read_c_string(|buffer| unsafe {
+            (self.ceph.rados_cluster_fsid)(self.cluster, buffer, STRING_BUFFER_BYTES)
         })
     }
 
@@ -280,18 +269,15 @@ impl Pool {
     pub(super) fn names(&self) -> io::Result<Vec<String>> {
         let mut needed = 64 << 10;
         loop {
-            let mut room = vec![0; needed];
-            // SAFETY: the handle is live, and `needed` is the length of `room`.
+            let mut buffer = vec![0; needed];
+            // SAFETY: the handle is live, and `needed` is the length of `buffer`.
             let listed =
-                unsafe { (self.ceph.rbd_list)(self.io, room.as_mut_ptr(), &raw mut needed) };
+                unsafe { (self.ceph.rbd_list)(self.io, buffer.as_mut_ptr(), &raw mut needed) };
             if !is_buffer_too_small(listed) {
                 check_errno(listed)?;
-                let names = room
-                    .split(|byte| *byte == 0)
-                    .filter(|name| !name.is_empty());
-                return Ok(names
-                    .map(|name| String::from_utf8_lossy(name).into_owned())
-                    .collect());
+                let names = String::from_utf8_lossy(&buffer);
+                let names = names.split('\0').filter(|name| !name.is_empty());
+                return Ok(names.map(str::to_owned).collect());
             }
         }
     }
@@ -330,20 +316,11 @@ impl Pool {
         name: &str,
         snapshot: Option<&str>,
     ) -> io::Result<Image> {
-        let (name, snapshot) = (
-            CString::new(name)?,
-            CString::new(snapshot.unwrap_or_default())?,
-        );
-        let mut handle = NONE;
+        let name = CString::new(name)?;
+        let snapshot = CString::new(snapshot.unwrap_or_default())?;
+        let (mut handle, snapshot_ptr) = (NONE, ptr_or_null(&snapshot));
         // SAFETY: the pool handle is live, and the strings and the output pointer outlive the call.
-        check_errno(unsafe {
-            open(
-                self.io,
-                name.as_ptr(),
-                &raw mut handle,
-                ptr_or_null(&snapshot),
-            )
-        })?;
+        check_errno(unsafe { open(self.io, name.as_ptr(), &raw mut handle, snapshot_ptr) })?;
         Ok(Image {
             ceph: self.ceph,
             handle,
@@ -388,8 +365,8 @@ impl Image {
     /// the same name.
     pub(super) fn id(&self) -> io::Result<String> {
         // SAFETY: the handle is live, and the buffer is passed with its true length.
-        read_c_string(|room| unsafe {
-            (self.ceph.rbd_get_block_name_prefix)(self.handle, room, STRING_BUFFER_BYTES)
+        read_c_string(|buffer| unsafe {
+            (self.ceph.rbd_get_block_name_prefix)(self.handle, buffer, STRING_BUFFER_BYTES)
         })
     }
 
@@ -413,8 +390,8 @@ impl Image {
     pub(super) fn metadata(&self, key: &CStr) -> io::Result<String> {
         let mut len = STRING_BUFFER_BYTES;
         // SAFETY: the handle is live, the key outlives the call, and `len` is the buffer's true length.
-        read_c_string(|room| unsafe {
-            (self.ceph.rbd_metadata_get)(self.handle, key.as_ptr(), room, &raw mut len)
+        read_c_string(|buffer| unsafe {
+            (self.ceph.rbd_metadata_get)(self.handle, key.as_ptr(), buffer, &raw mut len)
         })
     }
 
@@ -449,10 +426,10 @@ impl Image {
 
     /// Returns true if the snapshot that this handle was opened at has clones in any pool.
     pub(super) fn has_clones(&self) -> io::Result<bool> {
-        let (mut nowhere, mut room) = (0, 0);
+        let (mut nowhere, mut capacity) = (0, 0);
         // SAFETY: the handle is live. The output capacity is 0, so no entry is written.
         match unsafe {
-            (self.ceph.rbd_list_children3)(self.handle, &raw mut nowhere, &raw mut room)
+            (self.ceph.rbd_list_children3)(self.handle, &raw mut nowhere, &raw mut capacity)
         } {
             listed if is_buffer_too_small(listed) => Ok(true),
             listed => check_errno(listed).map(|()| false),
@@ -466,10 +443,10 @@ impl Image {
         len: usize,
     ) -> impl Future<Output = io::Result<Bytes>> + use<> {
         let mut memory = Vec::with_capacity(len);
-        let room = memory.as_mut_ptr();
-        // SAFETY: `room` points to `len` heap bytes, which are neither moved nor accessed until the call completes.
+        let buffer = memory.as_mut_ptr();
+        // SAFETY: `buffer` points to `len` heap bytes, which are neither moved nor accessed until the call completes.
         let read = self.start_async(memory, |call| unsafe {
-            (self.ceph.rbd_aio_read)(self.handle, offset, len, room, call)
+            (self.ceph.rbd_aio_read)(self.handle, offset, len, buffer, call)
         });
         async move {
             let (mut memory, filled) = read.await?;
@@ -501,14 +478,14 @@ impl Image {
         memory: M,
         start: impl FnOnce(Handle) -> c_int,
     ) -> CompletionFuture<M> {
-        let (ceph, (tell, told)) = (self.ceph, oneshot::channel());
+        let (ceph, (result_sender, receiver)) = (self.ceph, oneshot::channel());
         let call = Box::into_raw(Box::new(PendingCall {
             ceph,
             memory,
-            result_sender: tell,
+            result_sender,
         }));
         let mut completion = NONE;
-        // SAFETY: librbd invokes `ended` exactly once for each call that it accepts, and never for one that it
+        // SAFETY: librbd invokes `on_completion` exactly once for each call that it accepts, and never for one that it
         // rejects. The box is therefore reclaimed exactly once, either there or here.
         unsafe {
             let made = check_errno((ceph.rbd_aio_create_completion)(
@@ -523,7 +500,7 @@ impl Image {
                 let _ = Box::from_raw(call).result_sender.send(Err(error));
             }
         }
-        Box::pin(async { told.await.map_err(io::Error::other)? })
+        Box::pin(async { receiver.await.map_err(io::Error::other)? })
     }
 }
 
@@ -553,20 +530,14 @@ struct PendingCall<M> {
 unsafe extern "C" fn on_completion<M>(completion: Handle, call: *mut c_void) {
     // SAFETY: the caller passes the box for this completion exactly once. A completion may be released by its own
     // callback.
-    let (
-        PendingCall {
-            memory,
-            result_sender: tell,
-            ..
-        },
-        result,
-    ) = unsafe {
+    let (call, result) = unsafe {
         let call = Box::from_raw(call.cast::<PendingCall<M>>());
         let result = (call.ceph.rbd_aio_get_return_value)(completion);
         (call.ceph.rbd_aio_release)(completion);
         (*call, result)
     };
     let checked = check_errno(c_int::try_from(result.min(0)).unwrap_or(c_int::MIN));
+    let outcome = checked.map(|()| (call.memory, result.unsigned_abs()));
     // The waiting future may have been dropped.
-    let _ = tell.send(checked.map(|()| (memory, result.unsigned_abs())));
+    let _ = call.result_sender.send(outcome);
 }

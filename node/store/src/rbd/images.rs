@@ -15,12 +15,9 @@ pub(super) const MARK_KEY: &CStr = c"glimpse.put";
 
 /// Maps the `expected` errors to `Ok(None)`.
 fn ignore_errors<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>> {
+    let is_expected = |errno| expected.contains(&errno);
     match result {
-        Err(error)
-            if Errno::from_io_error(&error).is_some_and(|errno| expected.contains(&errno)) =>
-        {
-            Ok(None)
-        }
+        Err(error) if Errno::from_io_error(&error).is_some_and(is_expected) => Ok(None),
         other => other.map(Some),
     }
 }
@@ -33,10 +30,8 @@ fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Returns the image's ownership [`mark`], if any. Format 1 images have no metadata, and an overlong value is not a
 /// mark.
 pub(super) fn read_mark(image: &Image) -> io::Result<Option<String>> {
-    ignore_errors(
-        &[Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE],
-        image.metadata(MARK_KEY),
-    )
+    let no_mark = [Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE];
+    ignore_errors(&no_mark, image.metadata(MARK_KEY))
 }
 
 /// Returns the unfinished upload under `key`, if `owner` started it.
@@ -57,22 +52,20 @@ pub(super) fn find_attempt(
     if image.has_snapshot(SNAPSHOT)? {
         return Ok(None);
     }
-    let is_ours = match read_mark(&image)? {
+    let is_own = match read_mark(&image)? {
         // An image is created empty and then marked, so a process killed in between leaves an empty, unmarked image.
         None => image.size()? == 0,
         mark => mark::is_own_mark(mark.as_deref(), owner, key),
     };
     let (key, id) = (key.to_owned(), image.id()?);
-    Ok(is_ours.then_some(Attempt { key, id }))
+    Ok(is_own.then_some(Attempt { key, id }))
 }
 
 /// Removes the image that an upload created, finished or not. Leaves a later image with the same name alone.
 pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
     let id = || {
-        ignore_missing(
-            pool.open_read_only(&attempt.key, None)
-                .and_then(|image| image.id()),
-        )
+        let image = pool.open_read_only(&attempt.key, None);
+        ignore_missing(image.and_then(|image| image.id()))
     };
     if id()?.is_some_and(|id| id == attempt.id) {
         // A step may stall while another node removes the image and puts a new one under its name.
@@ -94,7 +87,7 @@ pub(super) fn remove(
     snapshot: &str,
     is_wanted: &dyn Fn() -> bool,
 ) -> io::Result<()> {
-    let go_on = || is_wanted().then_some(()).ok_or(Errno::CANCELED);
+    let check_wanted = || is_wanted().then_some(()).ok_or(Errno::CANCELED);
     pool.ensure_trash()?;
     if let Some(image) = ignore_missing(pool.open_writable(name))?
         && image.has_snapshot(snapshot)?
@@ -103,19 +96,17 @@ pub(super) fn remove(
         if pool.open_read_only(name, Some(snapshot))?.has_clones()? {
             return Err(Errno::BUSY.into());
         }
-        go_on()?;
+        check_wanted()?;
+        let unprotected = image.snapshot(SnapshotOp::Unprotect, snapshot);
         // These errors mean that the snapshot is not protected or does not support protection.
-        ignore_errors(
-            &[Errno::INVAL, Errno::NOSYS],
-            image.snapshot(SnapshotOp::Unprotect, snapshot),
-        )?;
-        go_on()?;
+        ignore_errors(&[Errno::INVAL, Errno::NOSYS], unprotected)?;
+        check_wanted()?;
         image.snapshot(SnapshotOp::Remove, snapshot)?;
     }
-    go_on()?;
+    check_wanted()?;
     // If this call stalls and then meets a new image, Ceph refuses it: that image is open or has its snapshot.
     if ignore_errors(&[Errno::NOTEMPTY], pool.remove(name))?.is_none() {
-        go_on()?;
+        check_wanted()?;
         pool.move_to_trash(name)?;
     }
     Ok(())

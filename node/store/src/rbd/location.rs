@@ -57,8 +57,6 @@ impl Location {
     }
 
     pub(super) fn snapshot(&self) -> Option<&str> {
-        self.fsid_and_snapshot
-            .as_ref()
-            .map(|(_, snapshot)| snapshot.as_str())
+        Some(&self.fsid_and_snapshot.as_ref()?.1)
     }
 }

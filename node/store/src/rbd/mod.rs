@@ -61,10 +61,10 @@ impl RbdStore {
 
     /// Parses a location, connects, and checks that the location names the connected cluster.
     async fn resolve(&self, url: &str) -> Result<(Arc<Session>, Location)> {
-        let at = Location::parse(&self.0.config, url)?;
+        let location = Location::parse(&self.0.config, url)?;
         let session = self.0.session().await?;
-        match at.is_in_cluster(&session.fsid) {
-            true => Ok((session, at)),
+        match location.is_in_cluster(&session.fsid) {
+            true => Ok((session, location)),
             false => Err(StoreError::BadLocation),
         }
     }
@@ -109,21 +109,21 @@ impl Store for RbdStore {
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let at = Location::parse(&self.0.config, url).ok()?;
-        self.0
+        let location = Location::parse(&self.0.config, url).ok()?;
+        let is_in_cluster = self
+            .0
             .fsid()
-            .is_none_or(|fsid| at.is_in_cluster(fsid))
-            .then(|| Located {
-                url: at.url(&self.0.config),
-                name: Some(at.image),
-            })
+            .is_none_or(|fsid| location.is_in_cluster(fsid));
+        is_in_cluster.then(|| Located {
+            url: location.url(&self.0.config),
+            name: Some(location.image),
+        })
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let key = key::validate_key(key)?.to_owned();
-        Ok(Box::new(
-            RbdWrite::begin(Arc::clone(&self.0), key, size).await?,
-        ))
+        let write = RbdWrite::begin(Arc::clone(&self.0), key, size).await?;
+        Ok(Box::new(write))
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
@@ -135,41 +135,40 @@ impl Store for RbdStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let (session, at) = self.resolve(url).await?;
+        let (session, location) = self.resolve(url).await?;
         let owner = self.0.settings.owner.clone();
         let stat = session.run(move |pool| {
-            let image = pool.open_read_only(&at.image, at.snapshot())?;
+            let image = pool.open_read_only(&location.image, location.snapshot())?;
+            let (size, mark) = (image.size()?, images::read_mark(&image)?);
             Ok(Stat {
-                size: image.size()?,
-                foreign: !mark::is_own_mark(
-                    images::read_mark(&image)?.as_deref(),
-                    &owner,
-                    &at.image,
-                ),
+                size,
+                foreign: !mark::is_own_mark(mark.as_deref(), &owner, &location.image),
                 // Only a snapshot is immutable, so only a snapshot gets a version tag.
-                parts: at.snapshot().map(|_| image.id()).transpose()?,
+                parts: location.snapshot().map(|_| image.id()).transpose()?,
             })
         });
         stat.await
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
-        let (session, at) = self.resolve(url).await?;
-        let asked = session.run(move |pool| {
-            pool.open_read_only(&at.image, at.snapshot().or(Some(SNAPSHOT)))?
+        let (session, location) = self.resolve(url).await?;
+        let query = session.run(move |pool| {
+            pool.open_read_only(&location.image, location.snapshot().or(Some(SNAPSHOT)))?
                 .has_clones()
         });
-        Ok(asked.await.optional()?.unwrap_or(false))
+        Ok(query.await.optional()?.unwrap_or(false))
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let (session, at) = self.resolve(url).await?;
+        let (session, location) = self.resolve(url).await?;
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let removed = session.run(move |pool| {
-            let snapshot = at.snapshot().unwrap_or(SNAPSHOT);
-            images::remove(pool, &at.image, snapshot, &|| waiting.strong_count() > 0)
+            let snapshot = location.snapshot().unwrap_or(SNAPSHOT);
+            images::remove(pool, &location.image, snapshot, &|| {
+                waiting.strong_count() > 0
+            })
         });
         let removed = removed.await;
         session.readers.remove(url);
@@ -178,9 +177,8 @@ impl Store for RbdStore {
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let (store, keys) = (self.clone(), stream::iter(self.keys().await?).map(Ok));
-        Ok(keys
-            .try_filter_map(move |key| store.clone().listing_entry(key))
-            .boxed())
+        let entries = keys.try_filter_map(move |key| store.clone().listing_entry(key));
+        Ok(entries.boxed())
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
@@ -191,11 +189,8 @@ impl Store for RbdStore {
         let (session, mut attempts) = (self.0.session().await?, Vec::new());
         for key in keys {
             let owner = self.0.settings.owner.clone();
-            attempts.extend(
-                session
-                    .run(move |pool| images::find_attempt(pool, &owner, &key))
-                    .await?,
-            );
+            let found = session.run(move |pool| images::find_attempt(pool, &owner, &key));
+            attempts.extend(found.await?);
         }
         Ok(attempts)
     }
@@ -203,14 +198,14 @@ impl Store for RbdStore {
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
         let (attempt, owner) = (attempt.clone(), self.0.settings.owner.clone());
         let session = self.0.session().await?;
-        let removed =
-            session.run(
-                move |pool| match images::find_attempt(pool, &owner, &attempt.key)? {
-                    // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.
-                    Some(found) if found == attempt => pool.remove(&attempt.key),
-                    _ => Ok(()),
-                },
-            );
+        let removed = session.run(move |pool| {
+            let found = images::find_attempt(pool, &owner, &attempt.key)?;
+            match found {
+                // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.
+                Some(found) if found == attempt => pool.remove(&attempt.key),
+                _ => Ok(()),
+            }
+        });
         removed.await.optional().map(drop)
     }
 }

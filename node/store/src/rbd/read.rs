@@ -41,21 +41,12 @@ impl RbdStore {
         };
         let is_other = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
         // The cached handle may be the outdated one, so reopen the image before failing.
-        if session
-            .readers
-            .get_or_default(url)
-            .get()
-            .is_some_and(is_other)
-        {
+        let mut cached = session.readers.get_or_default(url);
+        if cached.get().is_some_and(is_other) {
             session.readers.remove(url);
+            cached = session.readers.get_or_default(url);
         }
-        let reader = Arc::clone(
-            session
-                .readers
-                .get_or_default(url)
-                .get_or_try_init(open)
-                .await?,
-        );
+        let reader = Arc::clone(cached.get_or_try_init(open).await?);
         if is_other(&reader) {
             return Err(StoreError::changed());
         }

@@ -20,14 +20,12 @@ use crate::{
     Attempt, Result, StoreError, Stored, Write,
     buffer::{Buffer, Buffers},
     errors::NotFoundExt as _,
-    remote::{SizeCheck, log_cleanup_failure, mark, spawn_cleanup},
+    remote::{log_cleanup_failure, mark, spawn_cleanup},
+    upload::{SizeCheck, nonzero_ranges},
 };
 
 /// Bytes per write call.
 const PIECE_BYTES: usize = 4 << 20;
-
-/// With thin provisioning, zero blocks of this many bytes are not written.
-const HOLE_BYTES: usize = 64 << 10;
 
 /// Minimum and maximum growth step, in bytes. An image of unknown size doubles when it is full, within these limits.
 const GROWTH_STEP_RANGE: (u64, u64) = (64 << 20, 8 << 30);
@@ -53,26 +51,24 @@ impl RbdWrite {
         let session = client.session().await?;
         // Build the writer in the same blocking call as the image, so that its `Drop` removes the image even if the
         // caller was cancelled.
-        let begun = Arc::clone(&session)
-            .run(move |pool| {
-                let (image, id) = create_image(&client, pool, &key)?;
-                Ok(Self {
-                    buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE_BYTES),
-                    client,
-                    session,
-                    attempt: Attempt { key, id },
-                    image: Some(Arc::new(AsyncImage::new(image))),
-                    count: SizeCheck::new(size),
-                    image_size: 0,
-                    offset: 0,
-                    filling: None,
-                    writing: VecDeque::new(),
-                })
+        let runner = Arc::clone(&session);
+        let begun = runner.run(move |pool| {
+            let (image, id) = create_image(&client, pool, &key)?;
+            Ok(Self {
+                buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE_BYTES),
+                client,
+                session,
+                attempt: Attempt { key, id },
+                image: Some(Arc::new(AsyncImage::new(image))),
+                count: SizeCheck::new(size),
+                image_size: 0,
+                offset: 0,
+                filling: None,
+                writing: VecDeque::new(),
             })
-            .await;
-        begun
-            .optional()?
-            .ok_or_else(|| StoreError::unavailable("its pool or data_pool is not there"))
+        });
+        let write = begun.await.optional()?;
+        write.ok_or_else(|| StoreError::unavailable("its pool or data_pool is not there"))
     }
 
     fn image(&self) -> Result<Arc<AsyncImage>> {
@@ -84,10 +80,8 @@ impl RbdWrite {
     async fn send(&mut self, piece: Bytes) -> Result<()> {
         let (offset, end) = (self.offset, self.offset + piece.len() as u64);
         if end > self.image_size {
-            let doubled = self.image_size
-                + self
-                    .image_size
-                    .clamp(GROWTH_STEP_RANGE.0, GROWTH_STEP_RANGE.1);
+            let (min_step, max_step) = GROWTH_STEP_RANGE;
+            let doubled = self.image_size + self.image_size.clamp(min_step, max_step);
             self.resize(self.count.declared.unwrap_or(doubled)).await?;
         }
         self.wait_for_writes(self.client.settings.parallel_parts.saturating_sub(1))
@@ -106,9 +100,9 @@ impl RbdWrite {
         Ok(())
     }
 
-    /// Waits until at most `most` pieces are in flight.
-    async fn wait_for_writes(&mut self, most: usize) -> Result<()> {
-        while self.writing.len() > most
+    /// Waits until at most `limit` pieces are in flight.
+    async fn wait_for_writes(&mut self, limit: usize) -> Result<()> {
+        while self.writing.len() > limit
             && let Some(oldest) = self.writing.pop_front()
         {
             self.session.wait(oldest).await?;
@@ -147,10 +141,9 @@ impl RbdWrite {
     fn close(&mut self) -> impl Future<Output = Result<()>> + use<> {
         let (session, image) = (Arc::clone(&self.session), self.image.take());
         let close = move |_: &_| {
-            image
-                .and_then(Arc::into_inner)
-                .map(AsyncImage::close)
-                .unwrap_or_default();
+            if let Some(image) = image.and_then(Arc::into_inner) {
+                image.close();
+            }
             Ok(())
         };
         async move { session.run(close).await }
@@ -181,20 +174,6 @@ fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Ima
         Ok((image, id))
     });
     marked.inspect_err(|_| log_cleanup_failure(pool.remove(key).map_err(StoreError::unavailable)))
-}
-
-/// Returns the ranges of `piece` that remain after leaving out its zero blocks.
-fn nonzero_ranges(piece: &[u8]) -> Vec<Range<usize>> {
-    static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
-    let mut runs: Vec<Range<usize>> = Vec::new();
-    for (start, block) in (0..).step_by(HOLE_BYTES).zip(piece.chunks(HOLE_BYTES)) {
-        match runs.last_mut() {
-            _ if ZEROS.starts_with(block) => {}
-            Some(run) if run.end == start => run.end += block.len(),
-            _ => runs.push(start..start + block.len()),
-        }
-    }
-    runs
 }
 
 #[async_trait]

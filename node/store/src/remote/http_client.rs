@@ -83,12 +83,9 @@ impl Request {
     }
 
     /// Extends the timeout for a request that makes the server process `parts` parts before it responds.
-    pub(crate) fn with_timeout_for_parts(self, parts: usize) -> Self {
-        let patience = u32::try_from(1 + parts / 100).unwrap_or(u32::MAX);
-        Self {
-            timeout_factor: patience,
-            ..self
-        }
+    pub(crate) fn with_timeout_for_parts(mut self, parts: usize) -> Self {
+        self.timeout_factor = u32::try_from(1 + parts / 100).unwrap_or(u32::MAX);
+        self
     }
 
     /// Builds the method, URI and headers for sending this request to `base`.
@@ -157,33 +154,33 @@ impl HttpClient {
             sending = sending.body(Body::wrap_stream(pieces.map(Ok::<_, Infallible>)));
         }
         let mut sending = pin!(sending.headers(head.headers).send());
-        let patience = self.timeout.saturating_mul(request.timeout_factor);
-        let answer = loop {
+        let limit = self.timeout.saturating_mul(request.timeout_factor);
+        let response = loop {
             tokio::select! {
-                answer = &mut sending => break answer.map_err(transport_error)?,
+                response = &mut sending => break response.map_err(transport_error)?,
                 () = progress.notified() => {}
-                () = sleep(patience) => return Err(StoreError::silent(patience)),
+                () = sleep(limit) => return Err(StoreError::silent(limit)),
             }
         };
-        self.apply_retry_after(&answer);
-        Ok(answer)
+        self.apply_retry_after(&response);
+        Ok(response)
     }
 
     /// Delays all requests to the store as `Retry-After` asks (RFC 9110 10.2.3). The delay is at most half the timeout,
     /// which leaves time for a response.
-    fn apply_retry_after(&self, answer: &Response) {
-        let seconds = header(answer, "retry-after").and_then(|value| value.parse().ok());
-        if let (429 | 498 | 503, Some(seconds)) = (answer.status().as_u16(), seconds) {
+    fn apply_retry_after(&self, response: &Response) {
+        let seconds = header(response, "retry-after").and_then(|value| value.parse().ok());
+        if let (429 | 498 | 503, Some(seconds)) = (response.status().as_u16(), seconds) {
             let pause = Duration::from_secs(seconds).min(self.timeout / 2);
             *self.not_before.lock() = Instant::now() + pause;
         }
     }
 
     /// Reads a whole response body that is not image data, within size and time limits.
-    pub(crate) async fn read_document(&self, mut answer: Response) -> Result<Vec<u8>> {
+    pub(crate) async fn read_document(&self, mut response: Response) -> Result<Vec<u8>> {
         let (mut all, began) = (Vec::new(), Instant::now());
         loop {
-            let piece = timeout(self.timeout, answer.chunk()).await;
+            let piece = timeout(self.timeout, response.chunk()).await;
             let piece = piece.map_err(|_| StoreError::silent(self.timeout))?;
             match piece.map_err(transport_error)? {
                 Some(piece) => all.extend_from_slice(&piece),
@@ -236,18 +233,23 @@ pub(crate) fn malformed_response() -> StoreError {
     StoreError::unavailable("its answer cannot be understood")
 }
 
-pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
-    answer.headers().get(name)?.to_str().ok()
+pub(crate) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
 /// Returns the `Content-Length` header, which also works for a HEAD response.
-pub(crate) fn content_length(answer: &Response) -> Option<u64> {
-    header(answer, "content-length")?.parse().ok()
+pub(crate) fn content_length(response: &Response) -> Option<u64> {
+    header(response, "content-length")?.parse().ok()
 }
 
 /// Returns the ETag without its quotes, which Swift sends only for some objects.
-pub(crate) fn etag(answer: &Response) -> Option<&str> {
-    Some(header(answer, "etag")?.trim_matches('"'))
+pub(crate) fn etag(response: &Response) -> Option<&str> {
+    Some(header(response, "etag")?.trim_matches('"'))
+}
+
+/// Returns the ETag of a response that must have one.
+pub(crate) fn required_etag(response: &Response) -> Result<String> {
+    Ok(etag(response).ok_or_else(malformed_response)?.to_owned())
 }
 
 /// Returns true if `text` is an HTTP(S) URL without user info, query or fragment, which could contain secrets.

@@ -9,7 +9,7 @@ pub(crate) mod ttl_cache;
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{Result, Secret, StoreError, layers::Retry};
+use crate::{Result, Secret, layers::Retry};
 
 /// Protocol-independent settings of a remote store.
 #[derive(Debug, Clone)]
@@ -64,40 +64,8 @@ pub type Problem = (&'static str, &'static str);
 
 /// Returns the problems whose condition is true.
 pub(crate) fn problems(all: impl IntoIterator<Item = (bool, Problem)>) -> Vec<Problem> {
-    let found = all.into_iter().filter(|(is_there, _)| *is_there);
+    let found = all.into_iter().filter(|(applies, _)| *applies);
     found.map(|(_, problem)| problem).collect()
-}
-
-/// Counts the bytes of an upload and checks them against the declared size.
-pub(crate) struct SizeCheck {
-    pub(crate) declared: Option<u64>,
-    pub(crate) written: u64,
-}
-
-impl SizeCheck {
-    pub(crate) fn new(declared: Option<u64>) -> Self {
-        let written = 0;
-        Self { declared, written }
-    }
-
-    /// Adds `bytes` to the count. Fails with `Damaged` if that exceeds the declared size.
-    pub(crate) fn add(&mut self, bytes: usize) -> Result<()> {
-        self.written += bytes as u64;
-        match self.declared {
-            Some(declared) if self.written > declared => self.finish().map(drop),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the total, or `Damaged` if it differs from the declared size.
-    pub(crate) fn finish(&self) -> Result<u64> {
-        match (self.declared, self.written) {
-            (Some(declared), written) if written != declared => Err(StoreError::Damaged(format!(
-                "{written} bytes came, {declared} were declared"
-            ))),
-            (_, written) => Ok(written),
-        }
-    }
 }
 
 /// Reads a file of credentials without blocking the runtime.

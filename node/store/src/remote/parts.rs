@@ -15,13 +15,13 @@ use tokio::{
 };
 
 use super::{
-    Settings, SizeCheck,
+    Settings,
     http_client::{self, Request},
     log_cleanup_failure, mark, spawn_cleanup,
 };
 use crate::{
     Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK,
-    errors::NotFoundExt as _,
+    errors::NotFoundExt as _, upload::SizeCheck,
 };
 
 /// Maximum number of parts per object. It is S3's limit, and also the most that Swift lists in one response.
@@ -71,12 +71,12 @@ pub(crate) struct ObjectHead {
 
 impl ObjectHead {
     /// Parses a HEAD response. The second argument names the header that holds the ownership [`mark`].
-    pub(crate) fn from_response(answer: &Response, mark: &str) -> Result<Self> {
+    pub(crate) fn from_response(response: &Response, mark: &str) -> Result<Self> {
         Ok(Self {
-            size: http_client::content_length(answer)
+            size: http_client::content_length(response)
                 .ok_or_else(http_client::malformed_response)?,
-            etag: http_client::etag(answer).map(str::to_owned),
-            mark: http_client::header(answer, mark).map(str::to_owned),
+            etag: http_client::etag(response).map(str::to_owned),
+            mark: http_client::header(response, mark).map(str::to_owned),
         })
     }
 
@@ -164,9 +164,9 @@ impl Uploads {
 ///
 /// Cloudflare R2 requires that all parts but the last have one size, so parts grow only where they might not suffice. A
 /// declared size never makes them larger: a client could otherwise claim memory with a header.
-fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
+fn part_size(min_size: u64, declared: Option<u64>, before: u64) -> u64 {
     // Round up to whole blocks, so that no chunk spans two parts.
-    let equal = least.max(1).next_multiple_of(BLOCK as u64);
+    let equal = min_size.max(1).next_multiple_of(BLOCK as u64);
     let fits = declared.is_some_and(|size| size.div_ceil(equal) <= MAX_PARTS);
     if fits || before / equal < EQUAL_PARTS {
         return equal;
@@ -242,12 +242,11 @@ impl<S: UploadProtocol> Target<S> {
             if head.mark.as_ref() != Some(&self.mark) {
                 return Err(StoreError::Exists);
             }
-            match head.size {
-                kept if kept == size => Ok(()),
-                kept => Err(StoreError::Unavailable(format!(
-                    "it has kept {kept} bytes of {size}"
-                ))),
+            if head.size != size {
+                let reason = format!("it has kept {} bytes of {size}", head.size);
+                return Err(StoreError::Unavailable(reason));
             }
+            Ok(())
         };
         self.send_with_retry(commit).await
     }
@@ -291,7 +290,7 @@ impl<S: UploadProtocol> PartWrite<S> {
         let needed = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
         let memory = Arc::clone(&target.uploads.memory).try_acquire_many_owned(needed);
         // Never wait for memory that other uploads hold. Without a share of the budget, continue one part at a time.
-        let beside = match memory {
+        let max_in_flight = match memory {
             Ok(_) => target.uploads.settings.parallel_parts.saturating_sub(1),
             Err(_) => 0,
         };
@@ -299,18 +298,16 @@ impl<S: UploadProtocol> PartWrite<S> {
             let _memory = memory;
             let part = target.part(blocks).await?;
             let put = || target.server.put_part(&attempt, number, &part);
-            let answer = target.send_with_retry(put).await?;
-            let etag = http_client::etag(&answer)
-                .ok_or_else(http_client::malformed_response)?
-                .to_owned();
+            let response = target.send_with_retry(put).await?;
+            let etag = http_client::required_etag(&response)?;
             Ok(UploadedPart { number, size, etag })
         });
-        self.wait_for_parts(beside).await
+        self.wait_for_parts(max_in_flight).await
     }
 
-    /// Waits until at most `most` parts are in flight.
-    async fn wait_for_parts(&mut self, most: usize) -> Result<()> {
-        while self.sending.len() > most
+    /// Waits until at most `limit` parts are in flight.
+    async fn wait_for_parts(&mut self, limit: usize) -> Result<()> {
+        while self.sending.len() > limit
             && let Some(ended) = self.sending.join_next().await
         {
             self.sent.push(ended.map_err(StoreError::unavailable)??);
@@ -321,24 +318,18 @@ impl<S: UploadProtocol> PartWrite<S> {
     async fn commit(&mut self) -> Result<u64> {
         let size = self.count.finish()?;
         let target = Arc::clone(&self.target);
-        let Target {
-            server, key, mark, ..
-        } = &*target;
+        let (server, key, mark) = (&target.server, &target.key, &target.mark);
         if let Some(attempt) = self.attempt.clone() {
             self.send_part().await?;
             self.wait_for_parts(0).await?;
             self.sent.sort_by_key(|part| part.number);
-            target
-                .commit(size, || {
-                    server.complete_multipart(&attempt, mark, &self.sent)
-                })
-                .await?;
+            let complete = || server.complete_multipart(&attempt, mark, &self.sent);
+            target.commit(size, complete).await?;
             self.attempt = None;
         } else {
             let part = target.part(mem::take(&mut self.filling)).await?;
-            target
-                .commit(size, || server.put_whole(key, mark, &part))
-                .await?;
+            let put = || server.put_whole(key, mark, &part);
+            target.commit(size, put).await?;
         }
         Ok(size)
     }
@@ -364,10 +355,10 @@ impl<S: UploadProtocol> PartWrite<S> {
 impl<S: UploadProtocol> Write for PartWrite<S> {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.count.add(data.len())?;
-        let least = self.target.uploads.settings.part_size;
+        let min_size = self.target.uploads.settings.part_size;
         while !data.is_empty() {
             // Send a full part only once more data has arrived, so that the last part is never empty.
-            if self.filled == part_size(least, self.count.declared, self.earlier_bytes) {
+            if self.filled == part_size(min_size, self.count.declared, self.earlier_bytes) {
                 self.send_part().await?;
             }
             // Copy the data, because the caller has few buffers and needs this one back.
@@ -410,22 +401,23 @@ mod tests {
 
     #[test]
     fn the_largest_object_of_s3_fits_into_its_parts() {
-        let (least, largest) = (5 << 20, 5 << 40);
+        let (min_size, largest) = (5 << 20, 5 << 40);
         let (mut bytes, mut parts) = (0, 0);
         while bytes < largest {
-            let part = part_size(least, None, bytes);
-            assert!((least..=5 << 30).contains(&part));
+            let part = part_size(min_size, None, bytes);
+            assert!((min_size..=5 << 30).contains(&part));
             (bytes, parts) = (bytes + part, parts + 1);
         }
         assert!(parts <= MAX_PARTS, "{parts}");
-        assert_eq!(part_size(least, None, 5 << 30), least);
+        assert_eq!(part_size(min_size, None, 5 << 30), min_size);
     }
 
     #[test]
     fn parts_have_one_size_while_they_suffice() {
-        let least = 16 << 20;
-        let is_equal = |declared, parts: u64| part_size(least, declared, parts * least) == least;
-        let largest = least * MAX_PARTS;
+        let min_size = 16 << 20;
+        let is_equal =
+            |declared, parts: u64| part_size(min_size, declared, parts * min_size) == min_size;
+        let largest = min_size * MAX_PARTS;
         assert!((0..MAX_PARTS).all(|parts| is_equal(Some(largest), parts)));
         for declared in [None, Some(largest + 1), Some(u64::MAX)] {
             assert!((0..EQUAL_PARTS).all(|parts| is_equal(declared, parts)));

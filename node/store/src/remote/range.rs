@@ -20,27 +20,27 @@ pub(crate) fn with_range(request: Request, range: &Range<u64>) -> Request {
 /// Validates a successful response to [`with_range`] and streams exactly the requested bytes. If `etag` is given, the response
 /// must be for that version of the object.
 pub(crate) fn stream_range(
-    answer: Response,
+    response: Response,
     range: &Range<u64>,
     etag: Option<&str>,
 ) -> Result<Pieces> {
-    let told = http_client::header(&answer, "content-range");
-    validate_response(
-        answer.status(),
-        told,
-        http_client::content_length(&answer),
-        range,
-    )?;
-    if etag.is_some_and(|etag| http_client::etag(&answer) != Some(etag)) {
+    let content_range = http_client::header(&response, "content-range");
+    let length = http_client::content_length(&response);
+    validate_response(response.status(), content_range, length, range)?;
+    if etag.is_some_and(|etag| http_client::etag(&response) != Some(etag)) {
         return Err(StoreError::changed());
     }
-    let reading = (answer, range.end - range.start);
-    let pieces = stream::try_unfold(reading, |(mut answer, left)| async move {
-        match answer.chunk().await.map_err(http_client::transport_error)? {
+    let reading = (response, range.end - range.start);
+    let pieces = stream::try_unfold(reading, |(mut response, left)| async move {
+        match response
+            .chunk()
+            .await
+            .map_err(http_client::transport_error)?
+        {
             None if left == 0 => Ok(None),
             None => Err(StoreError::unavailable("its answer ends early")),
             Some(piece) => match left.checked_sub(piece.len() as u64) {
-                Some(left) => Ok(Some((piece, (answer, left)))),
+                Some(left) => Ok(Some((piece, (response, left)))),
                 None => Err(StoreError::unavailable("its answer is too long")),
             },
         }
@@ -54,12 +54,12 @@ fn validate_response(
     length: Option<u64>,
     wanted: &Range<u64>,
 ) -> Result<()> {
-    let told = match status {
+    let reported = match status {
         StatusCode::PARTIAL_CONTENT => content_range.and_then(parse_content_range),
         _ => length.map(|size| (0..size, size)),
     };
     let fits = length.is_none_or(|length| length == wanted.end - wanted.start);
-    match told {
+    match reported {
         Some((_, size)) if size < wanted.end => Err(StoreError::too_short(size, wanted.end)),
         Some((range, _)) if range == *wanted && fits => Ok(()),
         _ => Err(StoreError::unavailable(
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn only_the_very_range_that_was_asked_for_is_taken() {
-        for (status, told, length, wanted, verdict) in [
+        for (status, reported, length, wanted, verdict) in [
             (206, Some("bytes 5-9/20"), Some(5), 5..10, "taken"),
             (206, Some("bytes 5-9/20"), None, 5..10, "taken"),
             (200, None, Some(20), 0..20, "taken"),
@@ -101,12 +101,13 @@ mod tests {
             (200, Some("bytes 5-9/20"), Some(20), 5..10, "again"),
             (200, None, None, 0..20, "again"),
         ] {
-            let found = match validate_response(status.try_into().unwrap(), told, length, &wanted) {
-                Ok(()) => "taken",
-                Err(StoreError::Damaged(_)) => "damaged",
-                Err(_) => "again",
-            };
-            assert_eq!(found, verdict, "{status} {told:?} {length:?}");
+            let found =
+                match validate_response(status.try_into().unwrap(), reported, length, &wanted) {
+                    Ok(()) => "taken",
+                    Err(StoreError::Damaged(_)) => "damaged",
+                    Err(_) => "again",
+                };
+            assert_eq!(found, verdict, "{status} {reported:?} {length:?}");
         }
     }
 }

@@ -19,30 +19,27 @@ pub(crate) struct TtlCache<V> {
 }
 
 impl<V: Default> TtlCache<V> {
-    pub(crate) fn new(lasts: Duration) -> Self {
-        let known = Mutex::default();
-        Self {
-            entries: known,
-            ttl: lasts,
-        }
+    pub(crate) fn new(ttl: Duration) -> Self {
+        let entries = Mutex::default();
+        Self { entries, ttl }
     }
 
     /// Returns the value for `name`, inserting a default value if there is none.
     pub(crate) fn get_or_default(&self, name: &str) -> Arc<V> {
-        let mut known = self.entries.lock();
-        known.retain(|(_, since, _)| since.elapsed() < self.ttl);
-        if let Some((.., value)) = known.iter().find(|(of, ..)| of == name) {
+        let mut entries = self.entries.lock();
+        entries.retain(|(_, since, _)| since.elapsed() < self.ttl);
+        if let Some((.., value)) = entries.iter().find(|(key, ..)| key == name) {
             return Arc::clone(value);
         }
-        if known.len() == MAX_ENTRIES {
-            known.pop_front();
+        if entries.len() == MAX_ENTRIES {
+            entries.pop_front();
         }
         let value = Arc::default();
-        known.push_back((name.to_owned(), Instant::now(), Arc::clone(&value)));
+        entries.push_back((name.to_owned(), Instant::now(), Arc::clone(&value)));
         value
     }
 
     pub(crate) fn remove(&self, name: &str) {
-        self.entries.lock().retain(|(of, ..)| of != name);
+        self.entries.lock().retain(|(key, ..)| key != name);
     }
 }

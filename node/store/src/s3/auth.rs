@@ -50,10 +50,8 @@ impl Auth {
             .with_file_read(system.clone());
         let signs = RequestSigner::new("s3", &config.region);
         let (context, signer) = if !config.access_key.is_empty() {
-            let keys = StaticCredentialProvider::new(
-                config.access_key.reveal(),
-                config.secret_key.reveal(),
-            );
+            let (access_key, secret_key) = (config.access_key.reveal(), config.secret_key.reveal());
+            let keys = StaticCredentialProvider::new(access_key, secret_key);
             (context.clone(), Signer::new(context, keys, signs))
         } else if !config.credentials_file.is_empty() {
             let file = ProfileCredentialProvider::new()

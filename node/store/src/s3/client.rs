@@ -64,7 +64,7 @@ impl Client {
     pub(super) async fn send(&self, request: &Request) -> Result<Response> {
         match self.send_once(request).await {
             Err(StoreError::Denied(_)) => self.auth.discard_credentials(),
-            answer => return answer,
+            response => return response,
         }
         self.send_once(request).await
     }
@@ -74,12 +74,12 @@ impl Client {
         let mut route = self.route.lock().clone();
         let mut has_moved = false;
         let (status, body) = loop {
-            let answer = self.send_via(&route, request).await?;
-            let status = answer.status();
+            let response = self.send_via(&route, request).await?;
+            let status = response.status();
             if status.is_success() {
-                return Ok(answer);
+                return Ok(response);
             }
-            let (mut named, body) = self.read_error_response(answer).await;
+            let (mut named, body) = self.read_error_response(response).await;
             if has_moved || !matches!(status.as_u16(), 301 | 302 | 307 | 400) {
                 break (status, body);
             }
@@ -108,13 +108,10 @@ impl Client {
     }
 
     /// Returns the region that an error response names, if any, and the response's body.
-    async fn read_error_response(&self, answer: Response) -> (Option<String>, Vec<u8>) {
-        let header = http_client::header(&answer, "x-amz-bucket-region").map(str::to_owned);
-        let body = self
-            .http_client
-            .read_document(answer)
-            .await
-            .unwrap_or_default();
+    async fn read_error_response(&self, response: Response) -> (Option<String>, Vec<u8>) {
+        let header = http_client::header(&response, "x-amz-bucket-region").map(str::to_owned);
+        let body = self.http_client.read_document(response).await;
+        let body = body.unwrap_or_default();
         (region::region_from_response(header, &body), body)
     }
 
@@ -122,8 +119,8 @@ impl Client {
     /// it.
     async fn discover_region(&self, route: &Route) -> Option<String> {
         let listing = Request::new(Method::GET, []).query("max-keys", "0");
-        let answer = self.send_via(route, &listing).await.ok()?;
-        self.read_error_response(answer).await.0
+        let response = self.send_via(route, &listing).await.ok()?;
+        self.read_error_response(response).await.0
     }
 
     /// Uses this route for all later requests.
@@ -139,8 +136,8 @@ impl Client {
     }
 
     /// Reads a whole response body and checks it for an error document, which S3 can send after a success status.
-    pub(super) async fn read_body(&self, answer: Response) -> Result<Vec<u8>> {
-        let body = self.http_client.read_document(answer).await?;
+    pub(super) async fn read_body(&self, response: Response) -> Result<Vec<u8>> {
+        let body = self.http_client.read_document(response).await?;
         parse_error_document(StatusCode::OK, &body).map_or(Ok(body), Err)
     }
 
@@ -155,19 +152,21 @@ impl Client {
 fn parse_error_document(status: StatusCode, body: &[u8]) -> Option<StoreError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Refusal {
+    struct ErrorDocument {
         code: String,
     }
-    let Refusal { code } = quick_xml::de::from_reader(body).ok()?;
-    let told = REPORTED_ERROR_CODES.into_iter().find(|told| *told == code);
+    let ErrorDocument { code } = quick_xml::de::from_reader(body).ok()?;
+    let reason = REPORTED_ERROR_CODES
+        .into_iter()
+        .find(|known| *known == code);
     Some(match code.as_str() {
         "QuotaExceeded" | "EntityTooLarge" | "XMinioAdminBucketQuotaExceeded" => StoreError::Full,
         "BucketAlreadyOwnedByYou" => StoreError::Exists,
-        "ExpiredToken" => http_client::error_for_status(StatusCode::FORBIDDEN, told),
+        "ExpiredToken" => http_client::error_for_status(StatusCode::FORBIDDEN, reason),
         // CompleteMultipartUpload sends its status before it knows the result.
         "SlowDown" if status.is_success() => {
-            http_client::error_for_status(StatusCode::SERVICE_UNAVAILABLE, told)
+            http_client::error_for_status(StatusCode::SERVICE_UNAVAILABLE, reason)
         }
-        _ => http_client::error_for_status(status, told),
+        _ => http_client::error_for_status(status, reason),
     })
 }

@@ -68,10 +68,8 @@ impl Config {
             name.starts_with(char::is_alphanumeric) && name.chars().all(plain)
         };
         let plain = "must be letters, digits, '-', '_' and '.'";
-        let (has_key, has_file) = (
-            !self.access_key.is_empty(),
-            !self.credentials_file.is_empty(),
-        );
+        let has_key = !self.access_key.is_empty();
+        let has_file = !self.credentials_file.is_empty();
         problems([
             (
                 !is_endpoint(&self.endpoint),

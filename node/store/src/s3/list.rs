@@ -39,15 +39,11 @@ pub(super) struct Upload {
 
 impl S3Store {
     pub(super) async fn objects_after(self, marker: String) -> Result<Page<Listed, String>> {
-        let page = self
-            .fetch_page(Request::new(Method::GET, []).query_if_nonempty("marker", &marker))
-            .await?;
+        let request = Request::new(Method::GET, []).query_if_nonempty("marker", &marker);
+        let mut page = self.fetch_page(request).await?;
         let last = page.contents.last().map_or(marker, |last| last.key.clone());
-        let ours = page
-            .contents
-            .into_iter()
-            .filter(|object| is_key(&object.key));
-        let listed = ours.map(|Object { key, size }| {
+        page.contents.retain(|object| is_key(&object.key));
+        let listed = page.contents.into_iter().map(|Object { key, size }| {
             let url = location::url(&self.config, &key);
             Listed { key, url, size }
         });
@@ -74,11 +70,7 @@ impl S3Store {
     }
 
     async fn fetch_page(&self, request: Request) -> Result<Listing> {
-        Ok(self
-            .client
-            .request_xml(&request)
-            .await
-            .optional()?
-            .unwrap_or_default())
+        let page = self.client.request_xml(&request).await;
+        Ok(page.optional()?.unwrap_or_default())
     }
 }

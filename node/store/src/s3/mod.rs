@@ -67,11 +67,8 @@ impl S3Store {
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
-        let answer = self
-            .client
-            .send(&range::with_range(request, &range))
-            .await?;
-        range::stream_range(answer, &range, etag)
+        let request = range::with_range(request, &range);
+        range::stream_range(self.client.send(&request).await?, &range, etag)
     }
 }
 

@@ -31,12 +31,12 @@ impl S3Store {
     /// Sends a request that creates an object. It never overwrites an existing object, if the server supports
     /// conditional writes.
     async fn create(&self, request: Request) -> Result<()> {
-        let careful = request.clone().header("if-none-match", "*");
-        let answer = match self.client.send(&careful).await {
+        let conditional = request.clone().header("if-none-match", "*");
+        let response = match self.client.send(&conditional).await {
             Err(StoreError::Unsupported(_)) => self.client.send(&request).await,
-            answer => answer,
+            response => response,
         };
-        self.client.read_body(answer?).await.map(drop)
+        self.client.read_body(response?).await.map(drop)
     }
 }
 
@@ -91,20 +91,16 @@ impl UploadProtocol for S3Store {
             upload_id: String,
         }
         let request = Request::new(Method::POST, [key]).query("uploads", "");
-        let Begun { upload_id: id } = self
-            .client
-            .request_xml(&request.header(MARK_HEADER, mark))
-            .await?;
+        let request = request.header(MARK_HEADER, mark);
+        let Begun { upload_id: id } = self.client.request_xml(&request).await?;
         let key = key.to_owned();
         Ok(Attempt { key, id })
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
-        let request =
-            multipart_request(Method::PUT, attempt).query("partNumber", &number.to_string());
-        self.client
-            .send(&part.attach_to(request, CHECKSUM_HEADER))
-            .await
+        let request = part.attach_to(multipart_request(Method::PUT, attempt), CHECKSUM_HEADER);
+        let request = request.query("partNumber", &number.to_string());
+        self.client.send(&request).await
     }
 
     async fn complete_multipart(
@@ -119,13 +115,10 @@ impl UploadProtocol for S3Store {
         };
         let all: String = parts.iter().map(part).collect();
         let body = format!("<CompleteMultipartUpload>{all}</CompleteMultipartUpload>");
-        let request =
-            multipart_request(Method::POST, attempt).header("content-type", "application/xml");
-        self.create(
-            request
-                .body(vec![body.into()])
-                .with_timeout_for_parts(parts.len()),
-        )
-        .await
+        let request = multipart_request(Method::POST, attempt)
+            .header("content-type", "application/xml")
+            .body(vec![body.into()])
+            .with_timeout_for_parts(parts.len());
+        self.create(request).await
     }
 }

@@ -40,12 +40,11 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(config: Arc<Config>, settings: &Settings) -> Result<Self> {
-        let (web, last) = (Arc::new(HttpClient::new(settings)?), Mutex::default());
         Ok(Self {
             config,
-            http_client: web,
+            http_client: Arc::new(HttpClient::new(settings)?),
             trust: None,
-            last_login: last,
+            last_login: Mutex::default(),
         })
     }
 
@@ -67,34 +66,34 @@ impl Client {
             let login = self.login(refused.as_ref()).await?;
             let mut head = request.build_parts(to.unwrap_or(&login.account))?;
             head.headers.insert("x-auth-token", login.token.clone());
-            let answer = self.http_client.send(head, request).await?;
-            match answer.status() {
+            let response = self.http_client.send(head, request).await?;
+            match response.status() {
                 StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(login),
-                status if status.is_success() => return Ok(answer),
+                status if status.is_success() => return Ok(response),
                 status => return Err(http_client::error_for_status(status, None)),
             }
         }
     }
 
-    pub(super) async fn json<T: DeserializeOwned>(&self, answer: Response) -> Result<T> {
-        serde_json::from_slice(&self.http_client.read_document(answer).await?)
+    pub(super) async fn json<T: DeserializeOwned>(&self, response: Response) -> Result<T> {
+        serde_json::from_slice(&self.http_client.read_document(response).await?)
             .map_err(|_| http_client::malformed_response())
     }
 
     /// Returns a valid login other than `refused`, logging in again if necessary.
     pub(super) async fn login(&self, refused: Option<&Arc<Login>>) -> Result<Arc<Login>> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut last = self.last_login.lock().await;
         if let Some((outcome, at)) = &*last {
-            let holds = match outcome {
+            let is_current = match outcome {
                 Ok(login) if refused.is_some_and(|refused| Arc::ptr_eq(refused, login)) => false,
                 Ok(login) => login
                     .lifetime
-                    .is_none_or(|lasts| at.elapsed() < lasts.mul_f64(TOKEN_RENEWAL_FRACTION)),
+                    .is_none_or(|lifetime| at.elapsed() < lifetime.mul_f64(TOKEN_RENEWAL_FRACTION)),
                 Err(StoreError::Denied(_)) => at.elapsed() < LOGIN_BACKOFF,
-                Err(_) => *at > asked,
+                Err(_) => *at > requested_at,
             };
-            if holds {
+            if is_current {
                 return outcome.clone();
             }
         }
@@ -103,14 +102,10 @@ impl Client {
             .or_else(|error| match &*last {
                 // If renewal fails, keep using the old token for the rest of its lifetime.
                 Some((Ok(old), at)) if refused.is_none() => {
-                    let left = old
-                        .lifetime
-                        .and_then(|lasts| lasts.checked_sub(at.elapsed()));
-                    let lasts = Some(left.ok_or(error)?);
-                    Ok(Login {
-                        lifetime: lasts,
-                        ..Login::clone(old)
-                    })
+                    let left = old.lifetime.and_then(|all| all.checked_sub(at.elapsed()));
+                    let mut login = Login::clone(old);
+                    login.lifetime = Some(left.ok_or(error)?);
+                    Ok(login)
                 }
                 _ => Err(error),
             });

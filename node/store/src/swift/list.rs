@@ -44,10 +44,10 @@ pub(super) struct Entry {
 }
 
 impl SwiftStore {
-    /// Returns the limit `most` for a multi-tenant store, and no limit otherwise.
-    fn tenant_limit(&self, most: usize) -> usize {
+    /// Returns `limit` for a multi-tenant store, and no limit otherwise.
+    fn tenant_limit(&self, limit: usize) -> usize {
         match self.config.multi_tenant {
-            true => most,
+            true => limit,
             false => usize::MAX,
         }
     }
@@ -60,15 +60,11 @@ impl SwiftStore {
         prefix: &str,
     ) -> BoxStream<'static, Result<Entry>> {
         let request = Request::new(Method::GET, container).query("format", "json");
-        let (request, account) = (
-            request.query_if_nonempty("prefix", prefix),
-            self.account.clone(),
-        );
+        let request = request.query_if_nonempty("prefix", prefix);
+        let account = self.account.clone();
         let all = pages::stream_pages(self.uploads.settings.retry, move |marker: String| {
-            let (request, account) = (
-                request.clone().query_if_nonempty("marker", &marker),
-                account.clone(),
-            );
+            let request = request.clone().query_if_nonempty("marker", &marker);
+            let account = account.clone();
             async move {
                 let page: Vec<Entry> = match account.list(&request).await {
                     first if marker.is_empty() => first.optional()?.unwrap_or_default(),
@@ -91,10 +87,8 @@ impl SwiftStore {
         if config.multiple_containers_seed == 0 {
             return Ok(vec![config.container.clone()]);
         }
-        let names = self
-            .entries(None, &config.container)
-            .map_ok(|entry| entry.name);
-        let mut names: Vec<_> = names.try_collect().await?;
+        let entries = self.entries(None, &config.container);
+        let mut names: Vec<_> = entries.map_ok(|entry| entry.name).try_collect().await?;
         names.retain(|name| is_our_container(config, name));
         Ok(names)
     }
@@ -144,11 +138,9 @@ impl SwiftStore {
         }
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
         let (attempts, mut unfinished) = (Vec::from_iter(attempts), Vec::new());
+        let limit = self.tenant_limit(self.config.max_leftovers);
         for of_key in attempts.chunk_by(|one, other| one.key == other.key) {
-            for attempt in of_key
-                .iter()
-                .take(self.tenant_limit(self.config.max_leftovers))
-            {
+            for attempt in of_key.iter().take(limit) {
                 // If an object has just one group of segments next to it, assume that the group is its own. This saves
                 // a request per image.
                 let is_own = objects.contains(&attempt.key)

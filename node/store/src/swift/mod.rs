@@ -47,10 +47,10 @@ impl SwiftStore {
     /// Creates the store without contacting the server. Fails if the CA certificates cannot be read. Blocks.
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
         let config = Arc::new(config);
-        let own = Arc::new(Client::new(Arc::clone(&config), &settings)?);
+        let service_client = Arc::new(Client::new(Arc::clone(&config), &settings)?);
         Ok(Self {
             account: Account {
-                service_client: own,
+                service_client,
                 project: None,
             },
             config,

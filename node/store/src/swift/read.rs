@@ -36,10 +36,9 @@ pub(super) struct CachedLayout {
 
 impl Default for CachedLayout {
     fn default() -> Self {
-        let (asked, layout) = (Once::new(), OnceLock::new());
         Self {
-            fetch_once: asked,
-            layout,
+            fetch_once: Once::new(),
+            layout: OnceLock::new(),
         }
     }
 }
@@ -79,12 +78,10 @@ impl Layout {
 
     /// Returns the segment that contains all of `range`, if there is one.
     fn segment_containing(&self, range: &Range<u64>) -> Option<&Segment> {
-        let before = self
-            .segments
-            .partition_point(|segment| segment.range.end <= range.start);
-        self.segments
-            .get(before)
-            .filter(|segment| range.end <= segment.range.end)
+        let is_before = |segment: &Segment| segment.range.end <= range.start;
+        let index = self.segments.partition_point(is_before);
+        let segment = self.segments.get(index)?;
+        (range.end <= segment.range.end).then_some(segment)
     }
 }
 
@@ -102,12 +99,11 @@ impl SwiftStore {
         if self.config.multi_tenant {
             return self.read_confined(&object, range, etag).await;
         }
-        let known = self.layouts.get_or_default(&object.path());
-        let layout = known
-            .layout
-            .get()
-            .filter(|layout| etag.is_none_or(|etag| etag == layout.etag));
-        if let Some(segment) = layout.and_then(|layout| layout.segment_containing(&range)) {
+        let cached = self.layouts.get_or_default(&object.path());
+        if let Some(layout) = cached.layout.get()
+            && etag.is_none_or(|etag| etag == layout.etag)
+            && let Some(segment) = layout.segment_containing(&range)
+        {
             let within = range.start - segment.range.start..range.end - segment.range.start;
             match self.read_segment(segment, within).await {
                 Err(StoreError::NotFound | StoreError::Damaged(_)) => {
@@ -116,15 +112,21 @@ impl SwiftStore {
                 read => return read,
             }
         }
-        let answer = self.request_range(&object, &range).await?;
-        if let (Some(manifest), Some(etag)) =
-            (Manifest::from_response(&answer), http_client::etag(&answer))
+        let response = self.request_range(&object, &range).await?;
+        if let Some(manifest) = Manifest::from_response(&response)
+            && let Some(etag) = http_client::etag(&response)
         {
-            let learn =
-                || self.spawn_layout_fetch(object, manifest, etag.to_owned(), Arc::clone(&known));
-            known.fetch_once.call_once(learn);
+            cached.fetch_once.call_once(|| {
+                let (store, cached, etag) = (self.clone(), Arc::clone(&cached), etag.to_owned());
+                // If this fails, reads continue to let the server find the segments.
+                tokio::spawn(async move {
+                    let entries = store.segments(&object, &manifest).await.ok()?;
+                    let layout = Layout::from_segments(etag, entries)?;
+                    cached.layout.set(layout).ok()
+                });
+            });
         }
-        range::stream_range(answer, &range, etag)
+        range::stream_range(response, &range, etag)
     }
 
     /// Reads a range of one segment.
@@ -134,8 +136,8 @@ impl SwiftStore {
     /// auditors still verify the objects.
     async fn read_segment(&self, segment: &Segment, range: Range<u64>) -> Result<Pieces> {
         let read = |range| async move {
-            let answer = self.request_range(&segment.object, &range).await?;
-            range::stream_range(answer, &range, Some(&segment.etag))
+            let response = self.request_range(&segment.object, &range).await?;
+            range::stream_range(response, &range, Some(&segment.etag))
         };
         if range.start > 0 || range.end < SPLIT_READ_BYTES {
             return read(range).await;
@@ -147,20 +149,5 @@ impl SwiftStore {
     async fn request_range(&self, object: &Object, range: &Range<u64>) -> Result<Response> {
         let request = range::with_range(object.request(Method::GET), range);
         self.account.send(&request).await
-    }
-
-    /// Fetches an object's layout in the background. If that fails, reads continue to let the server find the segments.
-    fn spawn_layout_fetch(
-        &self,
-        object: Object,
-        manifest: Manifest,
-        etag: String,
-        known: Arc<CachedLayout>,
-    ) {
-        let store = self.clone();
-        tokio::spawn(async move {
-            let entries = store.segments(&object, &manifest).await.ok()?;
-            known.layout.set(Layout::from_segments(etag, entries)?).ok()
-        });
     }
 }

@@ -30,12 +30,12 @@ pub(super) enum Manifest {
 
 impl Manifest {
     /// Reads the manifest kind from a response's headers. Returns `None` for a plain object.
-    pub(super) fn from_response(answer: &Response) -> Option<Self> {
-        let is_static = http_client::header(answer, "x-static-large-object");
-        if is_static.is_some_and(|told| told.eq_ignore_ascii_case("true")) {
+    pub(super) fn from_response(response: &Response) -> Option<Self> {
+        let is_static = http_client::header(response, "x-static-large-object");
+        if is_static.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Some(Self::Static);
         }
-        let prefix = percent_decode_str(http_client::header(answer, "x-object-manifest")?);
+        let prefix = percent_decode_str(http_client::header(response, "x-object-manifest")?);
         Object::from_path(&prefix.decode_utf8().ok()?).map(Self::Dynamic)
     }
 }
@@ -79,43 +79,35 @@ impl SwiftStore {
         match manifest {
             Manifest::Static => {
                 let request = object.request(Method::GET).header("x-newest", "true");
-                self.account
-                    .list(&request.query("multipart-manifest", "get"))
-                    .await
+                let request = request.query("multipart-manifest", "get");
+                self.account.list(&request).await
             }
             Manifest::Dynamic(prefix) => self.list_prefix(prefix).await,
         }
     }
 
-    pub(super) async fn list_prefix(
-        &self,
-        Object { container, name }: &Object,
-    ) -> Result<Vec<Entry>> {
+    pub(super) async fn list_prefix(&self, prefix: &Object) -> Result<Vec<Entry>> {
         let by_path = |entry: Entry| Entry {
-            name: format!("/{container}/{}", entry.name),
+            name: format!("/{}/{}", prefix.container, entry.name),
             ..entry
         };
-        self.entries(Some(container), name)
-            .map_ok(by_path)
-            .try_collect()
-            .await
+        let entries = self.entries(Some(&prefix.container), &prefix.name);
+        entries.map_ok(by_path).try_collect().await
     }
 
     /// Returns true if the object under the upload's key consists of that upload's segments.
     pub(super) async fn is_finished(&self, attempt: &Attempt) -> Result<bool> {
-        let (object, prefix) = (
-            Object::from_key(&self.config, &attempt.key),
-            self.prefix(attempt),
-        );
-        let head = self.head_newest(&object).await.optional()?;
-        Ok(match head.as_ref().and_then(Manifest::from_response) {
+        let object = Object::from_key(&self.config, &attempt.key);
+        let Some(head) = self.head_newest(&object).await.optional()? else {
+            return Ok(false);
+        };
+        let prefix = self.prefix(attempt);
+        Ok(match Manifest::from_response(&head) {
             None => false,
-            Some(Manifest::Dynamic(told)) => told == prefix,
+            Some(Manifest::Dynamic(named)) => named == prefix,
             Some(Manifest::Static) => {
                 let segments = self.segments(&object, &Manifest::Static).await?;
-                let mark = head
-                    .as_ref()
-                    .and_then(|head| http_client::header(head, MARK_HEADER));
+                let mark = http_client::header(&head, MARK_HEADER);
                 match segments.as_slice() {
                     // If the mark is missing, assume that the upload finished, since any user may have removed the
                     // mark.
@@ -151,10 +143,8 @@ impl SwiftStore {
                     // Only the server knows the segments, so have it delete them.
                     let request = object.request(Method::DELETE);
                     let request = request.query("multipart-manifest", "delete");
-                    let most = self.config.max_manifest_segments;
-                    self.account
-                        .send(&request.with_timeout_for_parts(most))
-                        .await?;
+                    let request = request.with_timeout_for_parts(self.config.max_manifest_segments);
+                    self.account.send(&request).await?;
                 }
                 self.remove_segments(segments).await?;
             }

@@ -40,30 +40,27 @@ impl SwiftStore {
     /// Waits until the container listing shows all segments, since the listing defines the contents of a dynamic large
     /// object.
     async fn wait_until_listed(&self, attempt: &Attempt, segments: usize) -> Result<()> {
-        let patience = self.uploads.settings.timeout;
+        let timeout = self.uploads.settings.timeout;
         for _ in 0..MAX_LISTING_POLLS {
             if self.list_prefix(&self.prefix(attempt)).await?.len() == segments {
                 return Ok(());
             }
-            tokio::time::sleep(patience / MAX_LISTING_POLLS).await;
+            tokio::time::sleep(timeout / MAX_LISTING_POLLS).await;
         }
         Err(StoreError::unavailable("it does not list all segments"))
     }
 
-    fn container_request(&self, method: Method, key: &str) -> Request {
-        Request::new(
-            method,
-            [Object::from_key(&self.config, key).container.as_str()],
-        )
+    /// Sends a request to the container that holds `key`.
+    async fn send_to_container(&self, method: Method, key: &str) -> Result<()> {
+        let container = Object::from_key(&self.config, key).container;
+        let request = Request::new(method, [container.as_str()]);
+        self.account.send(&request).await.map(drop)
     }
 
     /// Fails with `NotFound` if the container is missing. Uploads check this first, because an error response that
     /// arrives while the body is still being sent may be lost with the connection.
     pub(super) async fn require_container(&self, key: &str) -> Result<()> {
-        self.account
-            .send(&self.container_request(Method::HEAD, key))
-            .await
-            .map(drop)
+        self.send_to_container(Method::HEAD, key).await
     }
 }
 
@@ -74,12 +71,8 @@ impl UploadProtocol for SwiftStore {
     }
 
     async fn head(&self, key: &str) -> Result<ObjectHead> {
-        ObjectHead::from_response(
-            &self
-                .head_newest(&Object::from_key(&self.config, key))
-                .await?,
-            MARK_HEADER,
-        )
+        let object = Object::from_key(&self.config, key);
+        ObjectHead::from_response(&self.head_newest(&object).await?, MARK_HEADER)
     }
 
     async fn ensure_container(&self, key: &str) -> Result<()> {
@@ -88,13 +81,8 @@ impl UploadProtocol for SwiftStore {
                 "its container is not there (create_container)",
             ));
         }
-        let made = self
-            .account
-            .send(&self.container_request(Method::PUT, key))
-            .await
-            .optional()?;
-        made.map(drop)
-            .ok_or_else(|| StoreError::unavailable("its account is not there"))
+        let created = self.send_to_container(Method::PUT, key).await.optional()?;
+        created.ok_or_else(|| StoreError::unavailable("its account is not there"))
     }
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
@@ -111,9 +99,8 @@ impl UploadProtocol for SwiftStore {
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
         let request = self.segment(attempt, number).request(Method::PUT);
-        self.account
-            .send(&part.attach_to(request, CHECKSUM_HEADER))
-            .await
+        let request = part.attach_to(request, CHECKSUM_HEADER);
+        self.account.send(&request).await
     }
 
     async fn complete_multipart(
@@ -136,10 +123,8 @@ impl UploadProtocol for SwiftStore {
         } else {
             self.wait_until_listed(attempt, parts.len()).await?;
             let Object { container, name } = self.prefix(attempt);
-            request.header(
-                "x-object-manifest",
-                format!("{}/{name}", encode(&container)),
-            )
+            let prefix = format!("{}/{name}", encode(&container));
+            request.header("x-object-manifest", prefix)
         };
         self.account.send(&request).await.map(drop)
     }

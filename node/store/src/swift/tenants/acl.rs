@@ -18,12 +18,10 @@ pub(super) fn request(config: &Config, container: &str, readers: &Readers) -> Re
         Readers::All => String::new(),
         Readers::Projects(projects) => format_acl(container, projects),
     };
+    let write = format_acl(container, &config.admin_tenants);
     Request::new(Method::POST, [container])
         .header("x-container-read", read)
-        .header(
-            "x-container-write",
-            format_acl(container, &config.admin_tenants),
-        )
+        .header("x-container-write", write)
 }
 
 /// Formats projects as an ACL, skipping invalid project IDs. An image member can be any string, such as `*` or `.r`,

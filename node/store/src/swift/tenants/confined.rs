@@ -44,20 +44,16 @@ impl SwiftStore {
                 read => return read,
             }
         }
-        let (layout, known) = (
-            self.layout(object).await?,
-            self.layouts.get_or_default(&url),
-        );
-        let layout = known.layout.get_or_init(|| layout);
+        let layout = self.layout(object).await?;
+        let cached = self.layouts.get_or_default(&url);
+        let layout = cached.layout.get_or_init(|| layout);
         self.read_segments(layout, &range, etag).await
     }
 
     /// Fetches an object's segment layout. A plain object is treated as its own single segment.
     async fn layout(&self, object: &Object) -> Result<Layout> {
         let head = self.head_newest(object).await?;
-        let etag = http_client::etag(&head)
-            .ok_or_else(http_client::malformed_response)?
-            .to_owned();
+        let etag = http_client::required_etag(&head)?;
         let Some(manifest) = Manifest::from_response(&head) else {
             let segments = vec![Segment {
                 object: object.clone(),
@@ -113,11 +109,11 @@ impl SwiftStore {
         let reads = stream::iter(reads).then(move |(request, within, etag)| {
             let account = account.clone();
             async move {
-                let answer = account.send(&request).await?;
+                let response = account.send(&request).await?;
                 // Check the ETag first, so that an odd response caused by a user's replacement is not taken for a
                 // server fault.
-                match http_client::etag(&answer) == Some(&etag) {
-                    true => range::stream_range(answer, &within, None),
+                match http_client::etag(&response) == Some(&etag) {
+                    true => range::stream_range(response, &within, None),
                     false => Err(StoreError::changed()),
                 }
             }

@@ -51,36 +51,36 @@ impl TrustRecord {
 }
 
 /// Lists all trusts that have been granted to the store.
-pub(super) async fn list_trusts(own: &Client) -> Result<Vec<TrustRecord>> {
-    let trustee = &own.login(None).await?.user;
+pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
+    let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustee_user_id", trustee);
-    let answer = own.send(Some(own.config.auth_url()), &request).await;
+    let response = client.send(Some(client.config.auth_url()), &request).await;
     // Never return `NotFound` here, because callers would take it to mean that an object is missing.
     let unlisted = |error| StoreError::unavailable(format!("listing its trusts: {error}"));
-    let all = timeout(
-        own.http_client.timeout,
-        parse_trusts(answer.map_err(unlisted)?),
-    )
-    .await;
-    let mut all =
-        all.map_err(|_| StoreError::unavailable("the list of its trusts does not end"))??;
-    all.retain(|given| given.is_usable_by(trustee));
+    let parsing = parse_trusts(response.map_err(unlisted)?);
+    let Ok(all) = timeout(client.http_client.timeout, parsing).await else {
+        return Err(StoreError::unavailable(
+            "the list of its trusts does not end",
+        ));
+    };
+    let mut all = all?;
+    all.retain(|trust| trust.is_usable_by(trustee));
     Ok(all)
 }
 
 /// Returns the trust that `user` has granted to the store, creating it if there is none. Does not depend on the trusts
 /// of other users.
-pub(super) async fn find_or_create(own: &Client, user: &User<'_>) -> Result<TrustRecord> {
-    let trustee = &own.login(None).await?.user;
+pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
+    let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
-    let TrustList { trusts } = own.json(send_as(own, user, request).await?).await?;
-    let fits = |given: &TrustRecord| {
-        given.is_usable_by(trustee) && given.project_id.as_deref() == Some(user.project)
+    let TrustList { trusts } = client.json(send_as(client, user, request).await?).await?;
+    let fits = |trust: &TrustRecord| {
+        trust.is_usable_by(trustee) && trust.project_id.as_deref() == Some(user.project)
     };
-    if let Some(given) = trusts.into_iter().find(fits) {
-        return Ok(given);
+    if let Some(trust) = trusts.into_iter().find(fits) {
+        return Ok(trust);
     }
-    let roles = own.config.trust_roles.iter();
+    let roles = client.config.trust_roles.iter();
     let trust = json!({"trust": {
         "trustor_user_id": user.id,
         "trustee_user_id": trustee,
@@ -91,32 +91,25 @@ pub(super) async fn find_or_create(own: &Client, user: &User<'_>) -> Result<Trus
     let request = Request::new(Method::POST, TRUSTS_PATH)
         .header("content-type", "application/json")
         .body(vec![trust.to_string().into()]);
-    let CreatedTrust { trust } = own.json(send_as(own, user, request).await?).await?;
+    let CreatedTrust { trust } = client.json(send_as(client, user, request).await?).await?;
     Ok(trust)
 }
 
-async fn send_as(own: &Client, user: &User<'_>, request: Request) -> Result<Response> {
+async fn send_as(client: &Client, user: &User<'_>, request: Request) -> Result<Response> {
     let request = request.header("x-auth-token", user.token.reveal());
-    let head = request.build_parts(own.config.auth_url())?;
-    let answer = own.http_client.send(head, &request).await?;
-    match answer.status() {
-        status if status.is_success() => Ok(answer),
-        status => Err(http_client::error_for_status(
-            status,
-            Some("to a new trust"),
-        )),
-    }
+    let head = request.build_parts(client.config.auth_url())?;
+    let response = client.http_client.send(head, &request).await?;
+    let status = response.status();
+    let rejected = || http_client::error_for_status(status, Some("to a new trust"));
+    status.is_success().then_some(response).ok_or_else(rejected)
 }
 
-async fn parse_trusts(mut answer: Response) -> Result<Vec<TrustRecord>> {
-    let ((sender, rest), piece) = (mpsc::channel(1), Bytes::new());
-    let body = BufReader::new(BlockingBodyReader {
-        piece,
-        receiver: rest,
-    });
+async fn parse_trusts(mut response: Response) -> Result<Vec<TrustRecord>> {
+    let ((sender, receiver), piece) = (mpsc::channel(1), Bytes::new());
+    let body = BufReader::new(BlockingBodyReader { piece, receiver });
     let parsing = spawn_blocking(|| serde_json::from_reader(body));
     // An interrupted body is reported by the parser as invalid JSON.
-    while let Ok(Some(piece)) = answer.chunk().await
+    while let Ok(Some(piece)) = response.chunk().await
         && sender.send(piece).await.is_ok()
     {}
     drop(sender);

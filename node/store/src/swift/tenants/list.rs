@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures_util::TryStreamExt as _;
 use tokio::task::spawn_blocking;
 
-use super::TenantStore;
+use super::{AccountUrls, TenantStore};
 use crate::{
     Attempt, Listed, Result, Store as _, StoreError, errors::NotFoundExt as _, key::is_key,
     swift::location::Object,
@@ -22,13 +22,9 @@ impl TenantStore {
         project: &str,
         found: Result<T>,
     ) -> Result<T> {
+        let is_tenant = |urls: &AccountUrls| urls.service_project != project;
         match found {
-            Err(error)
-                if self
-                    .account_urls
-                    .get()
-                    .is_some_and(|site| site.service_project != project) =>
-            {
+            Err(error) if self.account_urls.get().is_some_and(is_tenant) => {
                 // These errors are normal for owners that have never used the store.
                 if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
                     tracing::warn!(project, %error, "an account is not searched");
@@ -41,10 +37,8 @@ impl TenantStore {
 
     /// Returns the project and key of each container whose key is no longer in use.
     pub(super) async fn unused_containers(&self) -> Result<Vec<(String, String)>> {
-        let (own, trusting) = (
-            &self.account_urls().await?.service_project,
-            self.trusts.projects().await,
-        );
+        let own = &self.account_urls().await?.service_project;
+        let trusting = self.trusts.projects().await;
         let mut found = self.unused_containers_in(own).await?;
         let Some(owners) = self.owners.get().map(Arc::clone) else {
             return Ok(found);
@@ -54,19 +48,16 @@ impl TenantStore {
         projects.extend(trusting);
         projects.remove(own);
         for project in projects {
-            found.extend(
-                self.skip_account_on_error(&project, self.unused_containers_in(&project).await)?,
-            );
+            let unused = self.unused_containers_in(&project).await;
+            found.extend(self.skip_account_on_error(&project, unused)?);
         }
         Ok(found)
     }
 
     async fn unused_containers_in(&self, project: &str) -> Result<Vec<(String, String)>> {
         let prefix = format!("{}_", self.base_store.config.container);
-        let mut containers = self
-            .store_for_account(project, false)
-            .await?
-            .entries(None, &prefix);
+        let store = self.store_for_account(project, false).await?;
+        let mut containers = store.entries(None, &prefix);
         let mut found = Vec::new();
         while found.len() < self.base_store.config.max_leftovers
             && let Some(container) = containers.try_next().await?
@@ -105,12 +96,5 @@ impl TenantStore {
             id: format!("{project}/{id}"),
         };
         Ok(ids.into_iter().map(attempt).collect())
-    }
-
-    pub(super) async fn remove_attempt(&self, Attempt { key, id }: &Attempt) -> Result<()> {
-        let (project, id) = id.split_once('/').ok_or(StoreError::BadLocation)?;
-        let (key, id) = (key.clone(), id.to_owned());
-        let store = self.store_for_project(project).await?;
-        store.discard(&Attempt { key, id }).await
     }
 }

@@ -83,25 +83,24 @@ impl TenantStore {
     }
 
     async fn account_urls(&self) -> Result<&AccountUrls> {
-        if let Some(site) = self.account_urls.get() {
-            return Ok(site);
+        if let Some(urls) = self.account_urls.get() {
+            return Ok(urls);
         }
         let login = self.base_store.account.service_client.login(None).await?;
         let accounts = login.account.strip_suffix(&login.project).ok_or_else(|| {
             StoreError::unavailable("the URL of its account does not end in the id of its project")
         })?;
-        let (accounts, own) = (accounts.to_owned(), login.project.clone());
         Ok(self.account_urls.get_or_init(|| AccountUrls {
-            prefix: accounts,
-            service_project: own,
+            prefix: accounts.to_owned(),
+            service_project: login.project.clone(),
         }))
     }
 
-    fn owner(&self, site: &AccountUrls, key: &str) -> Result<String> {
+    fn owner(&self, urls: &AccountUrls, key: &str) -> Result<String> {
         let key = key::validate_key(key)?;
         let owner = self.owners.get().map_or(Ok(None), |all| all.of(key))?;
         let owner = owner.filter(|owner| is_project_id(owner));
-        Ok(owner.unwrap_or_else(|| site.service_project.clone()))
+        Ok(owner.unwrap_or_else(|| urls.service_project.clone()))
     }
 
     async fn store_for_project(&self, project: &str) -> Result<SwiftStore> {
@@ -136,13 +135,11 @@ impl TenantStore {
             let store = self.store_for_key(key).await?;
             return store.url(key).map(|url| (store, url));
         }
-        let parsed = match url.starts_with("swift+http") {
-            true => self
-                .account_urls()
-                .await?
-                .parse(&self.base_store.config, url),
-            false => None,
-        };
+        if !url.starts_with("swift+http") {
+            return Err(StoreError::BadLocation);
+        }
+        let urls = self.account_urls().await?;
+        let parsed = urls.parse(&self.base_store.config, url);
         let (project, _) = parsed.ok_or(StoreError::BadLocation)?;
         Ok((self.store_for_project(project).await?, url.to_owned()))
     }
@@ -164,16 +161,14 @@ impl Store for TenantStore {
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
         Ok(vec![match self.account_urls.get() {
-            Some(site) => site.url(&self.base_store.config, &self.owner(site, key)?, key),
+            Some(urls) => urls.url(&self.base_store.config, &self.owner(urls, key)?, key),
             None => format!("{PLACEHOLDER_URL_PREFIX}{}", key::validate_key(key)?),
         }])
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let (_, key) = self
-            .account_urls
-            .get()?
-            .parse(&self.base_store.config, url)?;
+        let urls = self.account_urls.get()?;
+        let (_, key) = urls.parse(&self.base_store.config, url)?;
         let (url, name) = (url.to_owned(), Some(key.to_owned()));
         Some(Located { url, name })
     }
@@ -205,9 +200,8 @@ impl Store for TenantStore {
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let mut all = Vec::new();
         for (project, key) in self.unused_containers().await? {
-            all.extend(
-                self.skip_account_on_error(&project, self.listing_entry(&project, key).await)?,
-            );
+            let entry = self.listing_entry(&project, key).await;
+            all.extend(self.skip_account_on_error(&project, entry)?);
         }
         Ok(stream::iter(all).map(Ok).boxed())
     }
@@ -219,18 +213,17 @@ impl Store for TenantStore {
         }
         let mut all = Vec::new();
         for (project, key) in self.unused_containers().await? {
-            all.extend(
-                self.skip_account_on_error(
-                    &project,
-                    self.unfinished_uploads(&project, &key).await,
-                )?,
-            );
+            let attempts = self.unfinished_uploads(&project, &key).await;
+            all.extend(self.skip_account_on_error(&project, attempts)?);
         }
         Ok(all)
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        self.remove_attempt(attempt).await
+        let (project, id) = attempt.id.split_once('/').ok_or(StoreError::BadLocation)?;
+        let (key, id) = (attempt.key.clone(), id.to_owned());
+        let store = self.store_for_project(project).await?;
+        store.discard(&Attempt { key, id }).await
     }
 }
 
@@ -259,7 +252,7 @@ mod tests {
     #[test]
     fn a_location_names_the_container_of_an_image_on_the_known_server_or_nothing() {
         let (accounts, own) = ("https://swift/v1/AUTH_".to_owned(), String::new());
-        let site = AccountUrls {
+        let urls = AccountUrls {
             prefix: accounts,
             service_project: own,
         };
@@ -268,7 +261,7 @@ mod tests {
             ..Config::default()
         };
         let good = "swift+https://swift/v1/AUTH_p/glance_id/id";
-        assert_eq!(site.parse(&config, good), Some(("p", "id")));
+        assert_eq!(urls.parse(&config, good), Some(("p", "id")));
         for (right, wrong) in [
             ("https", "http"),
             ("//swift", "//evil"),
@@ -281,7 +274,7 @@ mod tests {
             ("id", "id?a"),
         ] {
             let url = good.replace(right, wrong);
-            assert_eq!(site.parse(&config, &url), None, "{url}");
+            assert_eq!(urls.parse(&config, &url), None, "{url}");
         }
     }
 }

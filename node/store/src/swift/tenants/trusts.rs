@@ -57,20 +57,20 @@ struct Trust {
     was_denied: AtomicBool,
 }
 
-/// Returns the recent result for `name` if there is one, and otherwise runs `ask` and caches its result.
+/// Returns the recent result for `name` if there is one, and otherwise runs `request` and caches its result.
 async fn cached_or_run(
-    asked: &ResultCache,
+    cache: &ResultCache,
     name: &str,
-    ask: impl Future<Output = Result<()>>,
+    request: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    let ask = || async {
-        let outcome = ask.await;
+    let run = || async {
+        let outcome = request.await;
         // Start the TTL when the request ends, or a hanging Keystone would use all of it up.
-        asked.remove(name);
-        let _ = asked.get_or_default(name).set(outcome.clone());
+        cache.remove(name);
+        let _ = cache.get_or_default(name).set(outcome.clone());
         outcome
     };
-    asked.get_or_default(name).get_or_init(ask).await.clone()
+    cache.get_or_default(name).get_or_init(run).await.clone()
 }
 
 impl Trusts {
@@ -100,11 +100,11 @@ impl Trusts {
 
     /// Reloads the trusts from Keystone. One listing serves all callers that were waiting before it started.
     async fn refresh(&self) -> Result<()> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut listed = self.last_listing.lock().await;
         match &*listed {
             _ if !self.service_client.config.use_trusts => Ok(()),
-            Some((began, outcome)) if *began > asked => outcome.clone(),
+            Some((began, outcome)) if *began > requested_at => outcome.clone(),
             _ => listed.insert((Instant::now(), self.list().await)).1.clone(),
         }
     }
@@ -117,25 +117,25 @@ impl Trusts {
 
     /// Updates the known trusts from a listing. Keeps those that were granted after the listing began.
     fn replace(&self, began: Instant, all: Vec<TrustRecord>) {
-        let ids = BTreeSet::from_iter(all.iter().map(|given| Some(&given.id)));
+        let ids = BTreeSet::from_iter(all.iter().map(|record| Some(&record.id)));
         self.known.lock().retain(|_, trusts| {
             trusts.retain(|_, trust| {
                 trust.known_since >= began || ids.contains(&trust.client.trust.as_ref())
             });
             !trusts.is_empty()
         });
-        all.into_iter().for_each(|given| self.insert(given));
+        all.into_iter().for_each(|record| self.insert(record));
     }
 
-    fn insert(&self, given: TrustRecord) {
-        let Some(project) = given.project_id else {
+    fn insert(&self, record: TrustRecord) {
+        let Some(project) = record.project_id else {
             return;
         };
         let mut known = self.known.lock();
         let trusts = known.entry(project).or_default();
-        trusts.entry(given.trustor_user_id).or_insert_with(|| {
+        trusts.entry(record.trustor_user_id).or_insert_with(|| {
             Arc::new(Trust {
-                client: self.service_client.with_trust(given.id),
+                client: self.service_client.with_trust(record.id),
                 known_since: Instant::now(),
                 was_denied: AtomicBool::new(false),
             })
@@ -180,22 +180,17 @@ impl Project {
         // Do not follow symlinks: users can link to other accounts, which the server would read with the store's
         // permissions.
         let request = &request.clone().query("symlink", "get");
-        if let Some(answer) = self.send_with_trusts(request, false).await {
-            return answer;
+        if let Some(response) = self.send_with_trusts(request, false).await {
+            return response;
         }
-        let why = match self
-            .trusts
-            .service_client
-            .send(Some(&self.url), request)
-            .await
-        {
-            Err(StoreError::Denied(why)) => why,
-            answer => return answer,
-        };
         let trusts = &self.trusts;
+        let reason = match trusts.service_client.send(Some(&self.url), request).await {
+            Err(StoreError::Denied(reason)) => reason,
+            response => return response,
+        };
         drop(trusts.creation_locks.get_or_default(&self.id).write().await);
-        if let Some(answer) = self.send_with_trusts(request, false).await {
-            return answer;
+        if let Some(response) = self.send_with_trusts(request, false).await {
+            return response;
         }
         // Another node may have obtained a trust, or a trustor may have rejoined the project.
         let listed = match self.relists_on_denial {
@@ -203,13 +198,13 @@ impl Project {
             false => Ok(()),
         };
         for was_denied in [false, true] {
-            if let Some(answer) = self.send_with_trusts(request, was_denied).await {
-                return answer;
+            if let Some(response) = self.send_with_trusts(request, was_denied).await {
+                return response;
             }
         }
         listed?;
         Err(StoreError::Denied(format!(
-            "{why}, and no trust lets it into the project's account"
+            "{reason}, and no trust lets it into the project's account"
         )))
     }
 
@@ -222,11 +217,11 @@ impl Project {
     ) -> Option<Result<Response>> {
         for trust in self.trusts.for_project(&self.id).into_values() {
             if trust.was_denied.load(Relaxed) == was_denied {
-                let answer = trust.client.send(Some(&self.url), request).await;
-                let is_denied = matches!(answer, Err(StoreError::Denied(_)));
+                let response = trust.client.send(Some(&self.url), request).await;
+                let is_denied = matches!(response, Err(StoreError::Denied(_)));
                 trust.was_denied.store(is_denied, Relaxed);
                 if !is_denied {
-                    return Some(answer);
+                    return Some(response);
                 }
             }
         }
@@ -241,23 +236,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_failure_is_remembered_even_where_it_took_longer_than_that_lasts() {
-        let asked = ResultCache::new(Duration::MAX);
+        let cache = ResultCache::new(Duration::MAX);
         let outlasting = async {
-            asked.remove("a");
+            cache.remove("a");
             Err(StoreError::Full)
         };
-        assert!(cached_or_run(&asked, "a", outlasting).await.is_err());
-        assert!(cached_or_run(&asked, "a", async { Ok(()) }).await.is_err());
-        assert!(cached_or_run(&asked, "b", async { Ok(()) }).await.is_ok());
+        assert!(cached_or_run(&cache, "a", outlasting).await.is_err());
+        assert!(cached_or_run(&cache, "a", async { Ok(()) }).await.is_err());
+        assert!(cached_or_run(&cache, "b", async { Ok(()) }).await.is_ok());
     }
 
     #[test]
     fn a_listing_ends_only_trusts_that_were_known_before_it_began() {
         let own = Client::new(Arc::default(), &Settings::default()).unwrap();
-        let (trusts, mut given) = (Trusts::new(Arc::new(own)), TrustRecord::default());
-        given.project_id = Some("p".to_owned());
+        let (trusts, mut record) = (Trusts::new(Arc::new(own)), TrustRecord::default());
+        record.project_id = Some("p".to_owned());
         let before = Instant::now();
-        trusts.insert(given);
+        trusts.insert(record);
         trusts.replace(before, Vec::new());
         assert_eq!(trusts.for_project("p").len(), 1);
         trusts.replace(Instant::now() + KEYSTONE_RESULT_TTL, Vec::new());
