@@ -22,11 +22,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
-    Cluster,
+    Cluster, Refusal,
     connection::{self, PeerIdentity},
     founders,
     handler::PeerHandler,
-    wire::{self, ConnectionPurpose, DrainBacklog, Hello, Reply, VERSION},
+    wire::{ConnectionPurpose, DrainBacklog, Reply, UNEXPECTED_REPLY},
 };
 
 /// An administrative request to a cluster member.
@@ -60,8 +60,6 @@ pub(crate) struct DiskLatency {
     /// Duration of the slowest recent fsync of the node's Raft log, in milliseconds.
     sync_ms: u64,
 }
-
-const UNEXPECTED_REPLY: &str = "an answer to another question";
 
 /// Fsync duration in milliseconds at which a node's disk is reported as slow. Such an fsync delays every write that
 /// waits for it.
@@ -161,19 +159,18 @@ impl Role {
     }
 }
 
-/// Handles an administrative request. An error is a message for the operator.
+/// Handles an administrative request.
 pub(crate) async fn handle_admin_request(
     cluster: &Arc<Cluster>,
     registry: &Registry,
     handler: &dyn PeerHandler,
-    proof: &PeerIdentity,
+    identity: &PeerIdentity,
     question: AdminRequest,
     relayed: bool,
-) -> Result<Reply, String> {
-    let known = founders::nodes_with_founders(&cluster.members, registry);
-    let known = known.map_err(|error| error.to_string())?;
-    if !known.nodes.is_empty() && !known.live().any(|node| proof.may_act_as(&node.name)) {
-        return Err("the certificate is not one of a member".to_owned());
+) -> Result<Reply, Refusal> {
+    let known = founders::nodes_with_founders(&cluster.members, registry)?;
+    if !known.nodes.is_empty() && !known.live().any(|node| identity.may_act_as(&node.name)) {
+        return Err("the certificate is not one of a member".into());
     }
     let status = registry.status();
     // Only these requests go to the leader. Any member can handle the others.
@@ -190,11 +187,10 @@ pub(crate) async fn handle_admin_request(
             question: question.clone(),
             relayed: true,
         };
-        let keys = cluster.tls.as_ref().map(|tls| tls.configs());
-        let patience = cluster.config.timeout;
-        let told = exchange(&leader.name, &leader.address, keys, patience, wants).await;
-        if told.is_ok() || question != AdminRequest::Status {
-            return told;
+        let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
+        let reply = exchange(&leader.name, &leader.address, tls, limit, wants).await;
+        if reply.is_ok() || question != AdminRequest::Status {
+            return Ok(reply?);
         }
     }
     let named = |name: &str| -> Result<&Node, String> {
@@ -204,10 +200,9 @@ pub(crate) async fn handle_admin_request(
     };
     match question {
         AdminRequest::Status => {
-            let paces = measure_latencies(cluster, registry, &known).await;
-            Ok(Reply::Status(build_status(
-                cluster, registry, &known, &paces,
-            )))
+            let latencies = measure_latencies(cluster, registry, &known).await;
+            let status = build_status(cluster, registry, &known, &latencies);
+            Ok(Reply::Status(status))
         }
         AdminRequest::Pace => Ok(Reply::Pace(disk_latency(registry))),
         AdminRequest::Knows(raft_id) => {
@@ -215,9 +210,9 @@ pub(crate) async fn handle_admin_request(
             Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
         }
         AdminRequest::SoleData(name) => Ok(Reply::SoleData(handler.sole_data(&name).await?)),
-        AdminRequest::Drain(name, is) => {
-            let set = handler.set_draining(named(&name)?.raft_id, is).await;
-            set.map_err(|error| error.to_string())?;
+        AdminRequest::Drain(name, draining) => {
+            let raft_id = named(&name)?.raft_id;
+            handler.set_draining(raft_id, draining).await?;
             Ok(Reply::Done)
         }
         AdminRequest::Left(name) => {
@@ -226,7 +221,7 @@ pub(crate) async fn handle_admin_request(
         AdminRequest::Remove(ref name) | AdminRequest::Abandon(ref name) => {
             let node = named(name)?;
             if known.live().count() == 1 {
-                return Err("no other node would be left".to_owned());
+                return Err("no other node would be left".into());
             }
             if matches!(question, AdminRequest::Remove(_))
                 && let Some(images) = handler.sole_data(name).await?
@@ -234,12 +229,10 @@ pub(crate) async fn handle_admin_request(
                 return Err(format!(
                     "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or \
                      say --lose-data"
-                ));
+                ).into());
             }
-            let noted = founders::register_absent_founder(registry, node).await;
-            noted.map_err(|error| error.to_string())?;
-            let removed = registry.remove_node(node.raft_id).await;
-            removed.map_err(|error| error.to_string())?;
+            founders::register_absent_founder(registry, node).await?;
+            registry.remove_node(node.raft_id).await?;
             Ok(Reply::Done)
         }
         AdminRequest::Promote(name) => {
@@ -247,41 +240,37 @@ pub(crate) async fn handle_admin_request(
             let member = status.members.iter().find(|one| one.raft_id == raft_id);
             let member = member.ok_or("it has not joined yet")?;
             if member.votes {
-                return Err("it votes already".to_owned());
+                return Err("it votes already".into());
             }
-            let patience = cluster.config.timeout;
-            if member.silent.is_none_or(|silent| silent > patience) {
-                return Err("it is not heard".to_owned());
+            let limit = cluster.config.timeout;
+            if member.silent.is_none_or(|silent| silent > limit) {
+                return Err("it is not heard".into());
             }
             let change = MemberChange {
                 voters: vec![raft_id],
                 ..MemberChange::default()
             };
-            let changed = registry.change_members(&change).await;
-            changed.map_err(|error| error.to_string())?;
+            registry.change_members(&change).await?;
             Ok(Reply::Done)
         }
         AdminRequest::Transfer(name) => {
             let to = name.as_deref().map(named).transpose()?;
             let to = to.map(|node| node.raft_id);
-            if to == Some(status.leader) {
-                return Ok(Reply::Done);
+            if to != Some(status.leader) && !registry.hand_over(to, cluster.config.timeout).await {
+                return Err("no other node leads: it may lack part of the log, or not vote".into());
             }
-            match registry.hand_over(to, cluster.config.timeout).await {
-                true => Ok(Reply::Done),
-                false => {
-                    Err("no other node leads: it may lack part of the log, or not vote".to_owned())
-                }
-            }
+            Ok(Reply::Done)
         }
     }
 }
 
 fn disk_latency(registry: &Registry) -> DiskLatency {
-    let slowest = registry.syncs().slowest().as_millis();
-    DiskLatency {
-        sync_ms: u64::try_from(slowest).unwrap_or(u64::MAX),
-    }
+    let sync_ms = millis(registry.syncs().slowest());
+    DiskLatency { sync_ms }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Asks every node for its fsync latency and measures the round-trip time. Nodes that do not respond are omitted.
@@ -292,12 +281,12 @@ async fn measure_latencies(cluster: &Cluster, registry: &Registry, known: &Known
         }
         let begun = Instant::now();
         match request_peer(cluster, node, AdminRequest::Pace).await {
-            Ok(Reply::Pace(pace)) => Some((node.raft_id, (pace, begun.elapsed()))),
+            Ok(Reply::Pace(latency)) => Some((node.raft_id, (latency, begun.elapsed()))),
             _ => None,
         }
     };
-    let told = join_all(known.live().map(ask)).await;
-    told.into_iter().flatten().collect()
+    let replies = join_all(known.live().map(ask)).await;
+    replies.into_iter().flatten().collect()
 }
 
 /// Asks `member` whether it knows `raft_id` as a member. Returns `None` if it does not answer.
@@ -322,15 +311,8 @@ async fn request_peer(
         question,
         relayed: true,
     };
-    let keys = cluster.tls.as_ref().map(|tls| tls.configs());
-    exchange(
-        &node.name,
-        &node.address,
-        keys,
-        QUICK_REQUEST_TIMEOUT,
-        wants,
-    )
-    .await
+    let tls = cluster.tls_configs();
+    exchange(&node.name, &node.address, tls, QUICK_REQUEST_TIMEOUT, wants).await
 }
 
 /// Each node's fsync latency and round-trip time, by Raft id.
@@ -338,9 +320,9 @@ type NodeLatencies = BTreeMap<u64, (DiskLatency, Duration)>;
 
 /// Returns the ways in which a node is slow. A node that does not respond is not reported as slow, because the cluster
 /// does not wait for it.
-fn slow_reasons(told: Option<&(DiskLatency, Duration)>) -> Vec<SlowReason> {
-    let disk = told.is_some_and(|(pace, _)| pace.sync_ms >= SLOW_FSYNC_MS);
-    let network = told.is_some_and(|(_, took)| *took >= SLOW_ROUND_TRIP);
+fn slow_reasons(measured: Option<&(DiskLatency, Duration)>) -> Vec<SlowReason> {
+    let disk = measured.is_some_and(|(latency, _)| latency.sync_ms >= SLOW_FSYNC_MS);
+    let network = measured.is_some_and(|(_, took)| *took >= SLOW_ROUND_TRIP);
     let disk = disk.then_some(SlowReason::Disk).into_iter();
     disk.chain(network.then_some(SlowReason::Network)).collect()
 }
@@ -350,14 +332,12 @@ fn build_status(
     cluster: &Cluster,
     registry: &Registry,
     known: &Known,
-    paces: &NodeLatencies,
+    latencies: &NodeLatencies,
 ) -> ClusterStatus {
     let status = registry.status();
     let nodes = known.nodes.iter().filter_map(|node| {
-        let member = status
-            .members
-            .iter()
-            .find(|one| one.raft_id == node.raft_id);
+        let raft_id = node.raft_id;
+        let member = status.members.iter().find(|one| one.raft_id == raft_id);
         let role = match member {
             None if node.removed => return None,
             None => Role::Joining,
@@ -366,19 +346,18 @@ fn build_status(
             Some(member) if member.votes => Role::Voter,
             Some(_) => Role::Learner,
         };
-        let silent = member.and_then(|member| member.silent);
         Some(NodeStatus {
             name: node.name.clone(),
-            raft_id: node.raft_id,
+            raft_id,
             address: node.address.clone(),
             version: node.version.clone(),
             role,
             behind: member
                 .filter(|_| status.leads)
                 .map(|member| status.committed.saturating_sub(member.matched)),
-            silent_ms: silent.map(|silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
-            sync_ms: paces.get(&node.raft_id).map(|(pace, _)| pace.sync_ms),
-            slow: slow_reasons(paces.get(&node.raft_id)),
+            silent_ms: member.and_then(|member| member.silent).map(millis),
+            sync_ms: latencies.get(&raft_id).map(|(latency, _)| latency.sync_ms),
+            slow: slow_reasons(latencies.get(&raft_id)),
         })
     });
     let mut nodes: Vec<NodeStatus> = nodes.collect();
@@ -402,16 +381,13 @@ pub async fn request_local_status(
     config: &Config,
     question: AdminRequest,
 ) -> Result<Option<ClusterStatus>, String> {
-    match request_local(config, question).await? {
-        Reply::Status(status) => Ok(Some(status)),
-        Reply::Done => Ok(None),
-        Reply::Welcome(_)
-        | Reply::Joined { .. }
-        | Reply::Pace(_)
-        | Reply::Knows(_)
-        | Reply::SoleData(_)
-        | Reply::Left(_)
-        | Reply::Refused(_) => Err(UNEXPECTED_REPLY.to_owned()),
+    let reply = request_local(config, question).await?;
+    if let Reply::Status(status) = reply {
+        return Ok(Some(status));
+    }
+    match matches!(reply, Reply::Done) {
+        true => Ok(None),
+        false => Err(UNEXPECTED_REPLY.to_owned()),
     }
 }
 
@@ -449,33 +425,25 @@ pub(crate) async fn request_node(
 ) -> Result<Reply, String> {
     let tls =
         PeerTls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
-    let keys = tls.map(|tls| tls.configs());
+    let tls = tls.map(|tls| tls.configs());
     // The other node may have to wait for its leader.
-    let patience = config.cluster.timeout + config.registry.timeout * 2;
-    exchange(name, address, keys, patience, wants).await
+    let limit = config.cluster.timeout + config.registry.timeout * 2;
+    exchange(name, address, tls, limit, wants).await
 }
 
 /// Connects to a node, sends one request and reads the reply. A rejection is returned as an error.
 async fn exchange(
     name: &str,
     address: &str,
-    keys: Option<TlsConfigs>,
-    patience: Duration,
+    tls: Option<TlsConfigs>,
+    limit: Duration,
     wants: ConnectionPurpose,
 ) -> Result<Reply, String> {
-    let under_tls = keys.is_some();
-    let exchange = async {
-        let mut stream = connection::connect(name, address, keys, patience).await?;
-        let hello = Hello {
-            version: VERSION,
-            wants,
-        };
-        wire::write_json_line(&mut stream, &hello).await?;
-        wire::read_json_line(&mut stream).await
-    };
-    match timeout(patience, exchange).await {
-        Ok(Ok(Reply::Refused(cause))) => Err(cause),
-        Ok(Ok(reply)) => Ok(reply),
+    let under_tls = tls.is_some();
+    let exchange = connection::connect(name, address, tls, limit, wants);
+    match timeout(limit, exchange).await {
+        Ok(Ok((_, Reply::Refused(cause)))) => Err(cause),
+        Ok(Ok((_, reply))) => Ok(reply),
         Ok(Err(error)) => {
             let cause = format_connect_error(&error, under_tls);
             Err(format!("{name} ({address}): {cause}"))
@@ -507,13 +475,13 @@ mod tests {
 
     #[test]
     fn a_slow_disk_and_a_slow_way_are_named() {
-        let told = |sync_ms, took_ms| {
-            let told = (DiskLatency { sync_ms }, Duration::from_millis(took_ms));
-            slow_reasons(Some(&told))
+        let measured = |sync_ms, took_ms| {
+            let measured = (DiskLatency { sync_ms }, Duration::from_millis(took_ms));
+            slow_reasons(Some(&measured))
         };
-        assert_eq!(told(5, 1), []);
-        assert_eq!(told(150, 1), [SlowReason::Disk]);
-        assert_eq!(told(150, 300), [SlowReason::Disk, SlowReason::Network]);
+        assert_eq!(measured(5, 1), []);
+        assert_eq!(measured(150, 1), [SlowReason::Disk]);
+        assert_eq!(measured(150, 300), [SlowReason::Disk, SlowReason::Network]);
         // A node that does not respond is not slow, because the cluster does not wait for it.
         assert_eq!(slow_reasons(None), []);
     }

@@ -1,6 +1,6 @@
 //! Opens and accepts connections between nodes, with or without TLS, and identifies the peer at the other end.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, time::Duration};
 
 use glimpse_config::peer_tls::{TlsConfigs, certificate_has_name};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -10,6 +10,8 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::wire::{self, ConnectionPurpose, Hello, Reply};
 
 /// A byte stream, either plain TCP or TLS.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -34,56 +36,60 @@ impl PeerIdentity {
     }
 }
 
-/// Connects to the node `name`. The connection fails if the peer accepts no data for `patience`.
+/// Connects to the node `name`, states the connection's purpose and reads the reply. The connection fails if the peer
+/// accepts no data for `timeout`.
 pub(crate) async fn connect(
     name: &str,
     address: &str,
-    keys: Option<TlsConfigs>,
-    patience: Duration,
-) -> io::Result<Box<dyn Io>> {
+    tls: Option<TlsConfigs>,
+    timeout: Duration,
+    wants: ConnectionPurpose,
+) -> io::Result<(Box<dyn Io>, Reply)> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
-    socket.set_tcp_user_timeout(Some(patience))?;
+    socket.set_tcp_user_timeout(Some(timeout))?;
     // Keepalive also detects a dead peer while this node is only waiting for data.
-    socket.set_tcp_keepalive(&keepalive(patience))?;
-    let Some(keys) = keys else {
-        return Ok(Box::new(stream));
+    socket.set_tcp_keepalive(&keepalive(timeout))?;
+    let mut stream: Box<dyn Io> = match tls {
+        None => Box::new(stream),
+        Some(tls) => {
+            let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+            let connector = TlsConnector::from(tls.client);
+            Box::new(connector.connect(name, stream).await?)
+        }
     };
-    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let stream = TlsConnector::from(keys.client)
-        .connect(name, stream)
-        .await?;
-    Ok(Box::new(stream))
+    let version = wire::VERSION;
+    wire::write_json_line(&mut stream, &Hello { version, wants }).await?;
+    let reply = wire::read_json_line(&mut stream).await?;
+    Ok((stream, reply))
 }
 
 /// Returns TCP keepalive settings that start probing once the connection has been idle for the given time.
-fn keepalive(patience: Duration) -> TcpKeepalive {
+fn keepalive(timeout: Duration) -> TcpKeepalive {
     // The kernel counts in whole seconds and does not accept 0.
     let every = Duration::from_secs(1);
     TcpKeepalive::new()
-        .with_time(patience.max(every))
+        .with_time(timeout.max(every))
         .with_interval(every)
         .with_retries(3)
 }
 
-/// Sets up an incoming connection, including the TLS handshake if there are keys, and returns it with the peer's
+/// Sets up an incoming connection, including the TLS handshake if TLS is configured, and returns it with the peer's
 /// identity.
 pub(crate) async fn accept(
     stream: TcpStream,
-    keys: Option<TlsConfigs>,
-    patience: Duration,
+    tls: Option<TlsConfigs>,
+    timeout: Duration,
 ) -> io::Result<(Box<dyn Io>, PeerIdentity)> {
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
-    SockRef::from(&stream).set_tcp_keepalive(&keepalive(patience))?;
-    let Some(keys) = keys else {
+    SockRef::from(&stream).set_tcp_keepalive(&keepalive(timeout))?;
+    let Some(tls) = tls else {
         return Ok((Box::new(stream), PeerIdentity::Unauthenticated));
     };
-    let stream = TlsAcceptor::from(Arc::clone(&keys.server))
-        .accept(stream)
-        .await?;
-    let shown = stream.get_ref().1.peer_certificates();
-    let certificate = shown.and_then(<[_]>::first).cloned();
+    let stream = TlsAcceptor::from(tls.server).accept(stream).await?;
+    let presented = stream.get_ref().1.peer_certificates();
+    let certificate = presented.and_then(<[_]>::first).cloned();
     // The handshake fails without a client certificate, so there should always be one here.
     let certificate = certificate.ok_or(io::ErrorKind::PermissionDenied)?;
     Ok((Box::new(stream), PeerIdentity::Certificate(certificate)))

@@ -15,73 +15,63 @@ use glimpse_registry::{
 use glimpse_replication::{Clock as _, Peer};
 
 use crate::{
-    Cluster,
+    Cluster, Refusal,
     admin::{self, AdminRequest, request_node},
     connection::PeerIdentity,
     founders,
     members::{Member, PersistedMembers, new_marker},
-    wire::{ConnectionPurpose, Reply},
+    wire::{ConnectionPurpose, Reply, UNEXPECTED_REPLY},
 };
 
 /// Handles a join request: validates the new node and records it in the registry.
 pub(crate) async fn handle_join(
     cluster: &Cluster,
     registry: &Registry,
-    proof: &PeerIdentity,
+    identity: &PeerIdentity,
     node: Member,
-    version: (String, u32),
+    (version, features): (String, u32),
     replaces: bool,
-) -> Result<Reply, String> {
-    let (version, features) = version;
-    if !proof.may_act_as(&node.name) {
-        return Err("its certificate is not for its name".to_owned());
+) -> Result<Reply, Refusal> {
+    if !identity.may_act_as(&node.name) {
+        return Err("its certificate is not for its name".into());
     }
-    let known = founders::nodes_with_founders(&cluster.members, registry);
-    let known = known.map_err(|error| error.to_string())?;
+    let known = founders::nodes_with_founders(&cluster.members, registry)?;
     let joined = Reply::Joined {
         cluster_id: cluster.members.cluster_id().to_owned(),
         members: cluster.members.all(),
     };
     // If the registry was imported from a database, that database's nodes are already members and only need a Raft
     // log.
-    let is_it = |one: &Node| {
+    let is_same_node = |one: &Node| {
         (one.raft_id, &one.name, Some(&one.disk)) == (node.raft_id, &node.name, node.disk.as_ref())
     };
     let votes = |peer: &Peer| peer.raft_id == node.raft_id && peer.votes;
-    if known.live().any(is_it) && !registry.status().members.iter().any(votes) {
+    if known.live().any(is_same_node) && !registry.status().members.iter().any(votes) {
         return Ok(joined);
     }
     let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
-        return Err("its id is another node's".to_owned());
+        return Err("its id is another node's".into());
     }
     if replaces && known.live().all(|other| other.name != node.name) {
-        return Err(format!("there is no node {:?} to replace", node.name));
+        return Err(format!("there is no node {:?} to replace", node.name).into());
     }
     for other in known.live() {
-        if other.name != node.name {
+        let name = &other.name;
+        if *name != node.name {
             if other.address == node.address {
-                return Err(format!(
-                    "{} is the address of node {:?}",
-                    node.address, other.name
-                ));
+                return Err(format!("{} is the address of node {name:?}", node.address).into());
             }
             continue;
         }
         if !replaces {
-            return Err(Rejection::NodeNameTaken.to_string());
+            return Err(Rejection::NodeNameTaken.to_string().into());
         }
-        if admin::query_membership(cluster, other, node.raft_id)
-            .await
-            .is_some()
-        {
-            return Err(format!(
-                "node {:?} works: stop it first, or remove it",
-                node.name
-            ));
+        let reply = admin::query_membership(cluster, other, node.raft_id).await;
+        if reply.is_some() {
+            return Err(format!("node {name:?} works: stop it first, or remove it").into());
         }
-        let noted = founders::register_absent_founder(registry, other).await;
-        noted.map_err(|error| error.to_string())?;
+        founders::register_absent_founder(registry, other).await?;
     }
     let known = Node {
         raft_id: node.raft_id,
@@ -92,8 +82,7 @@ pub(crate) async fn handle_join(
         removed: false,
         features,
     };
-    let put = registry.put_node(known, replaces).await;
-    put.map_err(|error| error.to_string())?;
+    registry.put_node(known, replaces).await?;
     tracing::info!(
         peer.name = node.name,
         peer.id = node.raft_id,
@@ -120,10 +109,10 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         return Err(why.to_owned());
     }
     let root = &config.node.data_dir;
-    let there = DataDir::look(root).map_err(|error| error.to_string())?;
+    let existing = DataDir::look(root).map_err(|error| error.to_string())?;
     // A node that used a database backend keeps its data directory, including its cache, when the registry moves to
     // Raft.
-    if there.is_some() && !DataDir::is_database_at(root) {
+    if existing.is_some() && !DataDir::is_database_at(root) {
         return Err(format!(
             "{} is a data directory already, and only a new node can join: if this node has joined, start it. Otherwise \
              move the directory away, and put back any store directory that is inside it",
@@ -131,20 +120,20 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         ));
     }
     let now = SystemClock::default().wall();
-    let there = there.map(|_| DataDir::open(root, now)).transpose();
-    let there = there.map_err(|error| error.to_string())?;
-    let raft_id = there
-        .as_ref()
-        .map_or_else(new_raft_id, |it| it.identity().raft_id);
-    let before = there
-        .as_ref()
-        .map(DataDir::members::<PersistedMembers>)
-        .transpose();
-    let before = before.map_err(|error| error.to_string())?.flatten();
-    let before =
-        before.and_then(|kept| kept.members.into_iter().find(|one| one.raft_id == raft_id));
+    let existing = existing.map(|_| DataDir::open(root, now)).transpose();
+    let existing = existing.map_err(|error| error.to_string())?;
+    let (mut raft_id, mut own_disk) = (new_raft_id(), None);
+    if let Some(existing) = &existing {
+        raft_id = existing.identity().raft_id;
+        let persisted = existing.members::<PersistedMembers>();
+        let persisted = persisted.map_err(|error| error.to_string())?;
+        let mut members = persisted.into_iter().flat_map(|list| list.members);
+        own_disk = members
+            .find(|one| one.raft_id == raft_id)
+            .and_then(|own| own.disk);
+    }
     let own = Member {
-        disk: Some(before.and_then(|it| it.disk).unwrap_or_else(new_marker)),
+        disk: Some(own_disk.unwrap_or_else(new_marker)),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
     };
     let wants = ConnectionPurpose::Join {
@@ -159,7 +148,7 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         mut members,
     } = reply
     else {
-        return Err("an answer to another question".to_owned());
+        return Err(UNEXPECTED_REPLY.to_owned());
     };
     members.retain(|member| member.raft_id != own.raft_id && member.name != own.name);
     let founder = InitialIdentity {
@@ -168,20 +157,22 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         is_founding: false,
     };
     members.push(own);
-    let mut said = format!(
+    let mut message = format!(
         "a member of cluster {cluster_id} with {} others; its data directory is {}: now start the node\n",
         members.len() - 1,
         std::path::absolute(root)
             .unwrap_or_else(|_| root.clone())
             .display(),
     );
-    let kept = PersistedMembers {
+    let persisted = PersistedMembers {
         joins: true,
         members,
     };
-    let made = match there {
-        None => DataDir::make_member(root, now, founder, &kept),
-        Some(there) if there.identity().cluster_id == cluster_id => there.leave_database(&kept),
+    let made = match existing {
+        None => DataDir::make_member(root, now, founder, &persisted),
+        Some(existing) if existing.identity().cluster_id == cluster_id => {
+            existing.leave_database(&persisted)
+        }
         Some(_) => {
             return Err(format!(
                 "the cluster knows this node now, but has not come from the database of {}: remove the node there, or join \
@@ -200,15 +191,15 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
             relayed: false,
         };
         match request_node(config, name, address, wants).await {
-            Ok(Reply::SoleData(Some(images))) => said.push_str(&format!(
+            Ok(Reply::SoleData(Some(images))) => message.push_str(&format!(
                 "only the node before had the data of {images}: they can be read again if its directories of stores are \
                  here, and are lost otherwise\n"
             )),
             Ok(_) => {}
-            Err(cause) => said.push_str(&format!(
+            Err(cause) => message.push_str(&format!(
                 "whether the node before alone had the data of images is not known: {cause}\n"
             )),
         }
     }
-    Ok(said)
+    Ok(message)
 }

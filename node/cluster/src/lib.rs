@@ -31,7 +31,10 @@ use std::{
 
 use futures_util::future::join_all;
 use glimpse_cache::Mappings;
-use glimpse_config::{ClusterConfig, Config, peer_tls::PeerTls};
+use glimpse_config::{
+    ClusterConfig, Config,
+    peer_tls::{PeerTls, TlsConfigs},
+};
 use glimpse_host::data_dir::DataDir;
 use glimpse_registry::{Registry, cluster::Cluster as Known};
 use glimpse_replication::{Status, transport::Transport};
@@ -59,6 +62,9 @@ pub use peer_client::{Peer, RequestPurpose};
 /// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
 /// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
 const FOREIGN_PROBE_TTL: Duration = Duration::from_secs(30);
+
+/// The reason why a request failed, as a message for the operator.
+type Refusal = Box<dyn std::error::Error + Send + Sync>;
 
 /// This node's view of its cluster, and its connections to the other members.
 pub struct Cluster {
@@ -125,9 +131,9 @@ impl Cluster {
     pub async fn run(self: Arc<Self>, listener: Listener, registry: Registry, served: HandlerSlot) {
         let _ends = self.shutdown.clone().drop_guard();
         let status = registry.status();
-        let own = status.members.iter();
-        let own = own.filter(|member| member.raft_id == registry.node());
-        let last = own.map(|own| own.matched).max();
+        let own_id = registry.node();
+        let own = status.members.iter().find(|peer| peer.raft_id == own_id);
+        let last = own.map(|own| own.matched);
         let incarnation = registry.incarnation();
         self.members.record_start(status.run, last, incarnation);
         let registry = self.registry.get_or_init(|| registry).clone();
@@ -173,18 +179,18 @@ impl Cluster {
 
     /// Records that a node of another cluster tried to reach one of its own members at this address.
     fn record_foreign_probe(&self, registry: &Registry) {
-        let mut sought = self.last_foreign_probe.lock();
-        let lately = sought.filter(|(last, _)| last.elapsed() < FOREIGN_PROBE_TTL);
-        let began_empty = lately.map(|(_, began_empty)| began_empty);
+        let mut probe = self.last_foreign_probe.lock();
+        let recent = probe.filter(|(last, _)| last.elapsed() < FOREIGN_PROBE_TTL);
+        let began_empty = recent.map(|(_, began_empty)| began_empty);
         let is_empty = || registry.read_local().image_count() == 0;
-        *sought = Some((Instant::now(), began_empty.unwrap_or_else(is_empty)));
+        *probe = Some((Instant::now(), began_empty.unwrap_or_else(is_empty)));
     }
 
     /// Returns true if this node appears to have lost its data directory and started empty, while the members of its
     /// former cluster still try to reach it. Anything written to it would be lost when it rejoins them.
     pub fn has_lost_data_dir(&self) -> bool {
-        let sought = *self.last_foreign_probe.lock();
-        sought.is_some_and(|(last, began_empty)| began_empty && last.elapsed() < FOREIGN_PROBE_TTL)
+        let probe = *self.last_foreign_probe.lock();
+        probe.is_some_and(|(last, began_empty)| began_empty && last.elapsed() < FOREIGN_PROBE_TTL)
     }
 
     /// Returns the most recent error from connecting to a peer, if there was one.
@@ -197,7 +203,7 @@ impl Cluster {
     fn should_log_rejection(&self, cause: &str) -> bool {
         let mut last = self.last_rejection.lock();
         let is_known =
-            |(told, at): &(String, Instant)| told == cause && at.elapsed() < FOREIGN_PROBE_TTL;
+            |(logged, at): &(String, Instant)| logged == cause && at.elapsed() < FOREIGN_PROBE_TTL;
         if last.as_ref().is_some_and(is_known) {
             return false;
         }
@@ -209,6 +215,10 @@ impl Cluster {
     pub fn name(&self) -> String {
         let own = self.members.get(self.members.own_id);
         own.map(|own| own.name).unwrap_or_default()
+    }
+
+    fn tls_configs(&self) -> Option<TlsConfigs> {
+        self.tls.as_ref().map(PeerTls::configs)
     }
 
     /// Builds the greeting that this node sends to the node `to`.
@@ -232,8 +242,8 @@ impl Cluster {
         let others = known
             .live()
             .filter(|one| one.raft_id != self.members.own_id);
-        let told = join_all(others.map(|one| admin::query_membership(self, one, raft_id))).await;
-        let told: Vec<bool> = told.into_iter().flatten().collect();
-        told.is_empty() || told.contains(&true)
+        let replies = join_all(others.map(|one| admin::query_membership(self, one, raft_id))).await;
+        let replies: Vec<bool> = replies.into_iter().flatten().collect();
+        replies.is_empty() || replies.contains(&true)
     }
 }

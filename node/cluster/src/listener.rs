@@ -20,12 +20,12 @@ use tokio::{
 };
 
 use crate::{
-    Cluster, admin,
-    connection::{self, PeerIdentity},
+    Cluster, Refusal, admin,
+    connection::{self, Io, PeerIdentity},
     handler::{self, HandlerSlot},
     joining, membership_controller,
     peer_client::RequestPurpose,
-    wire::{self, ConnectionPurpose, Greeting, Hello, MIN_VERSION, Reply, VERSION},
+    wire::{self, ConnectionPurpose, Hello, MIN_VERSION, Reply, VERSION},
 };
 
 /// Concurrent connections allowed per member, in addition to those for HTTP requests: three in use, plus three that the
@@ -51,9 +51,10 @@ impl Listener {
 
     /// Accepts and serves connections for as long as the future is polled.
     pub async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: HandlerSlot) {
-        let for_each = MAX_CONNECTIONS_PER_MEMBER + RequestPurpose::COUNT * cluster.config.requests;
+        let per_member =
+            MAX_CONNECTIONS_PER_MEMBER + RequestPurpose::COUNT * cluster.config.requests;
         let mut connections = JoinSet::new();
-        let mut strangers: VecDeque<UnidentifiedConnection> = VecDeque::new();
+        let mut unidentified: VecDeque<UnidentifiedConnection> = VecDeque::new();
         loop {
             let (stream, address) = match self.0.accept().await {
                 Ok((stream, address)) => (stream, address.ip()),
@@ -64,23 +65,24 @@ impl Listener {
                 }
             };
             while connections.try_join_next().is_some() {}
-            strangers.retain(|one| one.unidentified.strong_count() > 0);
-            let most = cluster.members.all().len() * for_each + MAX_NON_MEMBER_CONNECTIONS;
+            unidentified.retain(|one| one.unidentified.strong_count() > 0);
+            let max_connections =
+                cluster.members.all().len() * per_member + MAX_NON_MEMBER_CONNECTIONS;
             // Members identify themselves quickly, so make room by dropping the oldest unidentified connection. If the
             // new connection's address has many unidentified connections, drop the oldest from that address.
-            let mut of_one = (0..)
-                .zip(&strangers)
+            let mut same_address = (0..)
+                .zip(&unidentified)
                 .filter(|(_, one)| one.address == address)
-                .map(|(place, _)| place);
-            let gives_way = match (of_one.next(), of_one.count()) {
-                (oldest, others) if others + 1 >= for_each => oldest,
-                _ => (strangers.len() >= most).then_some(0),
+                .map(|(index, _)| index);
+            let evicted = match (same_address.next(), same_address.count()) {
+                (oldest, others) if others + 1 >= per_member => oldest,
+                _ => (unidentified.len() >= max_connections).then_some(0),
             };
-            if let Some(oldest) = gives_way.and_then(|place| strangers.remove(place)) {
+            if let Some(oldest) = evicted.and_then(|index| unidentified.remove(index)) {
                 oldest.connection.abort();
             }
-            let known = connections.len().saturating_sub(strangers.len());
-            if known >= most {
+            let known = connections.len().saturating_sub(unidentified.len());
+            if known >= max_connections {
                 tracing::warn!(
                     "a connection to the port between nodes was dropped: there are too many"
                 );
@@ -88,14 +90,14 @@ impl Listener {
             }
             let (cluster, registry, served) =
                 (Arc::clone(&cluster), registry.clone(), Arc::clone(&served));
-            let stranger = Arc::new(());
-            let unknown = Arc::downgrade(&stranger);
+            let pending = Arc::new(());
+            let unknown = Arc::downgrade(&pending);
             let connection = connections.spawn(async move {
-                if let Err(error) = receive(stream, stranger, &cluster, &registry, &served).await {
+                if let Err(error) = receive(stream, pending, &cluster, &registry, &served).await {
                     tracing::debug!(%error, "a connection to the port between nodes broke");
                 }
             });
-            strangers.push_back(UnidentifiedConnection {
+            unidentified.push_back(UnidentifiedConnection {
                 address,
                 unidentified: unknown,
                 connection,
@@ -112,32 +114,32 @@ struct UnidentifiedConnection {
     connection: AbortHandle,
 }
 
-/// Serves one incoming connection. `stranger` is dropped once the peer has sent its hello and, with TLS, presented a
+/// Serves one incoming connection. `pending` is dropped once the peer has sent its hello and, with TLS, presented a
 /// certificate.
 async fn receive(
     stream: TcpStream,
-    stranger: Arc<()>,
+    pending: Arc<()>,
     cluster: &Arc<Cluster>,
     registry: &Registry,
     served: &HandlerSlot,
 ) -> io::Result<()> {
-    let patience = cluster.config.timeout;
-    let keys = cluster.tls.as_ref().map(|tls| tls.configs());
+    let limit = cluster.config.timeout;
+    let tls = cluster.tls_configs();
     let greeted = async {
-        let (stream, proof) = connection::accept(stream, keys, patience).await?;
+        let (stream, identity) = connection::accept(stream, tls, limit).await?;
         let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let hello: Hello = wire::read_json_line(&mut stream).await?;
-        io::Result::Ok((stream, proof, hello))
+        io::Result::Ok((stream, identity, hello))
     };
-    let (mut stream, proof, hello) = timeout(patience, greeted).await??;
-    drop(stranger);
+    let (mut stream, identity, hello) = timeout(limit, greeted).await??;
+    drop(pending);
     // Only older versions are rejected. A newer peer knows how to talk to this node.
     if hello.version < MIN_VERSION {
         let cause = format!(
             "it speaks version {} of the protocol, this node {MIN_VERSION} to {VERSION}",
             hello.version
         );
-        return wire::write_json_line(&mut stream, &Reply::Refused(cause)).await;
+        return reply(stream, Err(cause.into())).await;
     }
     let handler = served.get();
     let is_database = handler.is_some_and(|handler| handler.uses_database());
@@ -145,14 +147,14 @@ async fn receive(
         (ConnectionPurpose::Send(greeting), _) => (greeting, false),
         (ConnectionPurpose::Call(greeting), _) => (greeting, true),
         (ConnectionPurpose::Join { .. } | ConnectionPurpose::Ask { .. }, None) => {
-            let why = "it is waiting for a quorum of the nodes in cluster.bootstrap";
-            return wire::write_json_line(&mut stream, &Reply::Refused(why.to_owned())).await;
+            let cause = "it is waiting for a quorum of the nodes in cluster.bootstrap";
+            return reply(stream, Err(cause.into())).await;
         }
         // The joining node would wait forever for a Raft log.
         (ConnectionPurpose::Join { .. }, Some(_)) if is_database => {
-            let why = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
+            let cause = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
                        import, join the node that has made it";
-            return wire::write_json_line(&mut stream, &Reply::Refused(why.to_owned())).await;
+            return reply(stream, Err(cause.into())).await;
         }
         (
             ConnectionPurpose::Join {
@@ -164,22 +166,16 @@ async fn receive(
             Some(_),
         ) => {
             let version = (version, features);
-            let taken = joining::handle_join(cluster, registry, &proof, node, version, replaces);
-            let reply = taken.await.unwrap_or_else(Reply::Refused);
-            return wire::write_json_line(&mut stream, &reply).await;
+            let joined =
+                joining::handle_join(cluster, registry, &identity, node, version, replaces);
+            return reply(stream, joined.await).await;
         }
         (ConnectionPurpose::Ask { question, relayed }, Some(handler)) => {
-            let answer = admin::handle_admin_request(
-                cluster,
-                registry,
-                handler.as_ref(),
-                &proof,
-                question,
-                relayed,
-            )
-            .await;
-            return wire::write_json_line(&mut stream, &answer.unwrap_or_else(Reply::Refused))
-                .await;
+            let handler = handler.as_ref();
+            let handled = admin::handle_admin_request(
+                cluster, registry, handler, &identity, question, relayed,
+            );
+            return reply(stream, handled.await).await;
         }
     };
     let from = greeting.from.raft_id;
@@ -194,27 +190,26 @@ async fn receive(
     let status = registry.status();
     let is_new = cluster.members.may_be_new_member(&greeting, status.applied)
         && cluster.is_known_to_peers(from).await;
-    let checked = cluster.members.check(&greeting, &proof, &status, is_new);
+    let checked = cluster.members.check(&greeting, &identity, &status, is_new);
     if let Err(cause) = checked.await {
         if greeting.cluster_id != cluster.members.cluster_id() {
             cluster.record_foreign_probe(registry);
         }
-        let Greeting { from, .. } = greeting;
         if cluster.should_log_rejection(&cause) {
             tracing::error!(
-                peer.id = from.raft_id,
-                peer.name = from.name,
+                peer.id = from,
+                peer.name = greeting.from.name,
                 cause,
                 "a node is not let in"
             );
         }
-        return wire::write_json_line(&mut stream, &Reply::Refused(cause)).await;
+        return reply(stream, Err(cause.into())).await;
     }
     let welcome = Reply::Welcome(cluster.greeting(from));
     wire::write_json_line(&mut stream, &welcome).await?;
     if calls {
         // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
-        let mappings = match proof {
+        let mappings = match identity {
             PeerIdentity::Certificate(_) => Arc::clone(&cluster.mappings),
             PeerIdentity::Unauthenticated => Arc::default(),
         };
@@ -239,7 +234,7 @@ async fn receive(
         () = cluster.members.wait_until_removed(from) => return Ok(()),
     };
     if let Some(peer) = cluster.members.get(from)
-        && has_process_exited(&peer.address, patience).await
+        && has_process_exited(&peer.address, limit).await
     {
         tracing::info!(peer.name, "the process of a peer has ended");
         registry.gone(from);
@@ -247,11 +242,17 @@ async fn receive(
     ended
 }
 
+/// Sends the last reply of a connection.
+async fn reply(mut stream: impl Io, result: Result<Reply, Refusal>) -> io::Result<()> {
+    let reply = result.unwrap_or_else(|cause| Reply::Refused(cause.to_string()));
+    wire::write_json_line(&mut stream, &reply).await
+}
+
 /// Returns true if nothing listens at `address` any more. After a connection has closed, this means that the peer's
 /// process has exited.
-async fn has_process_exited(address: &str, patience: Duration) -> bool {
+async fn has_process_exited(address: &str, limit: Duration) -> bool {
     for _ in 0..EXIT_PROBE_ATTEMPTS {
-        match timeout(patience, TcpStream::connect(address)).await {
+        match timeout(limit, TcpStream::connect(address)).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
             // An exiting process may close its listener after its connections.
             Ok(Ok(_)) => tokio::time::sleep(EXIT_PROBE_INTERVAL).await,

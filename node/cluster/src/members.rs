@@ -163,7 +163,7 @@ pub fn founder(
         return Ok(None);
     }
     let (cluster_id, mut members) = founders(config);
-    let raft_id = find_member(&mut members, &node.name)?.raft_id;
+    let raft_id = find_by_name(&mut members, &node.name)?.raft_id;
     Ok(Some(InitialIdentity {
         cluster_id,
         raft_id,
@@ -171,7 +171,11 @@ pub fn founder(
     }))
 }
 
-fn find_member<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
+fn find_by_id(members: &mut [Member], raft_id: u64) -> Option<&mut Member> {
+    members.iter_mut().find(|member| member.raft_id == raft_id)
+}
+
+fn find_by_name<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
     let mut named = members.iter_mut().filter(|member| member.name == name);
     named.next().ok_or_else(|| MembersError::Unnamed {
         name: name.to_owned(),
@@ -191,27 +195,23 @@ impl Members {
         data_dir: &DataDir,
     ) -> Result<Option<Self>, MembersError> {
         let identity = data_dir.identity();
-        let kept: Option<PersistedMembers> = data_dir.members()?;
-        let kept = match (config.listen.is_empty(), kept) {
+        let persisted: Option<PersistedMembers> = data_dir.members()?;
+        let persisted = match (config.listen.is_empty(), persisted) {
             (true, None) => return Ok(None),
             (true, Some(_)) => return Err(MembersError::Listen),
-            (false, Some(kept)) => kept,
+            (false, Some(persisted)) => persisted,
             (false, None) if data_dir.has_registry() && !config.bootstrap.is_empty() => {
                 return Err(MembersError::BeganAlone);
             }
             (false, None) => {
                 let (cluster_id, mut members) = match config.bootstrap.is_empty() {
                     false => founders(config),
-                    true => (
-                        identity.cluster_id.clone(),
-                        vec![Member::new(
-                            identity.raft_id,
-                            &node.name,
-                            config.advertised(),
-                        )],
-                    ),
+                    true => {
+                        let own = Member::new(identity.raft_id, &node.name, config.advertised());
+                        (identity.cluster_id.clone(), vec![own])
+                    }
                 };
-                let own = find_member(&mut members, &node.name)?;
+                let own = find_by_name(&mut members, &node.name)?;
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
                     return Err(MembersError::OtherList);
                 }
@@ -219,12 +219,12 @@ impl Members {
                     true => crate::founders::new_founder_marker(),
                     false => new_marker(),
                 });
-                let kept = PersistedMembers {
+                let persisted = PersistedMembers {
                     joins: false,
                     members,
                 };
-                DataDir::keep_members(data_dir.root(), &kept)?;
-                kept
+                DataDir::keep_members(data_dir.root(), &persisted)?;
+                persisted
             }
         };
         let members = Self {
@@ -235,14 +235,13 @@ impl Members {
             },
             own_id: identity.raft_id,
             data_dir: data_dir.root().to_owned(),
-            persisted: Mutex::new(kept),
+            persisted: Mutex::new(persisted),
             removed: Mutex::default(),
             features: Mutex::default(),
             changes: watch::Sender::default(),
         };
-        members.change(|kept| {
-            let own = kept.iter_mut().find(|one| one.raft_id == identity.raft_id);
-            let own = own.ok_or(MembersError::OtherList)?;
+        members.change(|persisted| {
+            let own = find_by_id(persisted, identity.raft_id).ok_or(MembersError::OtherList)?;
             own.name.clone_from(&node.name);
             config.advertised().clone_into(&mut own.address);
             Ok(())
@@ -268,21 +267,16 @@ impl Members {
 
     /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
     pub(crate) fn start_mode(&self) -> Beginning {
-        let kept = self.persisted.lock();
-        match kept.joins {
+        let persisted = self.persisted.lock();
+        match persisted.joins {
             true => Beginning::Joining,
-            false => Beginning::Group(kept.members.iter().map(|one| one.raft_id).collect()),
+            false => Beginning::Group(persisted.members.iter().map(|one| one.raft_id).collect()),
         }
     }
 
     /// Records this node's current start. `last` is the index of the last entry in its log, if known.
     pub(crate) fn record_start(&self, run: u64, last: Option<u64>, incarnation: u128) {
-        let mut kept = self.persisted.lock();
-        let own = kept
-            .members
-            .iter_mut()
-            .find(|one| one.raft_id == self.own_id);
-        if let Some(own) = own {
+        if let Some(own) = find_by_id(&mut self.persisted.lock().members, self.own_id) {
             own.start = Some(ProcessStart {
                 run,
                 last,
@@ -293,9 +287,7 @@ impl Members {
 
     /// Returns the member with this Raft id.
     pub(crate) fn get(&self, raft_id: u64) -> Option<Member> {
-        let kept = self.persisted.lock();
-        let mut members = kept.members.iter();
-        members.find(|member| member.raft_id == raft_id).cloned()
+        find_by_id(&mut self.persisted.lock().members, raft_id).cloned()
     }
 
     /// Waits until the node with this Raft id is no longer a member.
@@ -311,13 +303,13 @@ impl Members {
 
     /// Builds the greeting that this node sends to the node `to`.
     pub(crate) fn greeting(&self, to: u64, applied: u64) -> Greeting {
-        let nobody = || Member::new(self.own_id, "", "");
+        let placeholder = || Member::new(self.own_id, "", "");
         Greeting {
             // Read this before the id, which another thread may be setting.
             is_founding: self.agreed_id.get().is_none(),
             cluster_id: self.cluster_id().to_owned(),
             // This node is always in its own member list, so the fallback is never used.
-            from: self.get(self.own_id).unwrap_or_else(nobody),
+            from: self.get(self.own_id).unwrap_or_else(placeholder),
             to,
             applied,
             features: FEATURES,
@@ -340,16 +332,14 @@ impl Members {
         self.change(|members| {
             members
                 .retain(|member| member.raft_id == self.own_id || !left.contains(&member.raft_id));
-            let others = known
-                .nodes
-                .iter()
-                .filter(|node| node.raft_id != self.own_id);
-            for node in others.filter(|node| !left.contains(&node.raft_id)) {
-                let is_it = |member: &Member| member.raft_id == node.raft_id;
-                if !members.iter().any(is_it) {
+            for node in &known.nodes {
+                if node.raft_id == self.own_id || left.contains(&node.raft_id) {
+                    continue;
+                }
+                if find_by_id(members, node.raft_id).is_none() {
                     members.push(Member::new(node.raft_id, &node.name, &node.address));
                 }
-                let Some(member) = members.iter_mut().find(|member| is_it(member)) else {
+                let Some(member) = find_by_id(members, node.raft_id) else {
                     continue;
                 };
                 member.name.clone_from(&node.name);
@@ -379,14 +369,14 @@ impl Members {
     pub(crate) async fn check(
         self: &Arc<Self>,
         greeting: &Greeting,
-        proof: &PeerIdentity,
+        identity: &PeerIdentity,
         status: &Status,
         is_new: bool,
     ) -> Result<(), String> {
         if !self.is_addressed_by(greeting) {
             return Err("it looks for a node of another cluster".to_owned());
         }
-        if !proof.may_act_as(&greeting.from.name) {
+        if !identity.may_act_as(&greeting.from.name) {
             return Err("its certificate is not for its name".to_owned());
         }
         let needed = *self.features.lock();
@@ -396,15 +386,13 @@ impl Members {
                 greeting.features
             ));
         }
-        let (members, proof) = (Arc::clone(self), proof.clone());
+        let (members, identity) = (Arc::clone(self), identity.clone());
         let from = greeting.from.clone();
         // Only the leader knows what a peer has acknowledged, and only for its own term.
-        let peer = status
-            .members
-            .iter()
-            .find(|one| one.raft_id == from.raft_id);
+        let mut peers = status.members.iter();
+        let peer = peers.find(|one| one.raft_id == from.raft_id);
         let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
-        let check = move || members.verify_member(&from, &proof, is_new, acknowledged);
+        let check = move || members.verify_member(&from, &identity, is_new, acknowledged);
         let known = tokio::task::spawn_blocking(check);
         known.await.map_err(|error| error.to_string())?
     }
@@ -414,7 +402,7 @@ impl Members {
     fn verify_member(
         &self,
         from: &Member,
-        proof: &PeerIdentity,
+        identity: &PeerIdentity,
         is_new: bool,
         acknowledged: u64,
     ) -> Result<(), String> {
@@ -422,14 +410,14 @@ impl Members {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
         let changed = self.change(|members| {
-            let Some(member) = members.iter_mut().find(|one| one.raft_id == from.raft_id) else {
+            let Some(member) = find_by_id(members, from.raft_id) else {
                 match is_new {
                     true => members.push(from.clone()),
                     false => refused = Err("it is no member".to_owned()),
                 }
                 return Ok(());
             };
-            if !proof.may_act_as(&member.name) {
+            if !identity.may_act_as(&member.name) {
                 refused = Err(format!("its certificate is not for {:?}", member.name));
                 return Ok(());
             }
@@ -469,12 +457,12 @@ impl Members {
         &self,
         change: impl FnOnce(&mut Vec<Member>) -> Result<(), MembersError>,
     ) -> Result<(), MembersError> {
-        let mut kept = self.persisted.lock();
-        let mut changed = kept.clone();
+        let mut persisted = self.persisted.lock();
+        let mut changed = persisted.clone();
         change(&mut changed.members)?;
-        if *kept != changed {
+        if *persisted != changed {
             DataDir::keep_members(&self.data_dir, &changed)?;
-            *kept = changed;
+            *persisted = changed;
             self.changes.send_replace(());
         }
         Ok(())

@@ -10,7 +10,7 @@ use glimpse_registry::{
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    Cluster,
+    Cluster, Refusal,
     plan::{self, MembershipStep},
 };
 
@@ -25,19 +25,19 @@ pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told = None;
+    let mut last_error = None;
     loop {
         cluster.peers.sync_members(&cluster);
         interval.tick().await;
         let failed = step(&cluster, &registry).await.err();
         // Log only when the error changes.
-        if let Some(cause) = failed.as_ref().filter(|_| failed != told) {
+        if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
             tracing::warn!(
                 cause,
                 "the members of the cluster cannot be looked after now"
             );
         }
-        told = failed;
+        last_error = failed;
     }
 }
 
@@ -54,31 +54,29 @@ pub(crate) async fn stay_fresh(registry: Registry) {
 }
 
 /// Updates the local member list from the registry, and returns the registry's list.
-pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known, String> {
-    let known = registry.read_local().cluster();
-    let known = known.map_err(|error| error.to_string())?;
+pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known, Refusal> {
+    let known = registry.read_local().cluster()?;
     let (members, update) = (Arc::clone(&cluster.members), known.clone());
     let group = registry.status().members;
-    let updated = tokio::task::spawn_blocking(move || members.update(&update, &group)).await;
-    let updated = updated.map_err(|error| error.to_string())?;
-    updated.map_err(|error| error.to_string())?;
+    tokio::task::spawn_blocking(move || members.update(&update, &group)).await??;
     Ok(known)
 }
 
 /// Runs one pass of the membership controller.
 pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
-    let known = sync_members(cluster, registry).await?;
+    let known = sync_members(cluster, registry).await;
+    let known = known.map_err(|error| error.to_string())?;
     let myself = own_record(cluster);
     reconcile(registry, &known, myself, cluster.config.timeout).await
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft
-/// group match the registry. For `patience`, see `plan::next_step`.
+/// group match the registry. For `timeout`, see `plan::next_step`.
 pub async fn reconcile(
     registry: &Registry,
     known: &Known,
     myself: Option<Node>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), String> {
     let status = registry.status();
     let own = registry.node();
@@ -91,10 +89,10 @@ pub async fn reconcile(
             Err(error) => return Err(format!("this node cannot make itself known: {error}")),
         }
     }
-    match plan::next_step(own, known, &status, patience) {
+    match plan::next_step(own, known, &status, timeout) {
         MembershipStep::Nothing => Ok(()),
         MembershipStep::TransferLeadership => {
-            registry.hand_over(None, patience).await;
+            registry.hand_over(None, timeout).await;
             Ok(())
         }
         MembershipStep::Change(change) => {

@@ -37,23 +37,23 @@ pub struct MessageReader {
 }
 
 impl MessageReader {
-    /// Creates a reader that fails if the peer sends nothing for `patience`.
-    pub fn new(body: Body, patience: Duration) -> Self {
+    /// Creates a reader that fails if the peer sends nothing for `timeout`.
+    pub fn new(body: Body, timeout: Duration) -> Self {
         Self {
             data: body.into_data_stream(),
             rest: Bytes::new(),
-            timeout: patience,
+            timeout,
         }
     }
 
     /// Returns the next message as a list of buffers, or `None` at the end of the body. Fails if the message is longer
-    /// than `most` bytes.
-    pub async fn next(&mut self, most: usize) -> io::Result<Option<Vec<Bytes>>> {
+    /// than `max_bytes` bytes.
+    pub async fn next(&mut self, max_bytes: usize) -> io::Result<Option<Vec<Bytes>>> {
         loop {
             let Some(length) = self.length().await? else {
                 return Ok(None);
             };
-            if length > most {
+            if length > max_bytes {
                 return Err(io::ErrorKind::InvalidData.into());
             }
             if length > 0 {

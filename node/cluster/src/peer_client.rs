@@ -64,16 +64,14 @@ struct ConnectionPool {
 }
 
 impl PeerPools {
-    fn pool(&self, node: u64, purpose: RequestPurpose, at_once: usize) -> Arc<ConnectionPool> {
-        let mut lines = self.0.lock();
-        let line = lines.entry((node, purpose));
+    fn pool(&self, node: u64, purpose: RequestPurpose, max_requests: usize) -> Arc<ConnectionPool> {
         let new = || {
             Arc::new(ConnectionPool {
-                permits: Arc::new(Semaphore::new(at_once)),
+                permits: Arc::new(Semaphore::new(max_requests)),
                 idle: Mutex::default(),
             })
         };
-        Arc::clone(line.or_insert_with(new))
+        Arc::clone(self.0.lock().entry((node, purpose)).or_insert_with(new))
     }
 }
 
@@ -111,41 +109,41 @@ impl Cluster {
         purpose: RequestPurpose,
         mut request: Request<Body>,
     ) -> io::Result<Response> {
-        let line = self.pools.pool(node, purpose, self.config.requests);
-        let place = Arc::clone(&line.permits).acquire_owned();
-        let place = timeout(self.config.timeout, place).await;
-        let place = place.map_err(|_| io::ErrorKind::ResourceBusy)?;
-        let place = place.map_err(io::Error::other)?;
-        let patience = match purpose.responds_immediately() {
+        let pool = self.pools.pool(node, purpose, self.config.requests);
+        let permit = Arc::clone(&pool.permits).acquire_owned();
+        let permit = timeout(self.config.timeout, permit).await;
+        let permit = permit.map_err(|_| io::ErrorKind::ResourceBusy)?;
+        let permit = permit.map_err(io::Error::other)?;
+        let limit = match purpose.responds_immediately() {
             true => self.peer_timeout,
             false => self.config.timeout,
         };
         loop {
-            let kept = line.idle.lock().pop();
-            let is_new = kept.is_none();
-            let mut sender = match kept {
+            let idle = pool.idle.lock().pop();
+            let is_new = idle.is_none();
+            let mut sender = match idle {
                 Some(sender) => sender,
-                None => timeout(patience, self.connect(node)).await??,
+                None => timeout(limit, self.connect(node)).await??,
             };
             // If a pooled connection has closed in the meantime, nothing was sent on it, so it is safe to try another.
-            let ready = timeout(patience, sender.ready()).await;
+            let ready = timeout(limit, sender.ready()).await;
             if !matches!(ready, Ok(Ok(()))) && !is_new {
                 continue;
             }
             let sent = sender.try_send_request(request);
-            let answer = match purpose.responds_immediately() {
-                true => timeout(patience, sent).await?,
+            let response = match purpose.responds_immediately() {
+                true => timeout(limit, sent).await?,
                 false => sent.await,
             };
-            match answer {
-                Ok(answer) => {
-                    return Ok(answer.map(|body| {
+            match response {
+                Ok(response) => {
+                    return Ok(response.map(|body| {
                         Body::new(PooledBody {
                             body,
                             ended: false,
                             sender: Some(sender),
-                            pool: line,
-                            _permit: place,
+                            pool,
+                            _permit: permit,
                         })
                     }));
                 }
@@ -173,11 +171,11 @@ impl Cluster {
         ] {
             headers.remove(name);
         }
-        let mut answer = self.call(node, RequestPurpose::Client, request).await?;
+        let mut response = self.call(node, RequestPurpose::Client, request).await?;
         for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
-            answer.headers_mut().remove(name);
+            response.headers_mut().remove(name);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn connect(self: &Arc<Self>, node: u64) -> io::Result<SendRequest<Body>> {
@@ -207,7 +205,7 @@ pub struct Peer {
 
 /// The body of a peer's response. If it has been read to its end, dropping it returns the connection to the pool.
 struct PooledBody {
-    pub body: Incoming,
+    body: Incoming,
     ended: bool,
     sender: Option<SendRequest<Body>>,
     pool: Arc<ConnectionPool>,

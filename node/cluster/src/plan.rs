@@ -24,17 +24,17 @@ pub(crate) enum MembershipStep {
 }
 
 /// Decides the next step. `own` is the leader's Raft id and `status` its Raft status. A peer that has been silent for
-/// longer than `patience` counts as down.
+/// longer than `timeout` counts as down.
 pub(crate) fn next_step(
     own: u64,
     cluster: &Cluster,
     status: &Status,
-    patience: Duration,
+    timeout: Duration,
 ) -> MembershipStep {
     if !status.leads || status.changing {
         return MembershipStep::Nothing;
     }
-    let alive = |peer: &&Peer| peer.silent.is_some_and(|silent| silent <= patience);
+    let alive = |peer: &&Peer| peer.silent.is_some_and(|silent| silent <= timeout);
     let voters: Vec<&Peer> = status.members.iter().filter(|peer| peer.votes).collect();
     let removed = |peer: &&Peer| {
         let mut nodes = cluster.nodes.iter();
@@ -50,8 +50,8 @@ pub(crate) fn next_step(
         // The remaining voters must form a quorum on their own. Count only those heard very recently, because a node
         // last heard seconds ago may be down.
         let stay = voters.iter().filter(|one| one.raft_id != peer.raft_id);
-        let lately = |one: &&&Peer| one.silent.is_some_and(|silent| silent <= patience / 5);
-        let (all, heard) = (stay.clone().count(), stay.filter(lately).count());
+        let is_recent = |one: &&&Peer| one.silent.is_some_and(|silent| silent <= timeout / 5);
+        let (all, heard) = (stay.clone().count(), stay.filter(is_recent).count());
         if !peer.votes || heard > all / 2 {
             return MembershipStep::Change(MemberChange {
                 removed: vec![peer.raft_id],

@@ -18,7 +18,7 @@ use crate::{
     connection::{self, Io, PeerIdentity},
     members::Member,
     snapshots,
-    wire::{self, ConnectionPurpose, Greeting, Hello, Reply, VERSION},
+    wire::{self, ConnectionPurpose, Greeting, Reply},
 };
 
 /// The delays between connection attempts. They are not configurable, because a peer that comes back must be reached
@@ -100,8 +100,8 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
-        let patience = cluster.config.timeout;
-        let opened = timeout(patience, open(&peer, &cluster, ConnectionPurpose::Send)).await;
+        let opening = open(&peer, &cluster, ConnectionPurpose::Send);
+        let opened = timeout(cluster.config.timeout, opening).await;
         match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
@@ -134,29 +134,15 @@ pub(crate) async fn open(
     cluster: &Arc<Cluster>,
     wants: fn(Greeting) -> ConnectionPurpose,
 ) -> io::Result<Box<dyn Io>> {
-    let keys = cluster.tls.as_ref().map(|tls| tls.configs());
-    let patience = cluster.config.timeout;
-    let mut stream = connection::connect(&peer.name, &peer.address, keys, patience).await?;
-    let hello = Hello {
-        version: VERSION,
-        wants: wants(cluster.greeting(peer.raft_id)),
-    };
-    wire::write_json_line(&mut stream, &hello).await?;
-    let greeting = match wire::read_json_line(&mut stream).await? {
-        Reply::Welcome(greeting) => greeting,
-        Reply::Refused(cause) => {
-            let cause = format!("it does not let this one in: {cause}");
-            return Err(io::Error::other(cause));
-        }
-        Reply::Joined { .. }
-        | Reply::Status(_)
-        | Reply::Pace(_)
-        | Reply::Knows(_)
-        | Reply::SoleData(_)
-        | Reply::Left(_)
-        | Reply::Done => {
-            return Err(io::Error::other("an answer to another question"));
-        }
+    let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
+    let wants = wants(cluster.greeting(peer.raft_id));
+    let (stream, reply) = connection::connect(&peer.name, &peer.address, tls, limit, wants).await?;
+    if let Reply::Refused(cause) = reply {
+        let cause = format!("it does not let this one in: {cause}");
+        return Err(io::Error::other(cause));
+    }
+    let Reply::Welcome(greeting) = reply else {
+        return Err(io::Error::other(wire::UNEXPECTED_REPLY));
     };
     // The TLS handshake has already verified the peer's name.
     let status = cluster.status();

@@ -16,16 +16,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{body::Body, response::Response};
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_http::fields;
 use glimpse_registry::Registry;
 use glimpse_replication::transport::{Attached, Message, Snapshot};
-use http::{HeaderName, Method, Request, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, StatusCode};
 use tokio::{
     io::AsyncWriteExt as _,
     sync::{Mutex, Notify, mpsc, oneshot},
+    task::spawn_blocking,
     time::timeout,
 };
 
@@ -113,35 +117,32 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
         let request = Request::builder().method(method).uri(uri).body(body);
         request.map_err(io::Error::other)
     };
-    let asked = request(Method::HEAD, &path, Body::empty())?;
-    let there = cluster.call(node, RequestPurpose::Snapshot, asked);
-    let there = timeout(cluster.config.timeout, there).await??;
-    let offset = fields::integer(there.headers(), &OFFSET).unwrap_or(0);
+    let probe = request(Method::HEAD, &path, Body::empty())?;
+    let head = cluster.call(node, RequestPurpose::Snapshot, probe);
+    let head = timeout(cluster.config.timeout, head).await??;
+    let offset = fields::integer(head.headers(), &OFFSET).unwrap_or(0);
     let (pieces, waiting) = mpsc::channel(MAX_QUEUED_BLOCKS);
     let (message, rate) = (message.clone(), cluster.config.snapshot_rate);
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         if let Err(error) = read(&message, offset, rate, &pieces) {
             // An error in the body aborts the request and closes the connection.
             drop(pieces.blocking_send(Err(error)));
         }
     });
     let moved = Arc::new(Notify::new());
-    let told = Arc::clone(&moved);
-    let rest = stream::unfold((waiting, told), |(mut waiting, told)| async move {
-        told.notify_one();
-        Some((waiting.recv().await?, (waiting, told)))
+    let progress = Arc::clone(&moved);
+    let rest = stream::unfold((waiting, progress), |(mut waiting, progress)| async move {
+        progress.notify_one();
+        Some((waiting.recv().await?, (waiting, progress)))
     });
-    let rest = request(
-        Method::PUT,
-        &format!("{path}?{offset}"),
-        Body::from_stream(rest),
-    )?;
+    let uri = format!("{path}?{offset}");
+    let rest = request(Method::PUT, &uri, Body::from_stream(rest))?;
     let hangs = async { while timeout(STALL_TIMEOUT, moved.notified()).await.is_ok() {} };
-    let answer = tokio::select! {
-        answer = cluster.call(node, RequestPurpose::Snapshot, rest) => answer?,
+    let response = tokio::select! {
+        response = cluster.call(node, RequestPurpose::Snapshot, rest) => response?,
         () = hangs => return Err(io::ErrorKind::TimedOut.into()),
     };
-    match answer.status() {
+    match response.status() {
         StatusCode::OK => Ok(()),
         status => Err(io::Error::other(format!("it answers {status}"))),
     }
@@ -185,83 +186,74 @@ impl Cluster {
         registry: &Registry,
         request: Request<Body>,
     ) -> Response {
-        let id = request
-            .uri()
-            .path()
-            .trim_start_matches("/snapshots/")
-            .to_owned();
-        let mut response = Response::new(Body::empty());
+        let path = request.uri().path();
+        let id = path.trim_start_matches("/snapshots/").to_owned();
+        let receiver = &self.snapshot_receiver;
         // A later request supersedes a transfer in progress. That transfer either uses a lost connection, or comes
         // from a former leader and is aborted below.
-        let mut now = self.snapshot_receiver.partial.lock().await;
-        let there = now.as_ref().filter(|partial| partial.id == id);
-        let there = there.map_or(0, |partial| partial.bytes);
+        let mut current = receiver.partial.lock().await;
+        let received = current.as_ref().filter(|partial| partial.id == id);
+        let received = received.map_or(0, |partial| partial.bytes);
         if request.method() == Method::HEAD {
-            response.headers_mut().insert(OFFSET, there.into());
-            return response;
+            return [(OFFSET, HeaderValue::from(received))].into_response();
         }
         let offset = request.uri().query().and_then(|query| query.parse().ok());
-        if offset != Some(there) {
-            *response.status_mut() = StatusCode::CONFLICT;
-            return response;
-        }
         let is_deposed = || {
             let leader = registry.status().leader;
             leader != 0 && leader != from
         };
-        if is_deposed() {
-            *response.status_mut() = StatusCode::CONFLICT;
-            return response;
+        if offset != Some(received) || is_deposed() {
+            return StatusCode::CONFLICT.into_response();
         }
         let deposed = async {
             while !is_deposed() {
                 tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             }
         };
-        let partial = now.insert(PartialSnapshot { id, bytes: there });
-        let patience = self.config.timeout;
-        let taken = self
-            .snapshot_receiver
-            .write_body(partial, request.into_body(), patience, deposed)
-            .await;
-        let taken = match taken {
+        let partial = current.insert(PartialSnapshot {
+            id,
+            bytes: received,
+        });
+        let writing =
+            receiver.write_body(partial, request.into_body(), self.config.timeout, deposed);
+        let result = match writing.await {
             Ok(()) => {
                 // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
-                *now = None;
-                self.snapshot_receiver
-                    .message(from, self.members.own_id)
-                    .await
+                *current = None;
+                let (path, to) = (receiver.path.clone(), self.members.own_id);
+                let loaded = spawn_blocking(move || load_message(&path, from, to)).await;
+                loaded.map_err(io::Error::other).flatten()
             }
             Err(error) => Err(error),
         };
-        match taken {
+        match result {
             Ok((message, installed)) => {
                 registry.receive(message);
                 // This also completes if Raft discards the snapshot.
                 drop(installed.await);
+                StatusCode::OK.into_response()
             }
             Err(error) => {
-                if now.as_ref().is_none_or(|partial| partial.bytes == 0) {
+                if current.as_ref().is_none_or(|partial| partial.bytes == 0) {
                     // The file cannot be resumed, and it may be filling the disk.
-                    drop(tokio::fs::remove_file(&self.snapshot_receiver.path).await);
+                    drop(tokio::fs::remove_file(&receiver.path).await);
                 }
                 tracing::warn!(peer.id = from, %error, "receiving a snapshot was cut");
-                *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+                StatusCode::SERVICE_UNAVAILABLE.into_response()
             }
         }
-        response
     }
 }
 
 impl SnapshotReceiver {
-    /// Writes the request body to the receive file. `patience` is the timeout for each block, because the sender may
+    /// Writes the request body to the receive file. `block_timeout` is the timeout for each block, because the sender may
     /// disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
     /// aborts the transfer.
     async fn write_body(
         &self,
         partial: &mut PartialSnapshot,
         body: Body,
-        patience: Duration,
+        block_timeout: Duration,
         deposed: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let mut options = tokio::fs::OpenOptions::new();
@@ -276,14 +268,14 @@ impl SnapshotReceiver {
         let mut written = std::mem::take(&mut partial.bytes);
         let mut synced = written;
         let mut deposed = pin!(deposed);
-        let mut most = patience.saturating_mul(FIRST_BLOCK_TIMEOUT_FACTOR);
+        let mut limit = block_timeout.saturating_mul(FIRST_BLOCK_TIMEOUT_FACTOR);
         let ended = loop {
             // Only the wait for data is cancellable. A cancelled file write would continue in the background.
             let next = tokio::select! {
-                next = timeout(most, pieces.next()) => next,
+                next = timeout(limit, pieces.next()) => next,
                 () = &mut deposed => break Err(io::Error::other("another node leads now")),
             };
-            most = patience;
+            limit = block_timeout;
             match next {
                 Ok(None) => break Ok(()),
                 Ok(Some(Ok(piece))) => {
@@ -302,26 +294,20 @@ impl SnapshotReceiver {
         partial.bytes = written;
         ended
     }
-
-    /// Verifies the received snapshot and turns it into a Raft message. Also returns a channel that closes when Raft no
-    /// longer needs the snapshot.
-    async fn message(&self, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
-        let path = self.path.clone();
-        let made = tokio::task::spawn_blocking(move || message(&path, from, to));
-        made.await.map_err(io::Error::other)?
-    }
 }
 
-fn message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
+/// Verifies the received snapshot and turns it into a Raft message. Also returns a channel that closes when Raft no
+/// longer needs the snapshot. Blocks.
+fn load_message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
     /// Maximum size of the Raft message, which only lists a few members.
-    const MOST: u32 = 1 << 20;
+    const MAX_MESSAGE_BYTES: u32 = 1 << 20;
     let mut file = fs::File::options().read(true).write(true).open(path)?;
     // Once unlinked, the file cannot be changed by anyone else, and it is freed when its last reader closes it.
     fs::remove_file(path)?;
     let mut length = [0; 4];
     file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
-    if length > MOST {
+    if length > MAX_MESSAGE_BYTES {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut body = vec![0; length as usize];
@@ -412,8 +398,8 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let taken = incoming.write_body(&mut partial, body, Duration::MAX, deposed);
-        assert!(taken.await.unwrap_err().to_string().contains("leads now"));
+        let result = incoming.write_body(&mut partial, body, Duration::MAX, deposed);
+        assert!(result.await.unwrap_err().to_string().contains("leads now"));
         assert_eq!(partial.bytes, 5);
     }
 
@@ -431,9 +417,9 @@ mod tests {
         ];
         let rest = [Ok::<_, io::Error>(Bytes::from_static(b"came"))];
         let mut take = async |body| {
-            let taken =
+            let result =
                 incoming.write_body(&mut partial, body, Duration::MAX, std::future::pending());
-            (taken.await.is_ok(), partial.bytes)
+            (result.await.is_ok(), partial.bytes)
         };
         assert_eq!(take(Body::from_stream(stream::iter(cut))).await, (false, 5));
         assert_eq!(take(Body::from_stream(stream::iter(rest))).await, (true, 9));

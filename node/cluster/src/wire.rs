@@ -16,6 +16,9 @@ pub(crate) const VERSION: u32 = 2;
 /// The oldest protocol version that this node accepts, and uses with nodes that support nothing newer.
 pub(crate) const MIN_VERSION: u32 = 2;
 
+/// The error text for a [`Reply`] that does not match the request.
+pub(crate) const UNEXPECTED_REPLY: &str = "an answer to another question";
+
 /// Maximum length of a handshake line in bytes.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
@@ -126,17 +129,17 @@ pub(crate) async fn write(out: &mut (impl AsyncWrite + Unpin), message: &[u8]) -
     out.write_all(message).await
 }
 
-/// Reads one length-prefixed message of at most `most` bytes. Returns `None` if the connection has closed.
+/// Reads one length-prefixed message of at most `max_bytes` bytes. Returns `None` if the connection has closed.
 pub(crate) async fn read(
     from: &mut (impl AsyncRead + Unpin),
-    most: usize,
+    max_bytes: usize,
 ) -> io::Result<Option<Vec<u8>>> {
     let length = match from.read_u32_le().await {
         Ok(length) => length as usize,
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
     };
-    if length > most {
+    if length > max_bytes {
         return Err(invalid("a message that is longer than cluster.max_message"));
     }
     // Allocate as data arrives instead of trusting the announced length.
