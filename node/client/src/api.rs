@@ -53,9 +53,8 @@ impl Client {
         let (token, keystone, endpoint) = match (login, endpoint) {
             (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
             (Login::Ready(_), None) => {
-                return Err(ClientSetupError::Settings(
-                    "it is not said where the API is".to_owned(),
-                ));
+                let cause = "it is not said where the API is";
+                return Err(ClientSetupError::Settings(cause.to_owned()));
             }
             (Login::Keystone(keystone), Some(endpoint)) if !keystone.can_renew() => {
                 (keystone.supplied_token, None, endpoint)
@@ -90,9 +89,8 @@ impl Client {
 
     /// Starts building a request for a path of the API, with the current token if there is one.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let request = self
-            .transport
-            .request(method, &format!("{}{path}", self.base));
+        let url = format!("{}{path}", self.base);
+        let request = self.transport.request(method, &url);
         match &*self.token.lock() {
             Some(token) => request.header("x-auth-token", token.clone()),
             None => request,
@@ -133,47 +131,43 @@ impl Client {
 
     /// Fetches JSON from `path`. Returns `None` on 404.
     pub async fn find(&self, path: &str) -> Result<Option<Value>, String> {
-        let answer = self.call(Method::GET, path, |request| request).await?;
-        match answer.status {
+        let response = self.call(Method::GET, path, |request| request).await?;
+        match response.status {
             StatusCode::NOT_FOUND => Ok(None),
-            _ => answer.json().map(Some),
+            _ => response.json().map(Some),
         }
     }
 
     /// Fetches JSON from `path`. A 404 is an error.
     pub async fn get(&self, path: &str) -> Result<Value, String> {
-        let answer = self.call(Method::GET, path, |request| request).await?;
-        answer.json()
+        let response = self.call(Method::GET, path, |request| request).await?;
+        response.json()
     }
 
-    /// Fetches a paginated list, starting at the path `first`, and returns at most `most` items.
-    pub async fn list(&self, first: &str, key: &str, most: usize) -> Result<Vec<Value>, String> {
-        let mut found = self
-            .pages(first, key, most)
-            .await
-            .map_err(TransferError::cause)?;
-        found.truncate(most);
+    /// Fetches a paginated list, starting at the path `first`, and returns at most `limit` items.
+    pub async fn list(&self, first: &str, key: &str, limit: usize) -> Result<Vec<Value>, String> {
+        let found = self.pages(first, key, limit).await;
+        let mut found = found.map_err(TransferError::cause)?;
+        found.truncate(limit);
         Ok(found)
     }
 
     /// Fetches the pages of a list and returns their items without duplicates. Stops requesting pages once it has
-    /// `most` items, so it may return more than that.
+    /// `limit` items, so it may return more than that.
     pub(crate) async fn pages(
         &self,
         first: &str,
         key: &str,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Value>, TransferError> {
         let (mut found, mut seen) = (Vec::new(), HashSet::new());
         let mut next = Some(first.to_owned());
-        while let Some(link) = next.take().filter(|_| found.len() < most) {
-            let answer = self.call(Method::GET, &link, |request| request).await;
-            let (mut page, before) = (
-                answer
-                    .map_err(TransferError::Cut)?
-                    .json_or_transfer_error()?,
-                found.len(),
-            );
+        while let Some(link) = next.take().filter(|_| found.len() < limit) {
+            let response = self.call(Method::GET, &link, |request| request).await;
+            let mut page = response
+                .map_err(TransferError::Cut)?
+                .json_or_transfer_error()?;
+            let before = found.len();
             // Metadata namespaces have no id, so they are compared as a whole.
             let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
             found.extend(page_items(&mut page, key)?.into_iter().filter(is_new));
@@ -191,11 +185,11 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, String> {
-        let answer = self.call(method, path, |request| match body {
+        let response = self.call(method, path, |request| match body {
             Some(body) => request.json(body),
             None => request,
         });
-        answer.await?.json()
+        response.await?.json()
     }
 }
 
@@ -231,9 +225,9 @@ pub(crate) fn page_items(page: &mut Value, key: &str) -> Result<Vec<Value>, Tran
 
 /// Formats an error response as its status, followed by the server's message if there is one.
 pub(crate) fn format_error_response(status: StatusCode, body: &[u8]) -> String {
-    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-    let message = answer["message"].as_str();
-    let message = message.or_else(|| answer["error"]["message"].as_str());
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    let message = response["message"].as_str();
+    let message = message.or_else(|| response["error"]["message"].as_str());
     // Other services send a fragment of HTML with line breaks.
     let message = message.unwrap_or_default().replace("<br />", " ");
     let words: Vec<&str> = message.split_whitespace().collect();

@@ -1,8 +1,9 @@
 //! Shared code for transfers of image data. Data is hashed as it is transferred, and an interrupted transfer is retried
 //! with backoff until it has made no progress for a given time.
 
-use std::time::Duration;
+use std::{iter::Peekable, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use bytes::{Bytes, BytesMut};
 use glimpse_protocol::hashes::{Algorithm, ImageHashers};
 use http::StatusCode;
@@ -20,9 +21,11 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of bytes that are read, hashed and sent at a time.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Delay before the first retry. It doubles with each further retry, up to the maximum below.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The delays between the attempts of a transfer.
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(250))
+    .with_max_delay(Duration::from_secs(30))
+    .without_max_times();
 
 /// The reason why a transfer did not complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,17 +75,17 @@ pub struct Attempts {
     /// Time of the first failure since the last progress. The timeout counts from here because a request may run for
     /// hours before it fails.
     failing_since: Option<Instant>,
-    delay: Duration,
+    delays: Peekable<ExponentialBackoff>,
     furthest: u64,
 }
 
 impl Attempts {
     /// Creates a retry state that gives up after failing without progress for the given time.
-    pub fn new(patience: Duration) -> Self {
+    pub fn new(timeout: Duration) -> Self {
         Self {
-            timeout: patience,
+            timeout,
             failing_since: None,
-            delay: INITIAL_RETRY_DELAY,
+            delays: RETRY_BACKOFF.build().peekable(),
             furthest: 0,
         }
     }
@@ -90,7 +93,7 @@ impl Attempts {
     /// Records progress, which resets the timeout and the backoff.
     pub fn record_progress(&mut self) {
         self.failing_since = None;
-        self.delay = INITIAL_RETRY_DELAY;
+        self.delays = RETRY_BACKOFF.build().peekable();
     }
 
     /// Records that the transfer has reached byte offset `at`. Only a new highest offset counts as progress. Otherwise
@@ -103,14 +106,15 @@ impl Attempts {
     }
 
     /// Waits before the next attempt. Returns the error instead if it is permanent or the time for retries has run out.
-    pub async fn wait_for_retry(&mut self, broken: TransferError) -> Result<(), TransferError> {
-        let since = self.failing_since.get_or_insert_with(Instant::now);
-        let goes_on = since.elapsed() + self.delay < self.timeout;
-        if matches!(broken, TransferError::Refused(_)) || !goes_on {
-            return Err(broken);
-        }
-        tokio::time::sleep(self.delay).await;
-        self.delay = (self.delay * 2).min(MAX_RETRY_DELAY);
+    pub async fn wait_for_retry(&mut self, error: TransferError) -> Result<(), TransferError> {
+        let elapsed = self
+            .failing_since
+            .get_or_insert_with(Instant::now)
+            .elapsed();
+        let is_transient = matches!(error, TransferError::Cut(_));
+        let may_retry = |delay: &Duration| is_transient && elapsed + *delay < self.timeout;
+        let delay = self.delays.next_if(may_retry).ok_or(error)?;
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }
@@ -154,11 +158,8 @@ impl Hashes {
     /// Verifies the data against the hash in the image record, and fails on a mismatch. Returns false if the record has
     /// no hash to compare with.
     pub async fn verify(self, image: &Value) -> Result<bool, String> {
-        let (md5, hash) = self
-            .pair
-            .finish()
-            .await
-            .map_err(|cause| cause.to_string())?;
+        let digests = self.pair.finish().await;
+        let (md5, hash) = digests.map_err(|cause| cause.to_string())?;
         let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
         let same_kind = text("os_hash_algo") == Some(self.algorithm.as_str());
         let (name, own, its) = match (text("os_hash_value"), text("checksum")) {

@@ -8,8 +8,9 @@ use glimpse_http::outbound;
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 
-/// Timeout for connecting. The next constant is the timeout for a whole response that is not image data.
+/// Timeout for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a whole response that is not image data.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a response body that is read into memory.
@@ -50,10 +51,8 @@ impl HttpTransport {
             .tls_backend_preconfigured(tls)
             // Detects a peer that disappeared without closing the connection.
             .tcp_user_timeout((stalls == StallPolicy::Disconnect).then_some(RESPONSE_TIMEOUT));
-        builder
-            .build()
-            .map(Self)
-            .map_err(outbound::format_request_error)
+        let client = builder.build().map_err(outbound::format_request_error)?;
+        Ok(Self(client))
     }
 
     pub(crate) fn request(&self, method: Method, url: &str) -> RequestBuilder {
@@ -64,11 +63,8 @@ impl HttpTransport {
 
     /// Sends a request that expects a small response, and reads the response.
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<BufferedResponse, String> {
-        let response = Self::with_response_timeout(request)
-            .send()
-            .await
-            .map_err(format_request_error)?;
-        read_response(response).await
+        let response = Self::with_response_timeout(request).send().await;
+        read_response(response.map_err(format_request_error)?).await
     }
 
     /// Sets the overall timeout on a request that expects a small response.
@@ -98,8 +94,7 @@ pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedRe
 /// Formats a request error with the server's origin and the full chain of causes. The rest of the URL is omitted
 /// because it may contain secrets.
 pub fn format_request_error(error: reqwest::Error) -> String {
-    let server = error.url().map(|url| url.origin().ascii_serialization());
-    match server {
+    match error.url().map(|url| url.origin().ascii_serialization()) {
         Some(server) => format!("{server}: {}", outbound::format_request_error(error)),
         None => outbound::format_request_error(error),
     }

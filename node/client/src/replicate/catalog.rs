@@ -21,7 +21,7 @@ const MAX_CONCURRENT_MANIFESTS: usize = 8;
 /// exhaust memory with an endless list.
 const RECORD_COST_IN_CHUNKS: usize = 64;
 
-/// An image waits if other transfers are already sending more than `1 / WORTH_WAITING` of its missing chunks.
+/// An image waits if other transfers are already sending more than `1 / WAIT_DIVISOR` of its missing chunks.
 const WAIT_DIVISOR: usize = 8;
 
 pub(super) struct ChunkCatalog {
@@ -50,9 +50,9 @@ pub(super) struct Delta<'c> {
 }
 
 impl ChunkCatalog {
-    pub(super) fn new(most: usize) -> Self {
+    pub(super) fn new(limit: usize) -> Self {
         Self {
-            max_chunks: most,
+            max_chunks: limit,
             refresh_lock: tokio::sync::Mutex::new(()),
             state: Mutex::default(),
             arrived: Notify::new(),
@@ -64,12 +64,6 @@ impl ChunkCatalog {
         self.state.lock().is_fresh = false;
     }
 
-    /// Clears the catalog, so that it is rebuilt in full before the next delta.
-    fn clear(&self) {
-        let mut state = self.state.lock();
-        (state.is_fresh, state.images, state.holders) = Default::default();
-    }
-
     /// Records that the target has `image` with the chunks in `manifest`.
     pub(super) fn add_image(&self, image: ImageId, manifest: &Manifest) {
         let mut state = self.state.lock();
@@ -79,10 +73,8 @@ impl ChunkCatalog {
                 break;
             }
             if let ChunkRef::Data(name) = manifest.chunk(index) {
-                state
-                    .holders
-                    .entry(name)
-                    .or_insert(ChunkAddress { image, index });
+                let address = ChunkAddress { image, index };
+                state.holders.entry(name).or_insert(address);
             }
         }
     }
@@ -95,39 +87,33 @@ impl ChunkCatalog {
         manifest: &Manifest,
     ) -> Result<Delta<'_>, TransferError> {
         self.refresh(target).await?;
-        loop {
+        let entries = loop {
             let arrived = self.arrived.notified();
-            let entries = self.state.lock().claim(image, manifest);
-            match entries {
-                Some(entries) => {
-                    return Ok(Delta {
-                        catalog: self,
-                        image,
-                        entries,
-                    });
-                }
+            let claimed = self.state.lock().claim(image, manifest);
+            match claimed {
+                Some(entries) => break entries,
                 None => arrived.await,
             }
-        }
+        };
+        Ok(Delta {
+            catalog: self,
+            image,
+            entries,
+        })
     }
 
     async fn refresh(&self, target: &Endpoint) -> Result<(), TransferError> {
-        let _alone = self.refresh_lock.lock().await;
+        let _guard = self.refresh_lock.lock().await;
         if self.state.lock().is_fresh {
             return Ok(());
         }
-        let listed = target
-            .list(self.max_chunks.div_ceil(RECORD_COST_IN_CHUNKS))
-            .await?;
+        let max_images = self.max_chunks.div_ceil(RECORD_COST_IN_CHUNKS);
+        let listed = target.list(max_images).await?;
         // Rebuild if a known image is gone. Each chunk is recorded for only one image, but others may contain it too.
-        if self
-            .state
-            .lock()
-            .images
-            .iter()
-            .any(|id| !listed.contains_key(id))
-        {
-            self.clear();
+        let is_gone = |id: &ImageId| !listed.contains_key(id);
+        if self.state.lock().images.iter().any(is_gone) {
+            let mut state = self.state.lock();
+            (state.is_fresh, state.images, state.holders) = Default::default();
         }
         let mut new: Vec<Record> = listed.into_values().collect();
         new.retain(|image| image.has_data() && !self.state.lock().images.contains(&image.id));
@@ -136,8 +122,8 @@ impl ChunkCatalog {
             if self.state.lock().holders.len() >= self.max_chunks {
                 break;
             }
-            let asked = Vec::from_iter(some.iter().map(|image| target.fetch_manifest(image.id)));
-            for (image, manifest) in some.iter().zip(join_all(asked).await) {
+            let requests = Vec::from_iter(some.iter().map(|image| target.fetch_manifest(image.id)));
+            for (image, manifest) in some.iter().zip(join_all(requests).await) {
                 // Ignore failures: a missing manifest only means that more data is sent.
                 if let Ok(Some(manifest)) = manifest {
                     self.add_image(image.id, &manifest);

@@ -43,22 +43,16 @@ pub struct TransferLimits {
     pub resumable_size: u64,
 }
 
-/// The progress of one image: its completed steps and its retry state.
-struct ImageProgress {
-    done: Vec<Step>,
-    retries: RetryState,
-}
-
 impl Copier {
     /// Creates a copier for `target`.
-    pub fn new(target: Endpoint, choices: CopyOptions, bounds: &TransferLimits) -> Self {
+    pub fn new(target: Endpoint, options: CopyOptions, limits: &TransferLimits) -> Self {
         Self {
             target,
-            meter: Meter::new(bounds.rate),
-            resumable_size: bounds.resumable_size,
-            options: choices,
+            meter: Meter::new(limits.rate),
+            resumable_size: limits.resumable_size,
+            options,
             supports_manifests: OnceCell::new(),
-            catalog: ChunkCatalog::new(bounds.max_known_chunks),
+            catalog: ChunkCatalog::new(limits.max_known_chunks),
         }
     }
 
@@ -67,79 +61,80 @@ impl Copier {
         self.catalog.mark_stale();
     }
 
-    /// Makes the target's image match `wanted`. `there` is the record last seen at the target.
+    /// Makes the target's image match `wanted`. `existing` is the record last seen at the target.
     pub async fn sync_image(
         &self,
         source: &dyn Source,
         wanted: &Record,
-        there: Option<Record>,
-        manner: RunOptions,
+        existing: Option<Record>,
+        options: RunOptions,
     ) -> ImageReport {
-        let mut seen = Some(there);
-        let mut way = ImageProgress {
-            done: Vec::new(),
-            retries: RetryState::new(manner, format!("image {}", wanted.id)),
+        let mut seen = Some(existing);
+        let mut done = Vec::new();
+        let mut retries = RetryState::new(options, format!("image {}", wanted.id));
+        let transfer = Transfer {
+            source,
+            target: &self.target,
+            meter: &self.meter,
+            image: wanted,
+            options,
         };
-        let obstacle = loop {
-            let broken = match self
-                .attempt(source, wanted, seen.take(), manner, &mut way)
-                .await
-            {
-                Ok(obstacle) => break obstacle,
-                Err(broken) => broken,
+        loop {
+            let attempt = self.attempt(&transfer, seen.take(), &mut done, &mut retries);
+            let error = match attempt.await {
+                Ok(None) => break,
+                Ok(Some(conflict)) => {
+                    return ImageReport::new(wanted, Outcome::Conflict, conflict.to_string());
+                }
+                Err(error) => error,
             };
-            if let Err(broken) = way.retries.wait_for_retry(broken).await {
-                return ImageReport::new(wanted, Outcome::Failed, broken.cause());
+            if let Err(error) = retries.wait_for_retry(error).await {
+                return ImageReport::new(wanted, Outcome::Failed, error.cause());
             }
-        };
-        if let Some(obstacle) = obstacle {
-            return ImageReport::new(wanted, Outcome::Conflict, obstacle.to_string());
         }
-        let done = way.done;
         let is_copy = done
             .iter()
             .any(|step| matches!(step, Step::Create(_) | Step::Data));
         let outcome = match done.is_empty() {
             true => Outcome::Equal,
-            false => Outcome::for_change(is_copy, manner.is_dry_run),
+            false => Outcome::for_change(is_copy, options.is_dry_run),
         };
         let steps = Vec::from_iter(done.iter().map(Step::to_string));
         ImageReport::new(wanted, outcome, steps.join(", "))
     }
 
+    /// Performs the remaining steps and appends them to `done`. Returns the conflict that prevents the copy, if any.
     async fn attempt(
         &self,
-        source: &dyn Source,
-        wanted: &Record,
+        transfer: &Transfer<'_>,
         mut seen: Option<Option<Record>>,
-        manner: RunOptions,
-        way: &mut ImageProgress,
+        done: &mut Vec<Step>,
+        retries: &mut RetryState,
     ) -> Result<Option<CopyConflict>, TransferError> {
-        let ImageProgress {
-            done,
-            retries: tries,
-        } = way;
+        let (wanted, options) = (transfer.image, transfer.options);
         loop {
-            let mut there = match seen.take() {
-                Some(there) => there,
+            let mut existing = match seen.take() {
+                Some(existing) => existing,
                 None => self.target.show(wanted.id).await?,
             };
-            if let Some(there) = there.as_mut().filter(|_| wanted.members.is_some()) {
-                there.members = self.target.members(there).await?;
+            if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
+                existing.members = self.target.members(existing).await?;
             }
-            let begun = self.resume_offset(wanted, there.as_ref(), manner).await?;
+            let begun = self
+                .resume_offset(wanted, existing.as_ref(), options)
+                .await?;
             if let Some(at) = begun {
-                tries.record_offset(at);
-                there = there.as_ref().map(Record::as_queued);
+                retries.record_offset(at);
+                existing = existing.as_ref().map(Record::as_queued);
             }
-            let steps = match plan_steps(wanted, there.as_ref(), &self.options) {
+            let steps = match plan_steps(wanted, existing.as_ref(), &self.options) {
                 Ok(steps) => steps,
-                Err(passing @ CopyConflict::InTransition(_)) if !manner.is_dry_run => {
-                    return Err(TransferError::Cut(passing.to_string()));
+                Err(transient @ CopyConflict::InTransition(_)) if !options.is_dry_run => {
+                    return Err(TransferError::Cut(transient.to_string()));
                 }
-                Err(obstacle) => return Ok(Some(obstacle)),
+                Err(conflict) => return Ok(Some(conflict)),
             };
-            if manner.is_dry_run {
+            if options.is_dry_run {
                 *done = steps;
                 return Ok(None);
             }
@@ -147,18 +142,10 @@ impl Copier {
                 return Ok(None);
             };
             if done.last() == Some(&step) || done.len() >= MAX_STEPS {
-                return Err(TransferError::Refused(format!(
-                    "the target does not keep this: {step}"
-                )));
+                let cause = format!("the target does not keep this: {step}");
+                return Err(TransferError::Refused(cause));
             }
-            let transfer = Transfer {
-                source,
-                target: &self.target,
-                meter: &self.meter,
-                image: wanted,
-                options: manner,
-            };
-            self.run_step(&step, &transfer, there, begun).await?;
+            self.run_step(&step, transfer, existing, begun).await?;
             done.push(step);
         }
     }
@@ -168,12 +155,12 @@ impl Copier {
     async fn resume_offset(
         &self,
         wanted: &Record,
-        there: Option<&Record>,
-        manner: RunOptions,
+        existing: Option<&Record>,
+        options: RunOptions,
     ) -> Result<Option<u64>, TransferError> {
-        let asks = !manner.is_dry_run
-            && there.is_some_and(|there| can_resume_upload(wanted, there, &self.options));
-        match wanted.size().filter(|_| asks) {
+        let may_resume = !options.is_dry_run
+            && existing.is_some_and(|existing| can_resume_upload(wanted, existing, &self.options));
+        match wanted.size().filter(|_| may_resume) {
             Some(size) => self.target.resumable_offset(wanted.id, size).await,
             None => Ok(None),
         }
@@ -183,7 +170,7 @@ impl Copier {
         &self,
         step: &Step,
         transfer: &Transfer<'_>,
-        there: Option<Record>,
+        existing: Option<Record>,
         begun: Option<u64>,
     ) -> Result<(), TransferError> {
         let (target, wanted, id) = (&self.target, transfer.image, transfer.image.id);
@@ -194,7 +181,7 @@ impl Copier {
             Step::Deactivate => target.run_action(id, "deactivate").await,
             Step::Reactivate => target.run_action(id, "reactivate").await,
             Step::Members => {
-                let present = there.and_then(|there| there.members).unwrap_or_default();
+                let present = existing.and_then(|image| image.members).unwrap_or_default();
                 let members = wanted.members.clone().unwrap_or_default();
                 target.set_members(id, &present, &members).await
             }
@@ -215,9 +202,8 @@ impl Copier {
             return self.send_to_glimpse(transfer, None, begun).await;
         };
         let delta = self.catalog.delta(target, image.id, &manifest).await?;
-        let sent = self
-            .send_to_glimpse(transfer, Some(&delta.entries), begun)
-            .await;
+        let entries = Some(delta.entries.as_slice());
+        let sent = self.send_to_glimpse(transfer, entries, begun).await;
         match &sent {
             Ok(()) => self.catalog.add_image(image.id, &manifest),
             Err(TransferError::Cut(cause)) => delta.forget_failed_holders(cause),
@@ -237,17 +223,12 @@ impl Copier {
         let image = transfer.image;
         if let Some((size, hashes)) = image.size().zip(image.hashes()) {
             let missing = entries.map_or(size, |entries| {
-                let sent = entries
-                    .iter()
-                    .filter(|one| matches!(one, DeltaEntry::Inline(_)));
-                size.min(sent.count() as u64 * u64::from(CHUNK_SIZE))
+                let is_sent = |entry: &&DeltaEntry| matches!(entry, DeltaEntry::Inline(_));
+                size.min(entries.iter().filter(is_sent).count() as u64 * u64::from(CHUNK_SIZE))
             });
             if begun.is_none() && missing >= self.resumable_size {
-                begun = self
-                    .target
-                    .begin_resumable(image.id, size)
-                    .await?
-                    .then_some(0);
+                let is_accepted = self.target.begin_resumable(image.id, size).await?;
+                begun = is_accepted.then_some(0);
             }
             if let Some(from) = begun {
                 let entries = entries.unwrap_or_default();

@@ -4,6 +4,8 @@
 //! exactly when its record exists. The next run resumes from the end of a partial file.
 
 use std::{
+    collections::BTreeSet,
+    fmt::Display,
     fs::{DirBuilder, TryLockError},
     io::{self, SeekFrom},
     os::unix::fs::DirBuilderExt as _,
@@ -46,9 +48,14 @@ const FILE_MODE: u32 = 0o600;
 /// The maximum size of an `ID.json` file.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
+/// Returns a permanent error about the file at `path`.
+fn file_error(path: &Path, cause: impl Display) -> TransferError {
+    TransferError::Refused(format!("{}: {cause}", path.display()))
+}
+
 /// Returns a function that adds `path` to an I/O error.
 fn path_error(path: &Path) -> impl Fn(io::Error) -> TransferError + Copy {
-    move |cause| TransferError::Refused(format!("{}: {cause}", path.display()))
+    move |cause| file_error(path, cause)
 }
 
 impl Dump {
@@ -63,9 +70,7 @@ impl Dump {
             .and_then(|()| std::fs::File::open(&self.0))
             .map_err(path_error(&self.0))?;
         match folder.try_lock() {
-            Err(TryLockError::WouldBlock) => Err(path_error(&self.0)(io::Error::other(
-                "another command writes it",
-            ))),
+            Err(TryLockError::WouldBlock) => Err(file_error(&self.0, "another command writes it")),
             // Some file systems do not support locks.
             Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
         }
@@ -73,20 +78,18 @@ impl Dump {
 
     /// Returns the dump's complete images, and a report line for each incomplete or unreadable one.
     pub async fn list(&self) -> Result<(Vec<Record>, Vec<ImageReport>), TransferError> {
-        let mut ids = std::collections::BTreeSet::new();
+        let mut ids = BTreeSet::new();
         let mut entries = fs::read_dir(&self.0).await.map_err(path_error(&self.0))?;
         while let Some(entry) = entries.next_entry().await.map_err(path_error(&self.0))? {
             let path = entry.path();
-            ids.extend(
-                path.file_stem()
-                    .and_then(|stem| stem.to_str()?.parse::<ImageId>().ok()),
-            );
+            let stem = path.file_stem().and_then(|stem| stem.to_str());
+            ids.extend(stem.and_then(|stem| stem.parse::<ImageId>().ok()));
         }
         if ids.is_empty() {
             let cause = "it is no dump: there is no ID.json in it";
-            return Err(path_error(&self.0)(io::Error::other(cause)));
+            return Err(file_error(&self.0, cause));
         }
-        let (mut whole, mut broken) = (Vec::new(), Vec::new());
+        let (mut whole, mut damaged) = (Vec::new(), Vec::new());
         for id in ids {
             let detail = match self.record(id).await {
                 Ok(Some(record)) => {
@@ -96,15 +99,14 @@ impl Dump {
                 Ok(None) => "its dump was broken off".to_owned(),
                 Err(cause) => cause.cause(),
             };
-            let (id, name, result) = (id.to_string(), None, Outcome::Failed);
-            broken.push(ImageReport {
-                id,
-                name,
-                result,
+            damaged.push(ImageReport {
+                id: id.to_string(),
+                name: None,
+                result: Outcome::Failed,
                 detail,
             });
         }
-        Ok((whole, broken))
+        Ok((whole, damaged))
     }
 
     /// Makes the image in the dump match `wanted`.
@@ -113,54 +115,51 @@ impl Dump {
         source: &dyn Source,
         wanted: &Record,
         meter: &Meter,
-        manner: RunOptions,
-        proof: VerifyMode,
+        options: RunOptions,
+        mode: VerifyMode,
     ) -> ImageReport {
-        let there = self.record(wanted.id).await.ok().flatten();
-        let had_data = there.as_ref().filter(|there| there.has_data());
-        if had_data.is_some_and(|there| !there.has_data_of(wanted)) {
-            return ImageReport::new(
-                wanted,
-                Outcome::Conflict,
-                CopyConflict::DataDiffers.to_string(),
-            );
+        let existing = self.record(wanted.id).await.ok().flatten();
+        let had_data = existing.as_ref().filter(|existing| existing.has_data());
+        if had_data.is_some_and(|existing| !existing.has_data_of(wanted)) {
+            let conflict = CopyConflict::DataDiffers.to_string();
+            return ImageReport::new(wanted, Outcome::Conflict, conflict);
         }
         let kept = async {
-            let is_damaged = had_data.is_some() && !self.has_data_of(wanted, proof).await?;
+            let is_damaged = had_data.is_some() && !self.has_data_of(wanted, mode).await?;
             let lacks_data = is_damaged || wanted.has_data() && had_data.is_none();
-            if !lacks_data && there.as_ref() == Some(wanted) {
+            if !lacks_data && existing.as_ref() == Some(wanted) {
                 return Ok((Outcome::Equal, ""));
             }
-            if !manner.is_dry_run {
+            if !options.is_dry_run {
                 let damaged = self.path(wanted.id, "damaged");
                 if is_damaged {
                     // Keep the damaged file until the download completes, since it may be the best copy left. It may
                     // also be missing.
                     drop(fs::rename(self.path(wanted.id, "data"), &damaged).await);
                 }
-                self.write(source, wanted, lacks_data, meter, manner)
+                self.write(source, wanted, lacks_data, meter, options)
                     .await?;
                 drop(fs::remove_file(&damaged).await);
             }
-            let outcome = Outcome::for_change(lacks_data || there.is_none(), manner.is_dry_run);
+            let outcome = Outcome::for_change(lacks_data || existing.is_none(), options.is_dry_run);
             let detail = is_damaged.then_some("its data in the dump was lost or damaged");
             Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };
         match kept.await {
             Ok((outcome, detail)) => ImageReport::new(wanted, outcome, detail),
-            Err(broken) => ImageReport::new(wanted, Outcome::Failed, broken.cause()),
+            Err(error) => ImageReport::new(wanted, Outcome::Failed, error.cause()),
         }
     }
 
-    async fn has_data_of(&self, image: &Record, proof: VerifyMode) -> Result<bool, TransferError> {
+    async fn has_data_of(&self, image: &Record, mode: VerifyMode) -> Result<bool, TransferError> {
         let path = self.path(image.id, "data");
         let mut file = match File::open(&path).await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened.map_err(path_error(&path))?,
         };
         let size = file.metadata().await.map_err(path_error(&path))?.len();
-        let has_its_size = image.size().is_none_or(|said| said == size);
-        if !has_its_size || proof == VerifyMode::Size {
+        let has_its_size = image.size().is_none_or(|expected| expected == size);
+        if !has_its_size || mode == VerifyMode::Size {
             return Ok(has_its_size);
         }
         let hashes = hash(&mut file, &path, image).await?;
@@ -173,23 +172,18 @@ impl Dump {
         image: &Record,
         with_data: bool,
         meter: &Meter,
-        manner: RunOptions,
+        options: RunOptions,
     ) -> Result<(), TransferError> {
-        let mut tries = RetryState::new(manner, format!("image {}", image.id));
-        while with_data && let Err(broken) = self.fetch(source, image, meter, &mut tries).await {
-            tries.wait_for_retry(broken).await?;
+        let mut retries = RetryState::new(options, format!("image {}", image.id));
+        while with_data && let Err(error) = self.fetch(source, image, meter, &mut retries).await {
+            retries.wait_for_retry(error).await?;
         }
         let new = self.path(image.id, "new");
-        let text = serde_json::to_vec_pretty(image)
-            .map_err(io::Error::other)
-            .map_err(path_error(&new))?;
-        let mut options = File::options();
-        let file = options.write(true).create(true).truncate(true);
-        let mut file = file
-            .mode(FILE_MODE)
-            .open(&new)
-            .await
-            .map_err(path_error(&new))?;
+        let text = serde_json::to_vec_pretty(image).map_err(|cause| file_error(&new, cause))?;
+        let mut open = File::options();
+        open.write(true).create(true).truncate(true);
+        let opened = open.mode(FILE_MODE).open(&new).await;
+        let mut file = opened.map_err(path_error(&new))?;
         file.write_all(&text).await.map_err(path_error(&new))?;
         self.publish(file, &new, &self.path(image.id, "json")).await
     }
@@ -199,18 +193,15 @@ impl Dump {
         source: &dyn Source,
         image: &Record,
         meter: &Meter,
-        tries: &mut RetryState,
+        retries: &mut RetryState,
     ) -> Result<(), TransferError> {
         let (part, data) = (self.path(image.id, "part"), self.path(image.id, "data"));
         // Treat a data file without a record as a partial download, so that it is verified.
         drop(fs::rename(&data, &part).await);
         let mut options = File::options();
-        let file = options.read(true).append(true).create(true);
-        let mut file = file
-            .mode(FILE_MODE)
-            .open(&part)
-            .await
-            .map_err(path_error(&part))?;
+        options.read(true).append(true).create(true);
+        let opened = options.mode(FILE_MODE).open(&part).await;
+        let mut file = opened.map_err(path_error(&part))?;
         if image.size().is_none() {
             // Without a known size there is no way to tell whether the file is complete, so start over.
             file.set_len(0).await.map_err(path_error(&part))?;
@@ -224,11 +215,9 @@ impl Dump {
                 file.write_all(&piece).await.map_err(path_error(&part))?;
                 // Flush so that no write is still in flight when a retry reads the file.
                 file.flush().await.map_err(path_error(&part))?;
-                hashes
-                    .update(&piece)
-                    .await
-                    .map_err(TransferError::Refused)?;
-                tries.record_offset(hashes.offset);
+                let hashed = hashes.update(&piece).await;
+                hashed.map_err(TransferError::Refused)?;
+                retries.record_offset(hashes.offset);
                 if image.size().is_some_and(|size| hashes.offset > size) {
                     break;
                 }
@@ -266,22 +255,15 @@ impl Dump {
         let file = path.clone();
         let read =
             tokio::task::spawn_blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
-        let text = match read
-            .await
-            .map_err(io::Error::other)
-            .map_err(path_error(&path))?
-        {
+        let text = match read.await.map_err(|cause| file_error(&path, cause))? {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(path_error(&path))?,
         };
-        let record: Record = serde_json::from_str(&text)
-            .map_err(io::Error::other)
-            .map_err(path_error(&path))?;
+        let record: Record =
+            serde_json::from_str(&text).map_err(|cause| file_error(&path, cause))?;
         match record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
             true => Ok(Some(Record { id, ..record })),
-            false => Err(path_error(&path)(io::Error::other(
-                "it is of another image",
-            ))),
+            false => Err(file_error(&path, "it is of another image")),
         }
     }
 
@@ -298,10 +280,8 @@ async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, Tr
         if piece.is_empty() {
             return Ok(hashes);
         }
-        hashes
-            .update(&piece)
-            .await
-            .map_err(TransferError::Refused)?;
+        let hashed = hashes.update(&piece).await;
+        hashed.map_err(TransferError::Refused)?;
     }
 }
 
@@ -316,10 +296,8 @@ impl Source for Dump {
         let path = self.path(image.id, "data");
         let mut file = File::open(&path).await.map_err(path_error(&path))?;
         let size = file.metadata().await.map_err(path_error(&path))?.len();
-        if image.size().is_some_and(|said| said != size) {
-            return Err(path_error(&path)(io::Error::other(
-                "it has not the size of the image",
-            )));
+        if image.size().is_some_and(|expected| expected != size) {
+            return Err(file_error(&path, "it has not the size of the image"));
         }
         file.seek(SeekFrom::Start(start))
             .await

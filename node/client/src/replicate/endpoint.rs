@@ -11,7 +11,7 @@ use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Map, Value, json};
-use tokio::time::timeout;
+use tokio::time::{error::Elapsed, timeout};
 
 use super::{
     DataStream, Source,
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     BufferedResponse, Client, ClientSetupError, Login, NO_IMAGE_API, StallPolicy, escape,
-    page_items,
+    header_text, page_items,
     transfer::{STALL_TIMEOUT, TransferError},
 };
 
@@ -42,15 +42,15 @@ impl Endpoint {
         client.await.map(Self)
     }
 
-    /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `most`
+    /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `limit`
     /// images.
-    pub async fn list(&self, most: usize) -> Result<BTreeMap<ImageId, Record>, TransferError> {
+    pub async fn list(&self, limit: usize) -> Result<BTreeMap<ImageId, Record>, TransferError> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
             let first = format!(
                 "/v2/images?limit=1000&visibility=all&member_status=all&os_hidden={hidden}"
             );
-            let room = most.saturating_sub(all.len());
+            let room = limit.saturating_sub(all.len());
             for image in self.0.pages(&first, "images", room).await? {
                 let image = Record::new(image).map_err(TransferError::Refused)?;
                 all.insert(image.id, image);
@@ -62,26 +62,23 @@ impl Endpoint {
     /// Checks that the endpoint is an Image API that accepts this login. A missing response is a permanent error,
     /// because the address is most likely wrong.
     pub async fn check_reachable(&self) -> Result<(), TransferError> {
-        let answer = self.call(Method::GET, "/v2/images?limit=1", None).await;
-        let answer = answer.map_err(|broken| TransferError::Refused(broken.cause()))?;
-        if answer.status == StatusCode::NOT_FOUND || answer.status.is_redirection() {
-            return Err(TransferError::Refused(format!(
-                "{NO_IMAGE_API}: {}",
-                answer.status
-            )));
+        let response = self.call(Method::GET, "/v2/images?limit=1", None).await;
+        let response = response.map_err(|error| TransferError::Refused(error.cause()))?;
+        if response.status == StatusCode::NOT_FOUND || response.status.is_redirection() {
+            let cause = format!("{NO_IMAGE_API}: {}", response.status);
+            return Err(TransferError::Refused(cause));
         }
-        page_items(&mut answer.json_or_transfer_error()?, "images").map(drop)
+        page_items(&mut response.json_or_transfer_error()?, "images").map(drop)
     }
 
     /// Fetches an image's record without its members. Returns `None` if it is not found.
     pub async fn show(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
-        let answer = self.call(Method::GET, &path(id, ""), None).await?;
-        if answer.status == StatusCode::NOT_FOUND {
+        let response = self.call(Method::GET, &path(id, ""), None).await?;
+        if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        Record::new(answer.json_or_transfer_error()?)
-            .map(Some)
-            .map_err(TransferError::Refused)
+        let record = Record::new(response.json_or_transfer_error()?);
+        record.map(Some).map_err(TransferError::Refused)
     }
 
     /// Fetches an image's members. Returns `None` if the image is not shared.
@@ -89,9 +86,9 @@ impl Endpoint {
         if !image.is_shared() {
             return Ok(None);
         }
-        let list = self
-            .call_checked(Method::GET, &path(image.id, "/members"), None)
-            .await?;
+        let path = path(image.id, "/members");
+        let response = self.call(Method::GET, &path, None).await?;
+        let list = response.json_or_transfer_error()?;
         let member = |one: &Value| {
             let (id, status) = one["member_id"].as_str().zip(one["status"].as_str())?;
             Some((id.to_owned(), status.to_owned()))
@@ -112,9 +109,9 @@ impl Endpoint {
         body.extend(attributes.clone());
         body.insert("id".to_owned(), id.to_string().into());
         let body = Value::Object(body);
-        let answer = self.call(Method::POST, "/v2/images", Some(&body)).await?;
-        if answer.status != StatusCode::CONFLICT {
-            return answer.json_or_transfer_error().map(drop);
+        let response = self.call(Method::POST, "/v2/images", Some(&body)).await?;
+        if response.status != StatusCode::CONFLICT {
+            return response.json_or_transfer_error().map(drop);
         }
         Err(match self.show(id).await? {
             Some(_) => TransferError::Cut("the image has appeared at the target meanwhile".to_owned()),
@@ -127,22 +124,18 @@ impl Endpoint {
     /// Applies JSON Patch operations to an image.
     pub async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), TransferError> {
         let body = Value::from(operations);
-        self.call_checked(Method::PATCH, &path(id, ""), Some(&body))
-            .await
-            .map(drop)
+        self.change(Method::PATCH, &path(id, ""), Some(&body)).await
     }
 
     /// Deletes an image.
     pub async fn delete(&self, id: ImageId) -> Result<(), TransferError> {
-        self.call_checked(Method::DELETE, &path(id, ""), None)
-            .await
-            .map(drop)
+        self.change(Method::DELETE, &path(id, ""), None).await
     }
 
     /// Performs an image action: `deactivate` or `reactivate`.
     pub(super) async fn run_action(&self, id: ImageId, action: &str) -> Result<(), TransferError> {
         let path = path(id, &format!("/actions/{action}"));
-        self.call_checked(Method::POST, &path, None).await.map(drop)
+        self.change(Method::POST, &path, None).await
     }
 
     pub(super) async fn set_members(
@@ -152,21 +145,21 @@ impl Endpoint {
         wanted: &Members,
     ) -> Result<(), TransferError> {
         let all = path(id, "/members");
+        let member_path = |member: &str| format!("{all}/{}", escape(member));
         for member in present.keys() {
             if !wanted.contains_key(member) {
-                self.call_checked(Method::DELETE, &format!("{all}/{}", escape(member)), None)
+                self.change(Method::DELETE, &member_path(member), None)
                     .await?;
             }
         }
         for (member, status) in wanted {
             if !present.contains_key(member) {
-                self.call_checked(Method::POST, &all, Some(&json!({"member": member})))
-                    .await?;
+                let body = json!({"member": member});
+                self.change(Method::POST, &all, Some(&body)).await?;
             }
             if present.get(member).map_or("pending", String::as_str) != status {
-                let one = format!("{all}/{}", escape(member));
-                self.call_checked(Method::PUT, &one, Some(&json!({"status": status})))
-                    .await?;
+                let (path, body) = (member_path(member), json!({"status": status}));
+                self.change(Method::PUT, &path, Some(&body)).await?;
             }
         }
         Ok(())
@@ -175,37 +168,34 @@ impl Endpoint {
     /// Returns true if the service supports chunk manifests, by requesting the manifest of an image that it has.
     pub(super) async fn supports_manifests(&self, id: ImageId) -> Result<bool, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
-        let answer = self.call(Method::GET, &path, None).await?;
-        match TransferError::from_status(answer.status, &answer.body) {
-            passing @ TransferError::Cut(_) => Err(passing),
-            TransferError::Refused(_) => Ok(answer.status.is_success()),
+        let response = self.call(Method::GET, &path, None).await?;
+        match TransferError::from_status(response.status, &response.body) {
+            transient @ TransferError::Cut(_) => Err(transient),
+            TransferError::Refused(_) => Ok(response.status.is_success()),
         }
     }
 
     /// Fetches an image's manifest, if the service supports manifests and has this one ready.
     pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
-        let answer = self.call(Method::GET, &path, None).await?;
-        if answer.status.is_server_error() {
-            return Err(TransferError::from_status(answer.status, &answer.body));
+        let response = self.call(Method::GET, &path, None).await?;
+        if response.status.is_server_error() {
+            return Err(TransferError::from_status(response.status, &response.body));
         }
-        let tag = answer
-            .headers
-            .get(header::ETAG)
-            .and_then(|tag| tag.to_str().ok());
+        let tag = header_text(&response.headers, "etag");
         let name = tag.and_then(|tag| hex::decode(tag.trim_matches('"')).ok()?.try_into().ok());
-        Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &answer.body).ok()))
+        Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &response.body).ok()))
     }
 
-    async fn call_checked(
+    /// Sends a modifying request. Any status other than success is an error.
+    async fn change(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Value, TransferError> {
-        self.call(method, path, body)
-            .await?
-            .json_or_transfer_error()
+    ) -> Result<(), TransferError> {
+        let response = self.call(method, path, body).await?;
+        response.json_or_transfer_error().map(drop)
     }
 
     pub(super) async fn call(
@@ -220,10 +210,8 @@ impl Endpoint {
             Some(body) => request.json(body),
             None => request,
         };
-        self.0
-            .call(method, path, with)
-            .await
-            .map_err(TransferError::Cut)
+        let response = self.0.call(method, path, with).await;
+        response.map_err(TransferError::Cut)
     }
 
     async fn download(&self, id: ImageId, range: Option<&str>) -> Result<Response, TransferError> {
@@ -231,14 +219,9 @@ impl Endpoint {
             Some(range) => request.header(header::RANGE, range),
             None => request,
         };
-        let opened = timeout(
-            STALL_TIMEOUT,
-            self.0.open(Method::GET, &path(id, "/file"), with),
-        )
-        .await;
-        opened
-            .map_err(|_| stall_error())?
-            .map_err(TransferError::Cut)
+        let path = path(id, "/file");
+        let opened = timeout(STALL_TIMEOUT, self.0.open(Method::GET, &path, with)).await;
+        opened.map_err(stall_error)?.map_err(TransferError::Cut)
     }
 }
 
@@ -258,18 +241,15 @@ impl Source for Endpoint {
             response = self.download(image.id, None).await?;
         }
         let begins = response.headers().get(header::CONTENT_RANGE);
-        let is_from_start = begins.is_some_and(|begins| {
-            begins
-                .as_bytes()
-                .starts_with(format!("bytes {start}-").as_bytes())
-        });
+        let prefix = format!("bytes {start}-");
+        let is_from_start =
+            begins.is_some_and(|range| range.as_bytes().starts_with(prefix.as_bytes()));
         let skip = match response.status() {
             StatusCode::OK => start,
             StatusCode::PARTIAL_CONTENT if is_from_start => 0,
             status if status.is_success() => {
-                return Err(TransferError::Refused(format!(
-                    "the source does not give the data: {status}"
-                )));
+                let cause = format!("the source does not give the data: {status}");
+                return Err(TransferError::Refused(cause));
             }
             _ => return Err(TransferError::from_response(response).await),
         };
@@ -288,15 +268,14 @@ impl Source for Endpoint {
 async fn next_piece(
     (mut response, skip): (Response, u64),
 ) -> Result<Option<(Bytes, (Response, u64))>, TransferError> {
-    let piece = timeout(STALL_TIMEOUT, response.chunk())
-        .await
-        .map_err(|_| stall_error())?;
+    let piece = timeout(STALL_TIMEOUT, response.chunk()).await;
+    let piece = piece.map_err(stall_error)?;
     Ok(piece.map_err(TransferError::interrupted)?.map(|piece| {
         let skipped = skip.min(piece.len() as u64);
         (piece.slice(skipped as usize..), (response, skip - skipped))
     }))
 }
 
-fn stall_error() -> TransferError {
+fn stall_error(_: Elapsed) -> TransferError {
     TransferError::Cut(format!("nothing came for {} s", STALL_TIMEOUT.as_secs()))
 }

@@ -48,26 +48,26 @@ pub enum CopyConflict {
 /// Returns the steps to perform, in order. The list is empty if the images already match.
 pub(crate) fn plan_steps(
     wanted: &Record,
-    there: Option<&Record>,
-    choices: &CopyOptions,
+    existing: Option<&Record>,
+    options: &CopyOptions,
 ) -> Result<Vec<Step>, CopyConflict> {
     let mut attributes = wanted.attributes();
-    if let Some(owner) = &choices.owner {
+    if let Some(owner) = &options.owner {
         attributes.insert("owner".to_owned(), owner.as_str().into());
     }
-    let present = there.map(Record::attributes);
-    if let Some((there, present)) = there.zip(present.as_ref()) {
-        if !there.is_settled() {
-            return Err(CopyConflict::InTransition(there.status().to_owned()));
-        } else if there.has_data() && !there.has_data_of(wanted) {
+    let present = existing.map(Record::attributes);
+    if let Some((existing, present)) = existing.zip(present.as_ref()) {
+        if !existing.is_settled() {
+            return Err(CopyConflict::InTransition(existing.status().to_owned()));
+        } else if existing.has_data() && !existing.has_data_of(wanted) {
             return Err(CopyConflict::DataDiffers);
-        } else if !there.has_data() && present.get("owner") != attributes.get("owner") {
+        } else if !existing.has_data() && present.get("owner") != attributes.get("owner") {
             return Err(CopyConflict::OwnerDiffers);
         }
     }
-    let lacks_data = wanted.has_data() && !there.is_some_and(Record::has_data);
+    let lacks_data = wanted.has_data() && !existing.is_some_and(Record::has_data);
     let is_withheld = wanted.status() == "deactivated";
-    let was_withheld = there.is_some_and(|there| there.status() == "deactivated");
+    let was_withheld = existing.is_some_and(|existing| existing.status() == "deactivated");
     let mut steps = Vec::new();
     let mut meanwhile = attributes.clone();
     if lacks_data && is_withheld {
@@ -75,7 +75,7 @@ pub(crate) fn plan_steps(
         // interrupted.
         meanwhile.insert("visibility".to_owned(), "private".into());
     }
-    if lacks_data && choices.unchecked_signatures {
+    if lacks_data && options.unchecked_signatures {
         meanwhile.remove("img_signature");
     }
     let present = match present {
@@ -90,7 +90,7 @@ pub(crate) fn plan_steps(
         Some(present) => present,
     };
     let mut is_shared = wanted.is_shared();
-    if lacks_data && choices.without_data {
+    if lacks_data && options.without_data {
         is_shared &= !is_withheld;
     } else {
         steps.extend(lacks_data.then_some(Step::Data));
@@ -98,7 +98,7 @@ pub(crate) fn plan_steps(
         steps.extend(patch(&present, &attributes));
     }
     if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
-        let present = there.and_then(|there| there.members.as_ref());
+        let present = existing.and_then(|existing| existing.members.as_ref());
         let are_equal = present.map_or(members.is_empty(), |present| present == members);
         steps.extend((!are_equal).then_some(Step::Members));
     }
@@ -107,10 +107,10 @@ pub(crate) fn plan_steps(
 }
 
 /// Returns true if the target's open upload may be an interrupted upload of this data that should be resumed.
-pub(super) fn can_resume_upload(wanted: &Record, there: &Record, choices: &CopyOptions) -> bool {
-    there.status() == "saving"
+pub(super) fn can_resume_upload(wanted: &Record, existing: &Record, options: &CopyOptions) -> bool {
+    existing.status() == "saving"
         && wanted.hashes().is_some()
-        && plan_steps(wanted, Some(&there.as_queued()), choices)
+        && plan_steps(wanted, Some(&existing.as_queued()), options)
             .is_ok_and(|steps| steps.contains(&Step::Data))
 }
 
@@ -121,10 +121,8 @@ fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<St
         .filter(|name| present.get(*name) != wanted.get(*name));
     let operation = |name: &String| {
         let path = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
-        match (
-            attribute::kind(name) == Ok(AttributeKind::Base),
-            wanted.get(name),
-        ) {
+        let is_base = attribute::kind(name) == Ok(AttributeKind::Base);
+        match (is_base, wanted.get(name)) {
             (true, value) => json!({"op": "replace", "path": path, "value": value}),
             (false, Some(value)) => json!({"op": "add", "path": path, "value": value}),
             (false, None) => json!({"op": "remove", "path": path}),

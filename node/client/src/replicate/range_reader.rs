@@ -27,14 +27,14 @@ impl<'a> RangeReader<'a> {
     pub(super) fn new(
         source: &'a dyn Source,
         image: &'a Record,
-        manner: RunOptions,
+        options: RunOptions,
         at: u64,
         end: Option<u64>,
     ) -> Self {
         Self {
             source,
             image,
-            retries: RetryState::new(manner, format!("reading image {}", image.id)),
+            retries: RetryState::new(options, format!("reading image {}", image.id)),
             offset: at,
             end,
             pieces: None,
@@ -42,16 +42,16 @@ impl<'a> RangeReader<'a> {
         }
     }
 
-    /// Returns between one and `most` bytes, or `None` at the end of the data.
-    pub(super) async fn next(&mut self, most: u64) -> Result<Option<Bytes>, TransferError> {
+    /// Returns between one and `limit` bytes, or `None` at the end of the data.
+    pub(super) async fn next(&mut self, limit: u64) -> Result<Option<Bytes>, TransferError> {
         while self.unread.is_empty() {
             match self.attempt().await {
                 Ok(Some(piece)) => self.unread = piece,
                 Ok(None) => return Ok(None),
-                Err(broken) => self.retries.wait_for_retry(broken).await?,
+                Err(error) => self.retries.wait_for_retry(error).await?,
             }
         }
-        let length = most.min(self.unread.len() as u64);
+        let length = limit.min(self.unread.len() as u64);
         Ok(Some(self.unread.split_to(length as usize)))
     }
 

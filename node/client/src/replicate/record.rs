@@ -111,12 +111,10 @@ impl Record {
             (Some(own), Some(its)) => own.eq_ignore_ascii_case(its),
             _ => true,
         };
+        let sizes = self.size().zip(other.size());
         self.has_data()
             && other.has_data()
-            && self
-                .size()
-                .zip(other.size())
-                .is_none_or(|(own, its)| own == its)
+            && sizes.is_none_or(|(own, its)| own == its)
             && agree("checksum")
             && (!agree("os_hash_algo") || agree("os_hash_value"))
     }

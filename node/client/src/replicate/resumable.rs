@@ -48,25 +48,22 @@ impl Endpoint {
         id: ImageId,
         size: u64,
     ) -> Result<Option<u64>, TransferError> {
-        let answer = self
-            .call(Method::HEAD, &path(id, CURRENT_UPLOAD_PATH), None)
-            .await?;
-        if let passing @ TransferError::Cut(_) =
-            TransferError::from_status(answer.status, &answer.body)
-        {
-            return Err(passing);
+        let path = path(id, CURRENT_UPLOAD_PATH);
+        let response = self.call(Method::HEAD, &path, None).await?;
+        let error = TransferError::from_status(response.status, &response.body);
+        if matches!(error, TransferError::Cut(_)) {
+            return Err(error);
         }
-        let number = |name| header_text(&answer.headers, name)?.parse::<u64>().ok();
-        let fits = is_open(&answer.headers) && number("upload-length") == Some(size);
+        let number = |name| header_text(&response.headers, name)?.parse::<u64>().ok();
+        let fits = is_open(&response.headers) && number("upload-length") == Some(size);
         Ok(number("upload-offset").filter(|at| fits && *at <= size))
     }
 
     /// Cancels the open upload, which returns the image to `queued`. Returns false if there was none.
     pub async fn cancel_resumable(&self, id: ImageId) -> Result<bool, TransferError> {
-        let answer = self
-            .call(Method::DELETE, &path(id, CURRENT_UPLOAD_PATH), None)
-            .await?;
-        Ok(answer.status.is_success())
+        let path = path(id, CURRENT_UPLOAD_PATH);
+        let response = self.call(Method::DELETE, &path, None).await?;
+        Ok(response.status.is_success())
     }
 }
 

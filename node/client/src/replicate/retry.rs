@@ -27,11 +27,11 @@ pub struct RetryState {
 
 impl RetryState {
     /// Creates the retry state for one operation, which `subject` names in messages.
-    pub fn new(manner: RunOptions, subject: String) -> Self {
+    pub fn new(options: RunOptions, subject: String) -> Self {
         Self {
-            options: manner,
+            options,
             subject,
-            attempts: Attempts::new(manner.retry_for),
+            attempts: Attempts::new(options.retry_for),
             last_reported: String::new(),
         }
     }
@@ -42,21 +42,17 @@ impl RetryState {
     }
 
     /// Waits before the next attempt, or returns the error if there will be no further attempt.
-    pub async fn wait_for_retry(&mut self, broken: TransferError) -> Result<(), TransferError> {
-        let RunOptions {
-            retry_for,
-            on_retry: tell,
-            ..
-        } = self.options;
-        if let TransferError::Cut(cause) = &broken
+    pub async fn wait_for_retry(&mut self, error: TransferError) -> Result<(), TransferError> {
+        let (retry_for, on_retry) = (self.options.retry_for, self.options.on_retry);
+        if let TransferError::Cut(cause) = &error
             && !retry_for.is_zero()
             && *cause != self.last_reported
         {
             let (subject, seconds) = (&self.subject, retry_for.as_secs());
-            tell(&format!("{subject}: {cause}; trying again for {seconds} s"));
+            on_retry(&format!("{subject}: {cause}; trying again for {seconds} s"));
             self.last_reported.clone_from(cause);
         }
-        self.attempts.wait_for_retry(broken).await
+        self.attempts.wait_for_retry(error).await
     }
 }
 

@@ -30,9 +30,9 @@ use super::{
 };
 use crate::transfer::{Hashes, STALL_TIMEOUT, TransferError};
 
-/// Maximum size in bytes of a piece passed to the rate limiter. The next constant is the number of pieces queued for
-/// the connection.
+/// Maximum size in bytes of a piece passed to the rate limiter.
 const MAX_PIECE_BYTES: usize = 256 << 10;
+/// The number of pieces queued for the connection.
 const QUEUE_CAPACITY: usize = 4;
 
 /// The slowest rate, in bytes per second, at which a target is assumed to store data. It extends the timeout, because a
@@ -90,22 +90,22 @@ impl Transfer<'_> {
             .header(ExpectedHashes::HEADER, hashes.to_string());
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
         let writing = self.write_delta(&out, entries, from);
-        let broken = match self.exchange(request, body, writing).await {
+        let error = match self.exchange(request, body, writing).await {
             Ok(response) => {
                 // Retry if the upload is gone, or if the target only refused more data in this request.
-                let goes_on = response.status() == StatusCode::NOT_FOUND
+                let may_retry = response.status() == StatusCode::NOT_FOUND
                     || response.status() == StatusCode::PAYLOAD_TOO_LARGE
                         && is_open(response.headers());
                 match check_upload_response(response).await {
                     Ok(()) => return Ok(()),
-                    Err(broken) if goes_on => TransferError::Cut(broken.cause()),
-                    Err(broken) => broken,
+                    Err(error) if may_retry => TransferError::Cut(error.cause()),
+                    Err(error) => error,
                 }
             }
-            Err(broken) => broken,
+            Err(error) => error,
         };
-        let TransferError::Refused(cause) = broken else {
-            return Err(broken);
+        let TransferError::Refused(cause) = error else {
+            return Err(error);
         };
         // If cancelling fails, the target eventually ends the upload itself.
         drop(self.target.cancel_resumable(self.image.id).await);
@@ -121,14 +121,11 @@ impl Transfer<'_> {
         let mut pieces = self.range_reader(0, None);
         let (size, mut last) = (self.image.size(), Bytes::new());
         while let Some(piece) = pieces.next(u64::MAX).await? {
-            hashes
-                .update(&piece)
-                .await
-                .map_err(TransferError::Refused)?;
+            let hashed = hashes.update(&piece).await;
+            hashed.map_err(TransferError::Refused)?;
             if size.is_some_and(|size| hashes.offset > size) {
-                return Err(TransferError::Refused(
-                    "the source has more data than it says".to_owned(),
-                ));
+                let cause = "the source has more data than it says";
+                return Err(TransferError::Refused(cause.to_owned()));
             }
             self.send_throttled(out, std::mem::replace(&mut last, piece))
                 .await?;
@@ -136,10 +133,8 @@ impl Transfer<'_> {
         if size.is_some_and(|size| hashes.offset < size) {
             return Err(truncated_error());
         }
-        hashes
-            .verify(&self.image.image)
-            .await
-            .map_err(TransferError::Refused)?;
+        let verified = hashes.verify(&self.image.image).await;
+        verified.map_err(TransferError::Refused)?;
         self.send_throttled(out, last).await?;
         self.put(out, None).await
     }
@@ -237,15 +232,13 @@ impl Transfer<'_> {
     ) -> Result<Response, TransferError> {
         let body = stream::try_unfold(body, |mut body| async move {
             // A body without its end marker must fail, so that it does not look complete.
-            let piece = body
-                .recv()
-                .await
-                .ok_or_else(|| io::Error::other("broken off"))?;
+            let piece = body.recv().await;
+            let piece = piece.ok_or_else(|| io::Error::other("broken off"))?;
             Ok::<_, io::Error>(piece.map(|piece| (piece, body)))
         });
-        let broken = async {
-            if let Err(broken) = writing.await {
-                return broken;
+        let failure = async {
+            if let Err(error) = writing.await {
+                return error;
             }
             sleep(self.stall_timeout()).await;
             timeout_error()
@@ -253,7 +246,7 @@ impl Transfer<'_> {
         tokio::select! {
             biased;
             response = request.body(Body::wrap_stream(body)).send() => response.map_err(TransferError::interrupted),
-            broken = broken => Err(broken),
+            error = failure => Err(error),
         }
     }
 }
@@ -264,13 +257,13 @@ async fn check_upload_response(response: Response) -> Result<(), TransferError> 
     if status.is_success() {
         return Ok(());
     }
-    let broken = timeout(STALL_TIMEOUT, TransferError::from_response(response))
+    let error = timeout(STALL_TIMEOUT, TransferError::from_response(response))
         .await
         .unwrap_or_else(|_| timeout_error());
     Err(match status {
         // The token has expired or the target's state has changed. A retry reads the state again.
-        StatusCode::UNAUTHORIZED | StatusCode::CONFLICT => TransferError::Cut(broken.cause()),
-        _ => broken,
+        StatusCode::UNAUTHORIZED | StatusCode::CONFLICT => TransferError::Cut(error.cause()),
+        _ => error,
     })
 }
 
