@@ -7,6 +7,7 @@
 use std::{
     path::{Path, PathBuf},
     process::Stdio,
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,8 +16,9 @@ use glimpse_data::upload::staging::{Staging, StagingSpace, WORK_DIR_PREFIX};
 use serde_json::Value;
 use tokio::{io::AsyncReadExt, process::Command};
 
-/// CPU time limit for `qemu-img info`. The next constant is its memory limit.
+/// CPU time limit for `qemu-img info`.
 const INFO_CPU_SECONDS: u64 = 2;
+/// Memory limit for `qemu-img info`.
 const INFO_MEMORY_BYTES: u64 = 1 << 30;
 /// Maximum number of bytes read from the standard output of `qemu-img`.
 const MAX_STDOUT_BYTES: u64 = 256 << 10;
@@ -39,7 +41,7 @@ pub(super) struct Converted {
 }
 
 /// Staging space reserved for a conversion, released on drop.
-struct StagingReservation(std::sync::Arc<StagingSpace>, String);
+struct StagingReservation(Arc<StagingSpace>, String);
 
 impl Drop for StagingReservation {
     fn drop(&mut self) {
@@ -71,54 +73,45 @@ pub(super) async fn run(
     // Register the directory so that the staging sweeper sees it is in use.
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
-    let held = StagingReservation(std::sync::Arc::clone(&staging.space), key.clone());
-    let look = ResourceLimits {
+    let held = StagingReservation(Arc::clone(&staging.space), key.clone());
+    let info_limits = ResourceLimits {
         memory: INFO_MEMORY_BYTES,
         seconds: INFO_CPU_SECONDS,
         file: 0,
         wall: config.timeout,
     };
-    let name = |file: &Path| format!("file:{}", file.display());
+    let input = format!("file:{}", file.display());
     let source = qemu_name(source);
-    let args = ["info", "--output=json", "-f", source, &name(file)];
-    let said = qemu_img(config, folder.path(), &look, &args).await?;
+    let args = ["info", "--output=json", "-f", source, &input];
+    let json = qemu_img(config, folder.path(), &info_limits, &args).await?;
     let info: Value =
-        serde_json::from_slice(&said).map_err(|_| "The image cannot be looked at.".to_owned())?;
+        serde_json::from_slice(&json).map_err(|_| "The image cannot be looked at.")?;
     let size = validate_info(&info, source, vmdk_allowed)?;
     if size > cap {
         return Err(format!(
             "the image exceeds the largest allowed size of {cap} bytes"
         ));
     }
-    let most = size.saturating_add(size / 8).saturating_add(OVERHEAD);
-    if !staging.space.take(&key, most) {
+    let max_output = size.saturating_add(size / 8).saturating_add(OVERHEAD);
+    if !staging.space.take(&key, max_output) {
         return Err("The staging area is full.".to_owned());
     }
     let out = folder.path().join("out");
-    let bounds = ResourceLimits {
+    let limits = ResourceLimits {
         memory: config.memory,
         seconds: config.cpu_time.as_secs().max(1),
-        file: most,
+        file: max_output,
         wall: config.timeout,
     };
     let target = config.output_format.as_str();
-    let args = [
-        "convert",
-        "-f",
-        source,
-        "-O",
-        target,
-        &name(file),
-        &name(&out),
-    ];
-    qemu_img(config, folder.path(), &bounds, &args).await?;
-    let size = tokio::fs::metadata(&out).await;
-    let size = size
-        .map_err(|_| "The conversion made nothing.".to_owned())?
-        .len();
+    let output = format!("file:{}", out.display());
+    let args = ["convert", "-f", source, "-O", target, &input, &output];
+    qemu_img(config, folder.path(), &limits, &args).await?;
+    let metadata = tokio::fs::metadata(&out).await;
+    let metadata = metadata.map_err(|_| "The conversion made nothing.")?;
     Ok(Converted {
         file: out,
-        size,
+        size: metadata.len(),
         _folder: folder,
         _reservation: held,
     })
@@ -149,9 +142,7 @@ fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<
         return Err("Images with an external data file are not converted.".to_owned());
     }
     if source == "vmdk" {
-        let kind = detail("create-type")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
+        let kind = detail("create-type").and_then(Value::as_str).unwrap_or("");
         if !vmdk_allowed.iter().any(|allowed| allowed == kind) {
             return Err("VMDK images of this type are not converted.".to_owned());
         }
@@ -164,15 +155,15 @@ fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<
 async fn qemu_img(
     config: &ConversionConfig,
     folder: &Path,
-    bounds: &ResourceLimits,
+    limits: &ResourceLimits,
     args: &[&str],
 ) -> Result<Vec<u8>, String> {
     let mut command = Command::new("/bin/sh");
     command
         .args(["-c", ULIMIT_SCRIPT, "sh"])
-        .arg((bounds.memory / 1024).to_string())
-        .arg(bounds.seconds.to_string())
-        .arg(bounds.file.div_ceil(ULIMIT_BLOCK_BYTES).to_string())
+        .arg((limits.memory / 1024).to_string())
+        .arg(limits.seconds.to_string())
+        .arg(limits.file.div_ceil(ULIMIT_BLOCK_BYTES).to_string())
         .arg(&config.program)
         .args(args)
         .current_dir(folder)
@@ -188,21 +179,17 @@ async fn qemu_img(
         .map_err(|error| format!("qemu-img cannot be started: {}", error.kind()))?;
     let stdout = child.stdout.take();
     let work = async {
-        let mut said = Vec::new();
+        let mut output = Vec::new();
         if let Some(stdout) = stdout {
-            stdout
-                .take(MAX_STDOUT_BYTES)
-                .read_to_end(&mut said)
-                .await
-                .ok();
+            drop(stdout.take(MAX_STDOUT_BYTES).read_to_end(&mut output).await);
         }
-        (child.wait().await, said)
+        (child.wait().await, output)
     };
-    let Ok((ended, said)) = tokio::time::timeout(bounds.wall, work).await else {
+    let Ok((ended, output)) = tokio::time::timeout(limits.wall, work).await else {
         return Err("The conversion took too long.".to_owned());
     };
     match ended {
-        Ok(status) if status.success() => Ok(said),
+        Ok(status) if status.success() => Ok(output),
         Ok(status) => {
             tracing::warn!(%status, command = args.first(), "qemu-img failed");
             Err("The image cannot be converted.".to_owned())

@@ -24,16 +24,11 @@ use glimpse_registry::{
 use super::{
     ImportJob, JobFailure,
     decompress::{self, Body, Codec, Content},
+    failed,
     plugins::{is_disk, refuse_archive},
     put::{WriteSpec, staging_failure, transfer_failure},
     work::{signature, staged_key},
 };
-
-impl From<FetchError> for JobFailure {
-    fn from(error: FetchError) -> Self {
-        Self::Failed(error.to_string())
-    }
-}
 
 /// What is known about the data before it is fetched.
 #[derive(Default)]
@@ -82,8 +77,7 @@ impl QuotaReservation for QuotaCheck<'_> {
             return Ok(());
         };
         let has = self.job.services.registry.read_local().owned(owner)?;
-        let used = has.used();
-        let used = used.saturating_sub(self.reserved);
+        let used = has.used().saturating_sub(self.reserved);
         let requested = total.saturating_mul(self.stores);
         let staged = has.staged.saturating_add(total);
         let over = |limit: &u64| used.saturating_add(requested) > *limit;
@@ -128,10 +122,10 @@ impl ImportJob {
         uri: &str,
     ) -> Result<Task, JobFailure> {
         let allowed = self.quota_limits(task).await?;
-        let room = QuotaCheck::new(self, task, allowed);
+        let quota = QuotaCheck::new(self, task, allowed);
         let mut fetch = self.open(uri).await?;
         let data = loop {
-            match self.put_in_store(store, task, &mut fetch, &room).await {
+            match self.put_in_store(store, task, &mut fetch, &quota).await {
                 Ok(data) => break Box::new(data),
                 Err(failure) => self.restart(&mut fetch, failure).await?,
             }
@@ -149,7 +143,7 @@ impl ImportJob {
         store: &str,
         task: &Task,
         fetch: &mut Fetch,
-        room: &QuotaCheck<'_>,
+        quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
         let to = self.store(store)?;
@@ -157,17 +151,13 @@ impl ImportJob {
         let image = self.image()?;
         let (mut body, size) = self.body(fetch)?;
         if is_disk(&image) {
-            let classified = self
-                .lost
-                .run_until_cancelled(Content::from_body(body))
-                .await;
-            let (content, whole) = classified
-                .ok_or(JobFailure::Interrupted)?
-                .map_err(JobFailure::Failed)?;
+            let classify = self.lost.run_until_cancelled(Content::from_body(body));
+            let classified = classify.await.ok_or(JobFailure::Interrupted)?;
+            let (content, whole) = classified.map_err(JobFailure::Failed)?;
             refuse_archive(content)?;
             body = whole;
         }
-        let incoming = WriteSpec {
+        let spec = WriteSpec {
             to,
             key: &self.image.to_string(),
             size,
@@ -178,7 +168,7 @@ impl ImportJob {
             algorithm: Some(config.api.hashing_algorithm),
             signature: signature.as_ref(),
         };
-        let put = self.put(incoming, body, room, |_| Ok(()));
+        let put = self.put(spec, body, quota, |_| Ok(()));
         put.await.map_err(transfer_failure)
     }
 
@@ -201,13 +191,12 @@ impl ImportJob {
     /// failure.
     pub(super) async fn await_response<T>(
         &self,
-        answer: impl Future<Output = Result<T, FetchError>>,
+        response: impl Future<Output = Result<T, FetchError>>,
     ) -> Result<T, JobFailure> {
-        let answer = tokio::select! {
-            answer = answer => answer,
-            () = self.lost.cancelled() => return Err(JobFailure::Interrupted),
-        };
-        Ok(answer.inspect_err(|error| self.log_fetch_error(error))?)
+        let response = self.unless_cancelled(response).await?;
+        response
+            .inspect_err(|error| self.log_fetch_error(error))
+            .map_err(failed)
     }
 
     fn log_fetch_error(&self, error: &FetchError) {
@@ -219,12 +208,12 @@ impl ImportJob {
         &self,
         task: &Task,
         mut fetch: Fetch,
-        told: ExpectedData,
+        expected: ExpectedData,
     ) -> Result<(Task, Staged), JobFailure> {
         let allowed = self.quota_limits(task).await?;
-        let room = QuotaCheck::new(self, task, allowed);
+        let quota = QuotaCheck::new(self, task, allowed);
         let data = loop {
-            match self.put_in_staging(&mut fetch, &told, &room).await {
+            match self.put_in_staging(&mut fetch, &expected, &quota).await {
                 Ok(data) => break data,
                 Err(failure) => self.restart(&mut fetch, failure).await?,
             }
@@ -237,7 +226,7 @@ impl ImportJob {
         let step = Step::Staged {
             staged: Some(staged.clone()),
             plugins: 0,
-            change: told.change,
+            change: expected.change,
             quota: allowed.bytes,
         };
         Ok((self.record_step_within(allowed.bounds, step).await?, staged))
@@ -246,30 +235,30 @@ impl ImportJob {
     async fn put_in_staging(
         &self,
         fetch: &mut Fetch,
-        told: &ExpectedData,
-        room: &QuotaCheck<'_>,
+        expected: &ExpectedData,
+        quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
         let (body, size) = self.body(fetch)?;
-        let incoming = WriteSpec {
+        let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_key(self.image, 0),
-            size: told.size.or(size),
+            size: expected.size.or(size),
             max_size: config.limits.image_size_cap,
             // The fetch enforces its own timeouts.
             idle_timeout: config.outbound.timeout,
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
-            algorithm: told.hash.as_ref().map(|hash| hash.algorithm),
+            algorithm: expected.hash.as_ref().map(|hash| hash.algorithm),
             signature: None,
         };
-        let is_told = |received: &Received| match &told.hash {
+        let check_hash = |received: &Received| match &expected.hash {
             Some(hash) if !hash.value.eq_ignore_ascii_case(&received.digests.hash) => Err(
                 TransferError::Fault("the data is not what its hash says".to_owned()),
             ),
             Some(_) | None => Ok(()),
         };
-        let put = self.put(incoming, body, room, is_told);
+        let put = self.put(spec, body, quota, check_hash);
         put.await.map_err(staging_failure)
     }
 
@@ -278,9 +267,8 @@ impl ImportJob {
         let codecs = codecs_to_remove(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
-            let next = Fetch::next(&mut *fetch)
-                .await
-                .inspect_err(|error| self.log_fetch_error(error));
+            let next = Fetch::next(&mut *fetch).await;
+            let next = next.inspect_err(|error| self.log_fetch_error(error));
             let next = next.map_err(|error| error.to_string())?;
             Ok::<_, String>(next.map(|bytes| {
                 self.transferred.add(bytes.len());

@@ -19,7 +19,7 @@ use glimpse_registry::{
 };
 use glimpse_store::Store;
 
-use super::{ImportJob, JobFailure, put::WriteSpec};
+use super::{ImportJob, JobFailure, failed, put::WriteSpec};
 
 /// Where the data is read from.
 pub(super) enum DataOrigin {
@@ -54,31 +54,28 @@ impl ImportJob {
         signature: Option<&Arc<Signature>>,
     ) -> Result<UploadedData, JobFailure> {
         let algorithm = (!hashed).then_some(self.services.config.api.hashing_algorithm);
-        let (places, size, expected) = match origin {
+        let (sources, size, expected) = match origin {
             DataOrigin::Staged(_, staged) => {
-                let place = (
-                    Arc::clone(&self.services.staging.named.store),
-                    staged.location.url.clone(),
-                );
-                (vec![place], staged.manifest.length, Some(staged.manifest))
+                let staging = Arc::clone(&self.services.staging.named.store);
+                let source = (staging, staged.location.url.clone());
+                (vec![source], staged.manifest.length, Some(staged.manifest))
             }
             DataOrigin::Image(image) => {
                 // Try the copy in the default store first.
                 let prefer = [self.services.stores.default.clone()];
                 let locations = Locations::of(image, &self.services.stores, &prefer);
-                let places = locations
+                let sources = locations
                     .iter()
-                    .map(|place| (Arc::clone(&place.store), place.url.clone()))
+                    .map(|source| (Arc::clone(&source.store), source.url.clone()))
                     .collect();
-                (places, image.size.unwrap_or(0), image.manifest)
+                (sources, image.size.unwrap_or(0), image.manifest)
             }
         };
-        let mut failure =
-            JobFailure::Failed("no store that is configured here has the data".to_owned());
+        let mut failure = failed("no store that is configured here has the data");
         let to = self.store(store)?;
         let config = &self.services.config;
-        for place in &places {
-            let incoming = WriteSpec {
+        for source in &sources {
+            let spec = WriteSpec {
                 to,
                 key: &self.image.to_string(),
                 size: Some(size),
@@ -92,9 +89,9 @@ impl ImportJob {
                 algorithm,
                 signature,
             };
-            match self.copy(place, size, expected, incoming).await {
+            match self.copy(source, size, expected, spec).await {
                 Ok(data) => return Ok(data),
-                Err(broken) => failure = broken.into(),
+                Err(error) => failure = error.into(),
             }
             if !matches!(failure, JobFailure::Failed(_)) {
                 break;
@@ -109,14 +106,12 @@ impl ImportJob {
         (source, url): &SourceObject,
         size: u64,
         expected: Option<ManifestRef>,
-        incoming: WriteSpec<'_>,
+        spec: WriteSpec<'_>,
     ) -> Result<UploadedData, TransferError> {
-        let stat = source.stat(url).await?;
-        if stat.size != size {
-            return Err(TransferError::Fault(format!(
-                "there are {} bytes where {size} should be",
-                stat.size
-            )));
+        let found = source.stat(url).await?.size;
+        if found != size {
+            let cause = format!("there are {found} bytes where {size} should be");
+            return Err(TransferError::Fault(cause));
         }
         let data = match size {
             0 => futures_util::stream::empty().boxed(),
@@ -132,7 +127,6 @@ impl ImportJob {
             }
         };
         let data = data.inspect_ok(|bytes| self.transferred.add(bytes.len()));
-        self.put(incoming, data, &PreReservedQuota, is_expected)
-            .await
+        self.put(spec, data, &PreReservedQuota, is_expected).await
     }
 }

@@ -12,10 +12,7 @@ use glimpse_registry::{
     task::{Step, Task},
 };
 
-use super::{ImportJob, JobFailure};
-
-const MISMATCH_MESSAGE: &str = "The data at the location is not what its hash says.";
-const UNREAD_MESSAGE: &str = "The data at the location could not be read.";
+use super::{ImportJob, JobFailure, failed};
 
 impl ImportJob {
     /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
@@ -52,20 +49,12 @@ impl ImportJob {
             Some(store) => external::size_at(&self.services, store, &location.url).await,
             None => None,
         };
-        let Some(size) = size else {
-            return Err(JobFailure::Failed("Invalid location".to_owned()));
-        };
+        let size = size.ok_or_else(|| failed("Invalid location"))?;
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
-        let follows = self.services.config.locations.do_secure_hash;
-        let configured = self
-            .services
-            .config
-            .api
-            .hashing_algorithm
-            .as_str()
-            .to_owned();
-        let os_hash_algo = algorithm.or(follows.then_some(configured));
+        let config = &self.services.config;
+        let configured = config.api.hashing_algorithm.as_str().to_owned();
+        let os_hash_algo = algorithm.or(config.locations.do_secure_hash.then_some(configured));
         let data = Box::new(ImageData {
             status,
             size: Some(size),
@@ -77,8 +66,8 @@ impl ImportJob {
         });
         let allowed = self.quota_limits(task).await?;
         let quota = allowed.bytes;
-        self.record_step_within(allowed.bounds, Step::Located { data, quota })
-            .await?;
+        let step = Step::Located { data, quota };
+        self.record_step_within(allowed.bounds, step).await?;
         Ok(())
     }
 
@@ -88,25 +77,19 @@ impl ImportJob {
         let mut tries = self.services.config.locations.http_retries;
         loop {
             let image = self.image()?;
-            let Err(error) = self
-                .services
-                .data
-                .manifests
-                .of(&image, &self.services)
-                .await
-            else {
+            let manifests = &self.services.data.manifests;
+            let Err(error) = manifests.of(&image, &self.services).await else {
                 return Ok("");
             };
             let differs = matches!(error, ManifestError::Differs);
             if differs || tries == 0 {
                 tracing::warn!(image.id = %self.image, %error, "the data at a location is not hashed");
-                let text = if differs {
-                    MISMATCH_MESSAGE
-                } else {
-                    UNREAD_MESSAGE
+                let text = match differs {
+                    true => "The data at the location is not what its hash says.",
+                    false => "The data at the location could not be read.",
                 };
                 return match image.status == Status::Importing {
-                    true => Err(JobFailure::Failed(text.to_owned())),
+                    true => Err(failed(text)),
                     false => Ok(text),
                 };
             }

@@ -1,6 +1,6 @@
 //! Executes the import tasks that are recorded in the registry.
 //!
-//! Each job runs in its own Tokio task, which the importer (`workers/importer.rs`) spawns and detaches. The job claims
+//! Each job runs in its own Tokio task, which the importer (`importer.rs`) spawns and detaches. The job claims
 //! the registry task, resumes from its last recorded step, and records each further step. A killed process therefore
 //! leaves only a task that can be resumed. An object that was written but not recorded is stored under the image's key,
 //! which nothing else may use while the task holds the image. It is removed before the write is repeated, or during
@@ -34,6 +34,7 @@ use std::{
     time::Duration,
 };
 
+use backon::{ExponentialBuilder, Retryable as _};
 use glimpse_auth::quotas::OwnerQuota;
 use glimpse_data::{
     imports::{RunningImport, transfers_data},
@@ -50,13 +51,15 @@ use glimpse_registry::{
 use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
-// These delays are not configurable. They only pace the retries while the registry or a store is unavailable, and a
-// job keeps retrying for as long as the node runs.
+/// The minimum time between two progress reports.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Initial delay before retrying an unavailable registry or store.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum retry delay. The delay doubles until it reaches this value.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The delays between retries while the registry or a store is unavailable. They are not configurable, because a job
+/// keeps retrying for as long as the node runs.
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_max_delay(Duration::from_secs(5))
+    .without_max_times();
 
 /// The reason why a job did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -76,44 +79,56 @@ enum JobFailure {
     OwnershipLost,
 }
 
+/// Returns a [`JobFailure::Failed`] with this message.
+fn failed(message: impl ToString) -> JobFailure {
+    JobFailure::Failed(message.to_string())
+}
+
 impl From<Rejection> for JobFailure {
     fn from(rejection: Rejection) -> Self {
         use Rejection::{ImageNotFound, TaskCancelled, TaskEnded, TaskLost, TaskNotFound};
         if matches!(rejection, TaskLost | TaskEnded | TaskNotFound) {
-            return Self::OwnershipLost;
-        }
-        Self::Failed(if rejection == TaskCancelled {
-            "The task was cancelled.".to_owned()
+            Self::OwnershipLost
+        } else if rejection == TaskCancelled {
+            failed("The task was cancelled.")
         } else if rejection == ImageNotFound {
-            "The image was deleted during the import.".to_owned()
+            failed("The image was deleted during the import.")
         } else {
-            rejection.to_string()
-        })
+            failed(rejection)
+        }
+    }
+}
+
+impl From<RegistryError> for JobFailure {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Rejected(rejection) => rejection.into(),
+            // The importer will retry the task.
+            RegistryError::Unavailable(_) | RegistryError::Fault(_) => Self::OwnershipLost,
+        }
     }
 }
 
 impl From<TransferError> for JobFailure {
-    fn from(broken: TransferError) -> Self {
-        match broken {
+    fn from(error: TransferError) -> Self {
+        match error {
             TransferError::Lost => Self::Interrupted,
-            TransferError::Registry(RegistryError::Rejected(rejection)) => rejection.into(),
-            TransferError::Registry(_) => Self::OwnershipLost,
+            TransferError::Registry(error) => error.into(),
             TransferError::WrongSize { .. }
             | TransferError::TooLarge { .. }
             | TransferError::Refused(_)
             | TransferError::Cut { .. }
             | TransferError::Idle(_)
             | TransferError::Store(_)
-            | TransferError::Fault(_) => Self::Failed(broken.to_string()),
+            | TransferError::Fault(_) => Self::Failed(error.to_string()),
             TransferError::NotSigned | TransferError::NotExpected => {
-                Self::Rejected(broken.to_string())
+                Self::Rejected(error.to_string())
             }
         }
     }
 }
 
 /// Counts the bytes transferred, both for one job and for all jobs.
-#[derive(Clone)]
 struct TransferCounter {
     job_bytes: Arc<AtomicU64>,
     total_bytes: Counter,
@@ -171,13 +186,13 @@ impl ImportJob {
     /// Runs the job until it is committed, rolled back, or abandoned to the task's new owner. The future may be dropped
     /// at any point, which has the same effect as a process exit.
     pub(crate) async fn run(self) {
-        let result = match self.claim().await {
+        let result = match self.services.registry.claim_task(self.id).await {
             Ok(task) => tokio::select! {
                 result = self.work(task) => result,
                 // The heartbeat never completes, so the work branch always ends the select.
                 () = self.heartbeat() => Err(JobFailure::OwnershipLost),
             },
-            Err(failure) => Err(failure),
+            Err(error) => Err(error.into()),
         };
         let failure = match result {
             Ok(()) => return self.services.metrics.count_task("success"),
@@ -193,10 +208,8 @@ impl ImportJob {
                 self.roll_back(&message).await;
                 let task = self.services.registry.read_local().task(self.id);
                 let cancelled = task.is_ok_and(|task| task.is_some_and(|t| t.run.cancelled));
-                self.services.metrics.count_task(match cancelled {
-                    true => "cancelled",
-                    false => "failure",
-                });
+                let outcome = if cancelled { "cancelled" } else { "failure" };
+                self.services.metrics.count_task(outcome);
             }
             JobFailure::OwnershipLost | JobFailure::Interrupted => {
                 tracing::info!(task.id = %self.id, image.id = %self.image, "a task was given up");
@@ -210,34 +223,26 @@ impl ImportJob {
         allowed.map_err(|cause| TransferError::Fault(cause.to_string()).into())
     }
 
-    async fn claim(&self) -> Result<Task, JobFailure> {
-        match self.services.registry.claim_task(self.id).await {
-            Ok(task) => Ok(task),
-            Err(RegistryError::Rejected(rejection)) => Err(rejection.into()),
-            // The importer will retry the task.
-            Err(_) => Err(JobFailure::OwnershipLost),
+    /// Runs `work`, unless the job is cancelled first.
+    async fn unless_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, JobFailure> {
+        tokio::select! {
+            done = work => Ok(done),
+            () = self.lost.cancelled() => Err(JobFailure::Interrupted),
         }
     }
 
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
     /// closes.
     async fn heartbeat(&self) {
-        let config = &self.services.config;
+        let (config, registry) = (&self.services.config, &self.services.registry);
         let lease = config.limits.upload_lease / 3;
-        let period = config
-            .import
-            .progress_interval
-            .min(lease)
-            .max(INITIAL_RETRY_DELAY);
+        let period = config.import.progress_interval.min(lease);
         loop {
-            tokio::time::sleep(period).await;
+            tokio::time::sleep(period.max(MIN_PROGRESS_INTERVAL)).await;
             let message = self.progress();
-            let told = self
-                .services
-                .registry
-                .step_task(self.id, Step::Progress { message });
-            let is_lost = matches!(told.await, Err(RegistryError::Rejected(_)));
-            if is_lost || self.services.registry.closed().is_some() {
+            let reported = registry.step_task(self.id, Step::Progress { message });
+            let is_lost = matches!(reported.await, Err(RegistryError::Rejected(_)));
+            if is_lost || registry.closed().is_some() {
                 self.lost.cancel();
                 return std::future::pending().await;
             }
@@ -248,10 +253,8 @@ impl ImportJob {
         if !self.transfers_data {
             return "Reading the data at the location".to_owned();
         }
-        format!(
-            "Copied {} MiB",
-            self.transferred.job_bytes.load(Ordering::Relaxed) >> 20
-        )
+        let bytes = self.transferred.job_bytes.load(Ordering::Relaxed);
+        format!("Copied {} MiB", bytes >> 20)
     }
 
     /// Records a step of the task, retrying for as long as the registry is unavailable.
@@ -263,25 +266,35 @@ impl ImportJob {
     /// is unavailable.
     async fn record_step_within(&self, bounds: Bounds, step: Step) -> Result<Task, JobFailure> {
         let registry = self.services.registry.within(bounds);
-        let mut pause = INITIAL_RETRY_DELAY;
-        loop {
-            match registry.step_task(self.id, step.clone()).await {
-                Ok(task) => return Ok(task),
-                Err(RegistryError::Rejected(rejection)) => return Err(rejection.into()),
-                Err(RegistryError::Fault(_)) => return Err(JobFailure::OwnershipLost),
-                Err(RegistryError::Unavailable(_)) => self.back_off(&mut pause).await?,
-            }
-        }
+        let record = || registry.step_task(self.id, step.clone());
+        Ok(self.retry_command(record).await?)
     }
 
-    /// Sleeps before a retry and doubles the delay. Fails if the registry has stopped.
-    async fn back_off(&self, pause: &mut Duration) -> Result<(), JobFailure> {
-        if self.services.registry.status().stopped.is_some() {
-            return Err(JobFailure::OwnershipLost);
-        }
-        tokio::time::sleep(*pause).await;
-        *pause = (*pause * 2).min(MAX_RETRY_DELAY);
-        Ok(())
+    /// Ends the task, retrying for as long as the registry is unavailable.
+    async fn end_task(&self, success: bool, message: &str) -> Result<Task, RegistryError> {
+        let registry = &self.services.registry;
+        let end = || registry.end_task(self.id, success, message.to_owned());
+        self.retry_command(end).await
+    }
+
+    /// Repeats a command for as long as the registry is unavailable but has not stopped.
+    async fn retry_command<F>(&self, command: impl FnMut() -> F) -> Result<Task, RegistryError>
+    where
+        F: Future<Output = Result<Task, RegistryError>>,
+    {
+        let is_transient = |error: &RegistryError| {
+            matches!(error, RegistryError::Unavailable(_)) && self.is_registry_running()
+        };
+        command.retry(RETRY_BACKOFF).when(is_transient).await
+    }
+
+    fn is_registry_running(&self) -> bool {
+        self.services.registry.status().stopped.is_none()
+    }
+
+    /// Returns true if the task is open and claimed by this process.
+    fn owns(&self, task: &Task) -> bool {
+        task.is_open() && task.run.incarnation == self.services.registry.incarnation()
     }
 
     /// Replaces an interruption with its cause, as found in the registry. Other failures are returned unchanged.
@@ -293,14 +306,11 @@ impl ImportJob {
         let (Ok(task), Ok(image)) = (view.task(self.id), view.image(self.image)) else {
             return JobFailure::OwnershipLost;
         };
-        let ours = |task: &Task| {
-            task.is_open() && task.run.incarnation == self.services.registry.incarnation()
-        };
-        match task.filter(ours) {
+        match task.filter(|task| self.owns(task)) {
             None => JobFailure::OwnershipLost,
             Some(task) if task.run.cancelled => Rejection::TaskCancelled.into(),
             Some(_) if image.is_none() => Rejection::ImageNotFound.into(),
-            Some(_) => JobFailure::Failed("The import was broken off.".to_owned()),
+            Some(_) => failed("The import was broken off."),
         }
     }
 }

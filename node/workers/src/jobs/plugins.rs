@@ -3,10 +3,13 @@
 //! A plugin that transforms the data writes a new staged file. The old file is removed only after the step has been
 //! recorded, so after a crash the plugin runs again on its original input.
 
-use std::sync::Arc;
+use std::path::PathBuf;
 
 use futures_util::stream;
-use glimpse_data::stores::objects;
+use glimpse_data::{
+    stores::objects,
+    upload::{self, staging},
+};
 use glimpse_format::{GPT_CHECKS, InspectionRules, Inspector};
 use glimpse_registry::{
     command::UploadedData,
@@ -17,6 +20,7 @@ use glimpse_registry::{
 use super::{
     ImportJob, JobFailure, convert,
     decompress::{self, Content, Pieces},
+    failed,
     fetch::QuotaCheck,
     put::{WriteSpec, staging_failure},
     work::staged_key,
@@ -24,11 +28,11 @@ use super::{
 
 /// The output of a plugin.
 #[derive(Default)]
-pub(super) struct PluginOutput {
+struct PluginOutput {
     /// The new data, if the plugin replaced it.
-    pub(super) data: Option<UploadedData>,
+    data: Option<UploadedData>,
     /// Changes to apply to the image.
-    pub(super) change: ImageChange,
+    change: ImageChange,
 }
 
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
@@ -42,10 +46,8 @@ pub(super) fn is_disk(image: &Image) -> bool {
 
 /// Fails if the content is compressed or an archive.
 pub(super) fn refuse_archive(content: Content) -> Result<(), JobFailure> {
-    content
-        .rejection_reason()
-        .map(JobFailure::Failed)
-        .map_or(Ok(()), Err)
+    let reason = content.rejection_reason();
+    reason.map_or(Ok(()), |reason| Err(failed(reason)))
 }
 
 impl ImportJob {
@@ -60,17 +62,17 @@ impl ImportJob {
         for (number, plugin) in plugins.iter().enumerate().skip(done) {
             let image = self.image()?;
             let allowed = self.quota_limits(&task).await?;
-            let room = QuotaCheck::new(self, &task, allowed);
-            let made = match plugin.as_str() {
+            let quota = QuotaCheck::new(self, &task, allowed);
+            let output = match plugin.as_str() {
                 "inject_image_metadata" => self.inject(&task),
                 "image_decompression" => {
-                    self.decompress(&image, &staged, number + 1, &room).await?
+                    self.decompress(&image, &staged, number + 1, &quota).await?
                 }
-                "image_conversion" => self.convert(&image, &staged, number + 1, &room).await?,
+                "image_conversion" => self.convert(&image, &staged, number + 1, &quota).await?,
                 // This is `no_op`; unknown names were rejected when the configuration was validated.
                 _ => PluginOutput::default(),
             };
-            let next = made.data.map(|data| Staged {
+            let next = output.data.map(|data| Staged {
                 node: self.services.registry.node(),
                 location: data.location,
                 manifest: data.manifest,
@@ -78,7 +80,7 @@ impl ImportJob {
             let step = Step::Staged {
                 staged: next.clone(),
                 plugins: u32::try_from(number + 1).unwrap_or(u32::MAX),
-                change: made.change,
+                change: output.change,
                 quota: allowed.bytes,
             };
             task = self.record_step_within(allowed.bounds, step).await?;
@@ -119,7 +121,7 @@ impl ImportJob {
         image: &Image,
         staged: &Staged,
         number: usize,
-        room: &QuotaCheck<'_>,
+        quota: &QuotaCheck<'_>,
     ) -> Result<PluginOutput, JobFailure> {
         if !is_disk(image) {
             return Ok(PluginOutput::default());
@@ -133,11 +135,10 @@ impl ImportJob {
         let config = &self.services.config.import.decompression;
         let pieces =
             decompress::expand(self.path(staged), staged.manifest.length, config.max_ratio);
-        let received = self.stage(number, None, pieces, Inspector::idle(), room);
+        let received = self.stage(number, None, pieces, Inspector::idle(), quota);
         let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
-            return Err(JobFailure::Failed(
-                "The decompression took too long (import.decompression.timeout).".to_owned(),
-            ));
+            let message = "The decompression took too long (import.decompression.timeout).";
+            return Err(failed(message));
         };
         Ok(PluginOutput {
             data: Some(data?),
@@ -147,19 +148,17 @@ impl ImportJob {
 
     async fn convert(
         &self,
-        image: &Arc<Image>,
+        image: &Image,
         staged: &Staged,
         number: usize,
-        room: &QuotaCheck<'_>,
+        quota: &QuotaCheck<'_>,
     ) -> Result<PluginOutput, JobFailure> {
         let config = &self.services.config.import.conversion;
         let target = config.output_format.as_str();
-        let Some(source) = self.source_format(image, staged).await? else {
+        let source = self.source_format(image, staged).await?;
+        let Some(source) = source.filter(|source| source != target) else {
             return Ok(PluginOutput::default());
         };
-        if source == target {
-            return Ok(PluginOutput::default());
-        }
         let file = self.path(staged);
         let converted = convert::run(
             config,
@@ -169,10 +168,7 @@ impl ImportJob {
             &file,
             &source,
         );
-        let converted = tokio::select! {
-            converted = converted => converted.map_err(JobFailure::Failed)?,
-            () = self.lost.cancelled() => return Err(JobFailure::Interrupted),
-        };
+        let converted = self.unless_cancelled(converted).await?.map_err(failed)?;
         let change = ImageChange {
             disk_format: Some(target.to_owned()),
             container_format: Some("bare".to_owned()),
@@ -180,25 +176,13 @@ impl ImportJob {
         };
         // Inspect the output against the formats that the image will have after conversion.
         let mut changed = Image::clone(image);
-        changed
-            .attributes
-            .disk_format
-            .clone_from(&change.disk_format);
-        changed
-            .attributes
-            .container_format
-            .clone_from(&change.container_format);
-        let inspector =
-            Inspector::new(glimpse_data::upload::rules(&changed, &self.services.config));
+        changed.attributes.disk_format = change.disk_format.clone();
+        changed.attributes.container_format = change.container_format.clone();
+        let inspector = Inspector::new(upload::rules(&changed, &self.services.config));
         let pieces = decompress::read(converted.file.clone());
-        let data = self
-            .stage(number, Some(converted.size), pieces, inspector, room)
-            .await;
-        drop(converted);
-        Ok(PluginOutput {
-            data: Some(data?),
-            change,
-        })
+        let write = self.stage(number, Some(converted.size), pieces, inspector, quota);
+        let data = Some(write.await?);
+        Ok(PluginOutput { data, change })
     }
 
     /// Returns the format to convert from, which must be the declared one, or `None` for data that is not converted: an
@@ -213,7 +197,7 @@ impl ImportJob {
         if declared == "iso" || staged.manifest.length == 0 {
             return Ok(None);
         }
-        let mut rules = glimpse_data::upload::rules(image, &self.services.config);
+        let mut rules = upload::rules(image, &self.services.config);
         "bare".clone_into(&mut rules.container_format);
         rules.require_match = is_disk(image) && declared != "ami";
         if !rules.require_match {
@@ -243,13 +227,11 @@ impl ImportJob {
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
         let mut inspector = Inspector::new(rules);
-        let refused = |error: glimpse_format::FormatError| JobFailure::Failed(error.to_string());
         let mut pieces = decompress::read(self.path(staged));
         while let Some(piece) = pieces.recv().await {
-            let piece = piece.map_err(JobFailure::Failed)?;
-            inspector.update(&piece).map_err(refused)?;
+            inspector.update(&piece.map_err(failed)?).map_err(failed)?;
         }
-        Ok(inspector.finish().map_err(refused)?.format)
+        Ok(inspector.finish().map_err(failed)?.format)
     }
 
     /// Writes `pieces` to staging, under the key for data that has passed the first `plugins` plugins.
@@ -259,10 +241,10 @@ impl ImportJob {
         size: Option<u64>,
         mut pieces: Pieces,
         inspector: Inspector,
-        room: &QuotaCheck<'_>,
+        quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        let incoming = WriteSpec {
+        let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_key(self.image, plugins),
             size,
@@ -274,17 +256,13 @@ impl ImportJob {
             signature: None,
         };
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
-        let put = self.put(incoming, pieces, room, |_| Ok(()));
+        let put = self.put(spec, pieces, quota, |_| Ok(()));
         put.await.map_err(staging_failure)
     }
 
     /// Returns the path of the staged file.
-    fn path(&self, staged: &Staged) -> std::path::PathBuf {
-        self.services
-            .staging
-            .root
-            .join(glimpse_data::upload::staging::file_name(
-                &staged.location.url,
-            ))
+    fn path(&self, staged: &Staged) -> PathBuf {
+        let name = staging::file_name(&staged.location.url);
+        self.services.staging.root.join(name)
     }
 }

@@ -16,7 +16,7 @@ use glimpse_store::StoreError;
 use http_body::Frame;
 use http_body_util::StreamBody;
 
-use super::{ImportJob, JobFailure};
+use super::{ImportJob, JobFailure, failed};
 
 /// The destination, limits and checks for one write.
 pub(super) struct WriteSpec<'a> {
@@ -43,44 +43,44 @@ impl ImportJob {
     /// discarded.
     pub(super) async fn put<E: std::fmt::Display>(
         &self,
-        incoming: WriteSpec<'_>,
+        spec: WriteSpec<'_>,
         data: impl Stream<Item = Result<Bytes, E>>,
-        room: &impl QuotaReservation,
+        quota: &impl QuotaReservation,
         check: impl FnOnce(&Received) -> Result<(), TransferError>,
     ) -> Result<UploadedData, TransferError> {
-        let WriteSpec { to, key, size, .. } = incoming;
+        let WriteSpec { to, key, size, .. } = spec;
         // Clear away anything left by an earlier attempt that was not recorded.
         if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
             return Err(StoreError::Exists.into());
         }
         objects::remove_key(to, key).await?;
         let mut writer = to.store.put(key, size).await?;
-        let bounds = UploadLimits {
+        let limits = UploadLimits {
             declared: size,
-            cap: incoming.max_size,
-            idle: incoming.idle_timeout,
+            cap: spec.max_size,
+            idle: spec.idle_timeout,
             min_rate: 0,
             window: self.services.config.limits.upload_window,
-            algorithm: incoming.algorithm,
-            signature: incoming.signature,
+            algorithm: spec.algorithm,
+            signature: spec.signature,
         };
         let frames = data.map(|piece| piece.map(Frame::data));
         let received = pipeline::receive(
             &mut pin!(StreamBody::new(frames)),
             writer.as_mut(),
-            incoming.inspector,
-            bounds,
-            room,
+            spec.inspector,
+            limits,
+            quota,
             &self.lost,
         )
         .await;
         let received = match received.and_then(|received| check(&received).map(|()| received)) {
             Ok(received) => received,
-            Err(broken) => {
+            Err(failure) => {
                 if let Err(error) = writer.abort().await {
                     tracing::warn!(image.id = key, store = to.name, %error, "removing unfinished data failed");
                 }
-                return Err(broken);
+                return Err(failure);
             }
         };
         let finished = objects::finish(&self.services, to, writer, received).await;
@@ -90,18 +90,18 @@ impl ImportJob {
 }
 
 /// Converts a failed write to staging into a message for the user.
-pub(super) fn staging_failure(broken: TransferError) -> JobFailure {
-    if let TransferError::Store(StoreError::Full) = broken {
-        return JobFailure::Failed("The staging area is full.".to_owned());
+pub(super) fn staging_failure(error: TransferError) -> JobFailure {
+    if let TransferError::Store(StoreError::Full) = error {
+        return failed("The staging area is full.");
     }
-    transfer_failure(broken)
+    transfer_failure(error)
 }
 
 /// Converts a failed transfer into a job failure. If the source broke off, its own error is used, because it is more
 /// informative than the pipeline's.
-pub(super) fn transfer_failure(broken: TransferError) -> JobFailure {
-    if let TransferError::Cut { cause, .. } = broken {
+pub(super) fn transfer_failure(error: TransferError) -> JobFailure {
+    if let TransferError::Cut { cause, .. } = error {
         return JobFailure::Failed(cause);
     }
-    broken.into()
+    error.into()
 }

@@ -11,14 +11,10 @@ use http::HeaderValue;
 use serde_json::{Map, Value};
 
 use super::{
-    ImportJob, JobFailure,
+    ImportJob, JobFailure, failed,
     fetch::{ExpectedData, ExpectedHash},
+    remote_image,
 };
-use crate::jobs::remote_image;
-
-fn failed(text: impl Into<String>) -> JobFailure {
-    JobFailure::Failed(text.into())
-}
 
 impl ImportJob {
     /// Downloads the remote image into staging, and records it together with the metadata taken from the remote record.
@@ -29,15 +25,11 @@ impl ImportJob {
         image: &str,
         interface: &str,
     ) -> Result<(Task, Staged), JobFailure> {
-        let caller = self
-            .services
-            .data
-            .jobs
-            .callers
+        let callers = &self.services.data.jobs.callers;
+        let caller = callers
             .lock()
             .get(&self.id)
-            .cloned();
-        let caller = caller.map(|(_, caller)| caller);
+            .map(|(_, caller)| caller.clone());
         let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
         else {
             return Err(failed(
@@ -45,30 +37,31 @@ impl ImportJob {
             ));
         };
         let kind = &self.services.config.auth.keystone.service_type;
-        let asked = tokens.keystone().endpoint(&token, kind, interface, region);
-        let endpoint = asked.await;
+        let lookup = tokens.keystone().endpoint(&token, kind, interface, region);
+        let endpoint = lookup.await;
         let endpoint = endpoint.map_err(|_| failed("The identity service cannot be asked."))?;
         let endpoint = endpoint.ok_or_else(|| {
             failed("The catalog has no image service with this region and interface.")
         })?;
         let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
-        let said = self.fetch_remote_record(&url, &token).await?;
-        if said.get("status").and_then(Value::as_str) != Some("active") {
+        let record = self.fetch_remote_record(&url, &token).await?;
+        if record.get("status").and_then(Value::as_str) != Some("active") {
             return Err(failed("The image of the other region is not active."));
         }
-        let size = said.get("size").and_then(Value::as_u64);
+        let size = record.get("size").and_then(Value::as_u64);
         let size = size.ok_or_else(|| failed("The image of the other region has no size."))?;
-        let change = remote_image::copy_metadata(&self.services, &context, &*self.image()?, &said);
-        let told = ExpectedData {
+        let local = self.image()?;
+        let change = remote_image::copy_metadata(&self.services, &context, &local, &record);
+        let expected = ExpectedData {
             size: Some(size),
-            hash: hash(&said),
-            change: change.map_err(|invalid| failed(invalid.to_string()))?,
+            hash: hash(&record),
+            change: change.map_err(failed)?,
         };
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
         let fetch = self.services.outbound.get_with_token(&file, &token, cap);
-        self.receive(task, self.await_response(fetch).await?, told)
-            .await
+        let fetch = self.await_response(fetch).await?;
+        self.receive(task, fetch, expected).await
     }
 
     /// Fetches the JSON record of the remote image.
@@ -77,8 +70,8 @@ impl ImportJob {
         url: &str,
         token: &HeaderValue,
     ) -> Result<Map<String, Value>, JobFailure> {
-        let most = self.services.config.limits.json_body_bytes as u64;
-        let fetch = self.services.outbound.get_with_token(url, token, most);
+        let max_bytes = self.services.config.limits.json_body_bytes as u64;
+        let fetch = self.services.outbound.get_with_token(url, token, max_bytes);
         let mut fetch = self.await_response(fetch).await?;
         let mut text = Vec::new();
         while let Some(piece) = self.await_response(fetch.next()).await? {
@@ -91,8 +84,8 @@ impl ImportJob {
 
 /// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
 /// checksum.
-fn hash(said: &Map<String, Value>) -> Option<ExpectedHash> {
-    let text = |key| said.get(key).and_then(Value::as_str);
+fn hash(record: &Map<String, Value>) -> Option<ExpectedHash> {
+    let text = |key| record.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);
     let hash = named.zip(text("os_hash_value"));
     let hash = hash.or_else(|| text("checksum").map(|md5| (Algorithm::Md5, md5)));

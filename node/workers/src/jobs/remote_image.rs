@@ -16,13 +16,13 @@ pub(crate) fn copy_metadata(
     services: &Services,
     context: &Context,
     image: &Image,
-    said: &Map<String, Value>,
+    remote: &Map<String, Value>,
 ) -> Result<ImageChange, AttributeError> {
     let before = &image.attributes;
     let mut after = before.clone();
     let mut change = ImageChange::default();
     let wanted = &services.config.import.glance_download.extra_properties;
-    for (name, value) in said {
+    for (name, value) in remote {
         let is_format = matches!(name.as_str(), "disk_format" | "container_format");
         let is_wanted = wanted.iter().any(|start| name.starts_with(start.as_str()))
             && attribute::kind(name) == Ok(AttributeKind::Custom);

@@ -2,50 +2,38 @@
 //!
 //! The task stays open until the cleanup is complete, so the rollback is resumed if the process dies.
 
+use backon::Retryable as _;
 use glimpse_data::stores::{named::NamedStore, objects};
-use glimpse_registry::{Error as RegistryError, task::Task};
+use glimpse_registry::Error as RegistryError;
 use glimpse_store::StoreError;
 use tokio::time::{Instant, timeout_at};
 
-use super::{INITIAL_RETRY_DELAY, ImportJob};
+use super::{ImportJob, RETRY_BACKOFF};
 
 impl ImportJob {
     /// Removes the data that the task wrote and the image does not use, then marks the task as failed.
     pub(super) async fn roll_back(&self, message: &str) {
         self.services.data.manifests.forget(self.image);
-        let mut pause = INITIAL_RETRY_DELAY;
-        while let Err(error) = self.remove().await {
-            tracing::warn!(task.id = %self.id, image.id = %self.image, %error, "undoing an import failed and will be tried again");
-            if self.back_off(&mut pause).await.is_err() {
-                return;
-            }
-        }
-        loop {
-            let ended = self
-                .services
-                .registry
-                .end_task(self.id, false, message.to_owned());
-            match ended.await {
-                Ok(_) | Err(RegistryError::Rejected(_) | RegistryError::Fault(_)) => return,
-                Err(RegistryError::Unavailable(_)) => {}
-            }
-            if self.back_off(&mut pause).await.is_err() {
-                return;
-            }
+        let remove = || async move {
+            self.remove().await.inspect_err(|error| {
+                tracing::warn!(task.id = %self.id, image.id = %self.image, %error, "undoing an import failed and will be tried again");
+            })
+        };
+        let removing = remove.retry(RETRY_BACKOFF);
+        if removing.when(|_| self.is_registry_running()).await.is_ok() {
+            drop(self.end_task(false, message).await);
         }
     }
 
     async fn remove(&self) -> Result<(), StoreError> {
-        let away = |error: RegistryError| StoreError::Unavailable(error.to_string());
+        let unavailable = |error: RegistryError| StoreError::Unavailable(error.to_string());
         // Use a confirmed read, which fails if the registry has moved to another backend.
-        let view = self.services.registry.read().await.map_err(away)?;
-        let task: Option<Task> = view.task(self.id).map_err(away)?;
-        let image = view.image(self.image).map_err(away)?;
+        let view = self.services.registry.read().await.map_err(unavailable)?;
+        let task = view.task(self.id).map_err(unavailable)?;
+        let image = view.image(self.image).map_err(unavailable)?;
         drop(view);
         // Stop if this process has lost the task: another job may hold the image and use the same key.
-        let incarnation = self.services.registry.incarnation();
-        let ours = |task: &Task| task.is_open() && task.run.incarnation == incarnation;
-        let Some(task) = task.filter(ours) else {
+        let Some(task) = task.filter(|task| self.owns(task)) else {
             return Ok(());
         };
         let key = self.image.to_string();
@@ -53,28 +41,28 @@ impl ImportJob {
             if image.as_ref().is_some_and(|image| image.is_in(store)) {
                 continue;
             }
+            // A store that is no longer configured has no data to remove.
+            let Some(named) = self.services.stores.get(store) else {
+                continue;
+            };
+            let is_on_server = named.store.capabilities().one_server;
             // Quarantine an object that this task has not recorded, because it may predate the task.
-            if let Some(named) = self.services.stores.get(store)
-                && !task.run.done.contains(store)
-            {
+            if !task.run.done.contains(store) {
                 match self.services.quarantine(named, self.image).await {
                     Ok(true) => {}
                     // Keep the image locked and retry for an unavailable directory, but not for an unavailable server.
-                    Err(error) if !named.store.capabilities().one_server => return Err(error),
+                    Err(error) if !is_on_server => return Err(error),
                     Ok(false) | Err(_) => continue,
                 }
             }
-            // A store that is no longer configured has no data to remove.
-            match self.services.stores.get(store) {
-                Some(named) if named.store.capabilities().one_server => {
-                    match self.remove_on_server(named, &key).await {
-                        // Another process has taken over the task.
-                        Err(RegistryError::Rejected(_)) => return Ok(()),
-                        removed => removed.map_err(away)?,
-                    }
+            if is_on_server {
+                match self.remove_on_server(named, &key).await {
+                    // Another process has taken over the task.
+                    Err(RegistryError::Rejected(_)) => return Ok(()),
+                    removed => removed.map_err(unavailable)?,
                 }
-                Some(named) => drop(objects::remove_key_everywhere(named, &key).await?),
-                None => {}
+            } else {
+                objects::remove_key_everywhere(named, &key).await?;
             }
         }
         for number in 0..=self.services.config.import.plugins.len() {

@@ -7,16 +7,15 @@ use std::sync::{
 
 use futures_util::{StreamExt, stream};
 use glimpse_auth::signatures::Signature;
-use glimpse_data::stores::named::NamedStore;
+use glimpse_data::stores::{named::NamedStore, objects};
 use glimpse_registry::{
     Error as RegistryError,
-    image::Image,
+    image::{Image, ImageId},
     outcome::Rejection,
-    task::{STAGING, Source, Staged, Step, Task},
+    task::{Source, Staged, Step, Task},
 };
-use glimpse_store::StoreError;
 
-use super::{INITIAL_RETRY_DELAY, ImportJob, JobFailure, fill::DataOrigin};
+use super::{ImportJob, JobFailure, failed, fill::DataOrigin};
 
 impl ImportJob {
     /// Resumes the task from its last recorded step and runs it to completion.
@@ -25,33 +24,26 @@ impl ImportJob {
             return Err(Rejection::TaskCancelled.into());
         }
         if let Source::Location { location, hash } = &task.made.plan.source {
-            return tokio::select! {
-                done = self.import_location(&task, location, hash.as_ref()) => done,
-                () = self.lost.cancelled() => Err(JobFailure::Interrupted),
-            };
+            let import = self.import_location(&task, location, hash.as_ref());
+            return self.unless_cancelled(import).await?;
         }
         // An earlier process was already rolling this task back.
         if task.made.plan.must_succeed
             && let Some(store) = task.run.failed.first()
         {
-            return Err(JobFailure::Failed(format!("Store {store} took no data.")));
+            return Err(failed(format!("Store {store} took no data.")));
         }
-        let done = task.remaining().next().is_none();
-        let task = match done {
-            true => task,
-            false => match self.direct_download_target(&task)? {
-                Some((store, uri)) => self.download_into(store, &task, uri).await?,
-                None => {
-                    let (task, origin) = self.origin(task).await?;
-                    self.distribute(task, &origin).await?
-                }
-            },
+        let task = if task.remaining().next().is_none() {
+            task
+        } else if let Some((store, uri)) = self.direct_download_target(&task)? {
+            self.download_into(store, &task, uri).await?
+        } else {
+            let (task, origin) = self.origin(task).await?;
+            self.distribute(task, &origin).await?
         };
         if task.run.done.is_empty() {
-            return Err(JobFailure::Failed(format!(
-                "No store took the data: {}",
-                task.run.failed.join(", ")
-            )));
+            let stores = task.run.failed.join(", ");
+            return Err(failed(format!("No store took the data: {stores}")));
         }
         self.unstage().await;
         let message = format!("{} to {}", self.progress(), task.run.done.join(", "));
@@ -70,7 +62,7 @@ impl ImportJob {
     /// Returns the store with this name, or fails if it is not configured on this node.
     pub(super) fn store(&self, name: &str) -> Result<&NamedStore, JobFailure> {
         let store = self.services.stores.get(name);
-        store.ok_or_else(|| JobFailure::Failed(format!("store {name:?} is not configured here")))
+        store.ok_or_else(|| failed(format!("store {name:?} is not configured here")))
     }
 
     /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
@@ -96,14 +88,13 @@ impl ImportJob {
     async fn origin(&self, task: Task) -> Result<(Task, DataOrigin), JobFailure> {
         let image = self.image()?;
         let staged = image.import.as_ref().and_then(|i| i.staged.clone());
-        let here = |staged: &Staged| staged.node == self.services.registry.node();
-        match (task.made.plan.origin(), staged) {
-            (Source::Store, _) => Ok((task, DataOrigin::Image(self.ensure_manifest(image).await?))),
-            (_, Some(staged)) if here(&staged) => self.prepare_staged(task, staged).await,
-            (Source::Web { uri }, None) => {
-                let (task, staged) = self.download(&task, uri).await?;
-                self.prepare_staged(task, staged).await
+        let (node, source) = (self.services.registry.node(), task.made.plan.origin());
+        let (task, staged) = match (source, staged) {
+            (Source::Store, _) => {
+                return Ok((task, DataOrigin::Image(self.ensure_manifest(image).await?)));
             }
+            (_, Some(staged)) if staged.node == node => (task, staged),
+            (Source::Web { uri }, None) => self.download(&task, uri).await?,
             (
                 Source::Region {
                     region,
@@ -112,21 +103,13 @@ impl ImportJob {
                 },
                 None,
             ) => {
-                let fetched = self.download_from_region(&task, region, image, interface);
-                let (task, staged) = fetched.await?;
-                self.prepare_staged(task, staged).await
+                self.download_from_region(&task, region, image, interface)
+                    .await?
             }
-            (
-                Source::Staged
-                | Source::Web { .. }
-                | Source::Region { .. }
-                | Source::Signed { .. }
-                | Source::Location { .. },
-                _,
-            ) => Err(JobFailure::Failed(
-                "The staged data of the image is not on this node.".to_owned(),
-            )),
-        }
+            _ => return Err(failed("The staged data of the image is not on this node.")),
+        };
+        let (task, staged) = self.run_plugins(task, staged).await?;
+        Ok((task, DataOrigin::Staged(self.image()?, staged)))
     }
 
     /// Makes sure that the image's data has been read and inspected once, and returns the updated image. Data at an
@@ -135,30 +118,16 @@ impl ImportJob {
         if image.manifest.is_some() {
             return Ok(image);
         }
-        tokio::select! {
-            read = self.services.data.manifests.of(&image, &self.services) => {
-                read.map_err(|error| JobFailure::Failed(error.to_string()))?;
-            }
-            () = self.lost.cancelled() => return Err(JobFailure::Interrupted),
-        }
+        let read = self.services.data.manifests.of(&image, &self.services);
+        self.unless_cancelled(read).await?.map_err(failed)?;
         self.image()
-    }
-
-    /// Runs the plugins on the staged data and returns the result as the origin.
-    async fn prepare_staged(
-        &self,
-        task: Task,
-        staged: Staged,
-    ) -> Result<(Task, DataOrigin), JobFailure> {
-        let (task, staged) = self.run_plugins(task, staged).await?;
-        Ok((task, DataOrigin::Staged(self.image()?, staged)))
     }
 
     /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
     async fn distribute(&self, mut task: Task, origin: &DataOrigin) -> Result<Task, JobFailure> {
         // Exclude the bytes of the earlier fetch from the progress report.
         self.transferred.job_bytes.store(0, Ordering::Relaxed);
-        let at_once = match origin {
+        let concurrency = match origin {
             DataOrigin::Image(_) => 1,
             DataOrigin::Staged(..) => self.services.config.import.max_parallel_stores,
         };
@@ -172,12 +141,12 @@ impl ImportJob {
                 let hashed = hashed.load(Ordering::Relaxed);
                 // Staged data that another store has accepted is already verified. A copy is always verified, because
                 // the image may have been signed after its upload.
-                let anew = !hashed || matches!(origin, DataOrigin::Image(_));
-                let signature = signature.filter(|_| anew);
+                let must_verify = !hashed || matches!(origin, DataOrigin::Image(_));
+                let signature = signature.filter(|_| must_verify);
                 let filled = self.write_to_store(&store, origin, hashed, signature).await;
                 (store, filled)
             })
-            .buffer_unordered(at_once);
+            .buffer_unordered(concurrency);
         while let Some((store, filled)) = filled.next().await {
             task = match filled {
                 Ok(data) => {
@@ -189,12 +158,12 @@ impl ImportJob {
                 Err(failure @ (JobFailure::Failed(_) | JobFailure::Rejected(_))) => {
                     let message = failure.to_string();
                     tracing::warn!(task.id = %self.id, image.id = %self.image, store, message, "a store took no data");
-                    let failed = store.clone();
-                    let task = self
-                        .record_step(Step::StoreFailed { store: failed })
-                        .await?;
+                    let step = Step::StoreFailed {
+                        store: store.clone(),
+                    };
+                    let task = self.record_step(step).await?;
                     if task.made.plan.must_succeed || matches!(failure, JobFailure::Rejected(_)) {
-                        return Err(JobFailure::Failed(format!("Store {store}: {message}")));
+                        return Err(failed(format!("Store {store}: {message}")));
                     }
                     task
                 }
@@ -207,42 +176,22 @@ impl ImportJob {
     /// Removes the staged data, before the image can be staged again. If that fails, the staging sweeper removes it
     /// later.
     async fn unstage(&self) {
-        let Ok(image) = self.image() else { return };
-        let Some(Staged { location, .. }) = image.import.as_ref().and_then(|i| i.staged.clone())
-        else {
-            return;
-        };
-        let Some(named) = self.services.place(STAGING) else {
-            return;
-        };
-        match named.store.delete(&location.url).await {
-            Ok(()) | Err(StoreError::NotFound) => {}
-            Err(error) => {
-                tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
-            }
+        let store = self.services.staging.named.store.as_ref();
+        if let Ok(image) = self.image()
+            && let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref())
+            && let Err(error) = objects::remove(store, &staged.location.url).await
+        {
+            tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
         }
     }
 
     /// Commits the import by marking the task as successful. Retries while the registry is unavailable.
     pub(super) async fn finish(&self, message: &str) -> Result<(), JobFailure> {
-        let mut pause = INITIAL_RETRY_DELAY;
-        loop {
-            let ended = self
-                .services
-                .registry
-                .end_task(self.id, true, message.to_owned());
-            match ended.await {
-                Ok(_) => break,
-                Err(RegistryError::Rejected(rejection)) => {
-                    // An earlier attempt may have been applied even though its response was lost.
-                    return match rejection == Rejection::TaskLost {
-                        true => Ok(()),
-                        false => Err(rejection.into()),
-                    };
-                }
-                Err(RegistryError::Fault(_)) => return Err(JobFailure::OwnershipLost),
-                Err(RegistryError::Unavailable(_)) => self.back_off(&mut pause).await?,
-            }
+        match self.end_task(true, message).await {
+            Ok(_) => {}
+            // An earlier attempt may have been applied even though its response was lost.
+            Err(RegistryError::Rejected(Rejection::TaskLost)) => return Ok(()),
+            Err(error) => return Err(error.into()),
         }
         tracing::info!(task.id = %self.id, image.id = %self.image, "a task is done");
         Ok(())
@@ -252,12 +201,11 @@ impl ImportJob {
 /// Returns the signature that the data must match, if the image is signed.
 pub(super) fn signature(task: &Task) -> Result<Option<Arc<Signature>>, JobFailure> {
     let signature = task.made.plan.signed().map(Signature::new).transpose();
-    let signature = signature.map_err(|error| JobFailure::Failed(error.to_string()))?;
-    Ok(signature.map(Arc::new))
+    Ok(signature.map_err(failed)?.map(Arc::new))
 }
 
 /// Returns the key of a staged file: the image ID, followed by the number of plugins applied, if any.
-pub(super) fn staged_key(image: glimpse_registry::image::ImageId, plugins: usize) -> String {
+pub(super) fn staged_key(image: ImageId, plugins: usize) -> String {
     match plugins {
         0 => image.to_string(),
         number => format!("{image}-{number}"),

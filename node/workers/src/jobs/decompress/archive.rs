@@ -115,10 +115,8 @@ fn pax_sparse_size<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Option<
         let extension = extension?;
         is_sparse |= extension.key_bytes().starts_with(b"GNU.sparse.");
         if extension.key_bytes() == b"GNU.sparse.realsize" {
-            size = extension
-                .value()
-                .ok()
-                .and_then(|text| text.parse::<u64>().ok());
+            let text = extension.value().ok();
+            size = text.and_then(|text| text.parse::<u64>().ok());
         }
     }
     if is_sparse && size.is_none() {
@@ -173,18 +171,12 @@ impl<R: BufRead> SparseReader<R> {
 impl<R: BufRead> Read for SparseReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let position = self.position;
-        while self
-            .extents
-            .front()
-            .is_some_and(|extent| extent.end <= position)
-        {
+        let is_consumed = |extent: &Range<u64>| extent.end <= position;
+        while self.extents.front().is_some_and(is_consumed) {
             self.extents.pop_front();
         }
-        let next = self
-            .extents
-            .front()
-            .cloned()
-            .unwrap_or(self.size..self.size);
+        let next = self.extents.front().cloned();
+        let next = next.unwrap_or(self.size..self.size);
         let count = if position < next.start {
             io::repeat(0).take(next.start - position).read(into)?
         } else {

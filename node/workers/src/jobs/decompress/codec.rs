@@ -89,10 +89,7 @@ impl Codec {
             Self::Bzip2 => b"BZh",
             Self::Zlib => return false,
         };
-        let agrees = next
-            .iter()
-            .zip(magic)
-            .all(|(found, expected)| found == expected);
+        let agrees = next.starts_with(magic) || magic.starts_with(next);
         (agrees && !next.is_empty()) || Self::from_magic(next) == Some(self)
     }
 }
@@ -192,11 +189,8 @@ impl<R: Read> Decoder<R> {
 
     fn next_member(&self, mut input: Input<R>) -> io::Result<Option<Member<R>>> {
         loop {
-            let zeros = input
-                .fill_buf()?
-                .iter()
-                .take_while(|byte| **byte == 0)
-                .count();
+            let buffered = input.fill_buf()?;
+            let zeros = buffered.iter().take_while(|byte| **byte == 0).count();
             if zeros == 0 {
                 break;
             }

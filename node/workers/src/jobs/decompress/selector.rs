@@ -96,10 +96,9 @@ impl<'a> DiskSelector<'a> {
         }
         at_most_one(&self.candidates)?;
         if self.candidates.is_empty() && self.files.len() != 1 {
-            return Err(user_error(format!(
-                "The archive holds no disk. Its files: {}.",
-                list(&self.files)
-            )));
+            let files = list(&self.files);
+            let message = format!("The archive holds no disk. Its files: {files}.");
+            return Err(user_error(message));
         }
         (self.handle)(&mut self.kept.as_slice())
     }
