@@ -12,7 +12,6 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_cache::Reach;
-use glimpse_config::CacheConfig;
 use glimpse_data::services::Services;
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
@@ -47,17 +46,14 @@ pub struct CacheAuditor {
 impl CacheAuditor {
     /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
     pub fn from_services(services: Arc<Services>) -> Option<Self> {
-        let CacheConfig {
-            audit_interval,
-            audit_rate,
-            cold_audit_interval,
-            ..
-        } = services.config.cache;
+        let config = &services.config.cache;
+        let (audit_interval, audit_rate) = (config.audit_interval, config.audit_rate);
         // With an interval of zero, every read verifies its chunk anyway.
         let wanted = !audit_interval.is_zero() && audit_rate > 0;
         let walks_in = |time: Duration| time.div_duration_f64(audit_interval);
+        let rounds = walks_in(config.cold_audit_interval);
         wanted.then(|| Self {
-            rounds: walks_in(cold_audit_interval).ceil() as u64,
+            rounds: rounds.ceil() as u64,
             first_round: (walks_in(Duration::from_micros(services.registry.clock().0))
                 / PLANNED_FRACTION) as u64,
             services,
@@ -74,14 +70,14 @@ impl CacheAuditor {
         let cache = Arc::clone(&self.services.cache);
         let first = self.walk.next;
         let (round, rounds) = (self.first_round + self.passes, self.rounds);
-        let reach = move |place: u32| match (round + u64::from(place)).checked_rem(rounds) {
+        let reach = move |slot: u32| match (round + u64::from(slot)).checked_rem(rounds) {
             Some(0) => Reach::Disk,
             Some(_) | None => Reach::Memory,
         };
-        let most = self.rate as f64 * MIN_BATCH_INTERVAL.as_secs_f64();
+        let max_bytes = self.rate as f64 * MIN_BATCH_INTERVAL.as_secs_f64();
         let audited = cpu_throttle::spawn_charged(move || {
             let (mut done, mut bytes) = (0, 0);
-            while done < due.min(MAX_SLOTS_PER_BATCH) && (bytes as f64) < most {
+            while done < due.min(MAX_SLOTS_PER_BATCH) && (bytes as f64) < max_bytes {
                 bytes += u64::from(cache.audit(first + done, reach(first + done)));
                 done += 1;
             }
@@ -114,9 +110,8 @@ impl Worker for CacheAuditor {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let now = Instant::now();
         let (cache, begun) = (&self.services.cache, self.walk.started_at);
-        let due = self
-            .walk
-            .due_slots(now, cache.places(), || cache.is_waited_for());
+        let has_readers = || cache.is_waited_for();
+        let due = self.walk.due_slots(now, cache.places(), has_readers);
         if self.walk.started_at != begun {
             self.passes += 1;
             self.last_pass = Some(self.services.registry.clock());
@@ -188,17 +183,17 @@ impl WalkSchedule {
     }
 
     /// Returns how many slots are due for an audit. Returns 0 while clients have priority and there is time to spare.
-    fn due_slots(&mut self, now: Instant, places: u32, others_first: impl Fn() -> bool) -> u32 {
+    fn due_slots(&mut self, now: Instant, slots: u32, has_readers: impl Fn() -> bool) -> u32 {
         let planned = self.interval.mul_f64(PLANNED_FRACTION);
         let end = self.started_at + planned;
-        if now >= end && self.next >= places {
+        if now >= end && self.next >= slots {
             *self = Self {
                 last_duration: now - self.started_at,
                 ..Self::new(self.interval, now)
             };
             return 0;
         }
-        let left = places.saturating_sub(self.next);
+        let left = slots.saturating_sub(self.next);
         let due = match now < end {
             // Spread the remaining slots over the remaining time.
             true => {
@@ -212,7 +207,7 @@ impl WalkSchedule {
             return 0;
         }
         let late = now.saturating_duration_since(end) + self.last_duration.saturating_sub(planned);
-        if self.waited + late + MIN_BATCH_INTERVAL < self.interval / 4 && others_first() {
+        if self.waited + late + MIN_BATCH_INTERVAL < self.interval / 4 && has_readers() {
             self.waited += MIN_BATCH_INTERVAL;
             return 0;
         }

@@ -21,64 +21,47 @@ use crate::{
 pub struct Cleaner {
     services: Arc<Services>,
     schedule: PassSchedule,
-    found: u64,
-    dropped: u64,
-    /// The images that the last pass would have evicted, if it was a dry run.
-    would_evict: Vec<Finding>,
+    /// The counters and, if the last pass was a dry run, the images that it would have evicted.
+    totals: Report,
 }
 
 impl Cleaner {
     /// Creates a cleaner that waits for its first scheduled time.
     pub fn from_services(services: Arc<Services>) -> Self {
+        let schedule = &services.config.workers.cleaner.schedule;
         Self {
-            schedule: PassSchedule::new(
-                &services.config.workers.cleaner.schedule,
-                services.registry.clock(),
-            ),
+            schedule: PassSchedule::new(schedule, services.registry.clock()),
             services,
-            found: 0,
-            dropped: 0,
-            would_evict: Vec::new(),
+            totals: Report::default(),
         }
     }
 }
 
-/// Returns true if a cached image is neither pinned nor queued and has been unused for `most`. Timestamps are in
-/// microseconds.
-fn is_unread(account: &AccessStats, is_wanted: bool, now: u64, most: Duration) -> bool {
-    let since = account.accessed.max(account.modified);
-    !is_wanted && !most.is_zero() && Duration::from_micros(now.saturating_sub(since)) >= most
+/// Returns true if a cached image is neither pinned nor queued and has been unused for `max_unread`. Timestamps are
+/// in microseconds.
+fn is_unread(stats: &AccessStats, is_wanted: bool, now: u64, max_unread: Duration) -> bool {
+    let unread = Duration::from_micros(now.saturating_sub(stats.accessed.max(stats.modified)));
+    !is_wanted && !max_unread.is_zero() && unread >= max_unread
 }
 
 /// Returns the images to evict from the cache, each with the reason.
-async fn select_evictions(
-    services: &Arc<Services>,
-) -> Result<BTreeMap<ImageId, String>, StepError> {
-    let (cached, most) = (
-        &services.data.cached,
-        services.config.workers.cleaner.max_unread,
-    );
-    let (now, wanted) = (
-        services.registry.clock(),
-        [cached.pins(), cached.queue()].concat(),
-    );
-    let mut leaving = BTreeMap::new();
-    for (id, account) in cached.accounts() {
-        if is_unread(&account, wanted.contains(&id), now.0, most) {
-            leaving.insert(id, format!("was not read for {}", format_duration(most)));
+async fn select_evictions(services: &Services) -> Result<BTreeMap<ImageId, String>, StepError> {
+    let cached = &services.data.cached;
+    let max_unread = services.config.workers.cleaner.max_unread;
+    let now = services.registry.clock();
+    let wanted = [cached.pins(), cached.queue()].concat();
+    let mut evictions = BTreeMap::new();
+    for (id, stats) in cached.accounts() {
+        if is_unread(&stats, wanted.contains(&id), now.0, max_unread) {
+            let reason = format!("was not read for {}", format_duration(max_unread));
+            evictions.insert(id, reason);
         }
     }
     let known = cached.known();
     let view = services.registry.read().await?;
     let gone = run_blocking(move || cached::unreadable_images(&view, known)).await?;
-    leaving.extend(gone.into_iter().map(|id| (id, "is gone".to_owned())));
-    Ok(leaving)
-}
-
-fn findings(leaving: BTreeMap<ImageId, String>) -> Vec<Finding> {
-    let finding =
-        |(id, why)| Finding::new(format!("image {id}"), why, "it is dropped from the cache");
-    leaving.into_iter().map(finding).collect()
+    evictions.extend(gone.into_iter().map(|id| (id, "is gone".to_owned())));
+    Ok(evictions)
 }
 
 impl Worker for Cleaner {
@@ -86,28 +69,21 @@ impl Worker for Cleaner {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let services = Arc::clone(&self.services);
+        let services = &self.services;
         if !self.schedule.is_due(services.registry.clock()) {
             return Ok(Progress::Idle);
         }
-        let leaving = select_evictions(&services).await?;
-        let count = leaving.len() as u64;
-        self.would_evict.clear();
+        let evictions = select_evictions(services).await?;
+        let count = evictions.len() as u64;
+        self.totals.findings.clear();
         if notes::settings(&services.registry, Self::NAME).dry_run {
-            self.would_evict = findings(leaving);
+            let finding = |(id, why)| Finding::for_image(id, why, "it is dropped from the cache");
+            self.totals.findings = evictions.into_iter().map(finding).collect();
         } else if count > 0 {
-            let turn = Arc::clone(&services.data.cached.survey_limiter)
-                .acquire_owned()
-                .await;
-            let images = Vec::from_iter(leaving.into_keys());
-            run_blocking(move || {
-                let _one = turn;
-                cached::evict_images(&services, &images)
-            })
-            .await?;
-            self.dropped += count;
+            evict(services, evictions.into_keys().collect()).await?;
+            self.totals.healed += count;
         }
-        self.found += count;
+        self.totals.found += count;
         self.schedule.record_pass(self.services.registry.clock());
         Ok(Progress::Idle)
     }
@@ -121,13 +97,20 @@ impl Worker for Cleaner {
     }
 
     fn report(&self) -> Report {
-        Report {
-            found: self.found,
-            healed: self.dropped,
-            findings: self.would_evict.clone(),
-            ..self.schedule.report()
-        }
+        self.schedule.report(self.totals.clone())
     }
+}
+
+/// Evicts the images from the cache, once no other survey of the cache is running.
+pub(crate) async fn evict(services: &Arc<Services>, images: Vec<ImageId>) -> Result<(), StepError> {
+    let services = Arc::clone(services);
+    let limiter = Arc::clone(&services.data.cached.survey_limiter);
+    let permit = limiter.acquire_owned().await;
+    run_blocking(move || {
+        let _permit = permit;
+        cached::evict_images(&services, &images)
+    })
+    .await
 }
 
 /// Runs `work` on a blocking thread. Reading hundreds of records or manifests must not hold up the threads that serve

@@ -12,7 +12,7 @@ use glimpse_registry::{
 use glimpse_store::Listed;
 use tokio::{
     task::JoinSet,
-    time::{Duration, Instant},
+    time::{Duration, Instant, timeout},
 };
 
 use crate::{Progress, Report, StepError, Worker, jobs::ImportJob};
@@ -62,17 +62,16 @@ impl Importer {
         if open.is_empty() {
             return Ok(());
         }
-        let view = self.services.registry.read_local();
+        let (view, config) = (self.services.registry.read_local(), &self.services.config);
         for task in open {
-            let config = &self.services.config;
-            let most = match task.made.kind {
+            let limit = match task.made.kind {
                 TaskKind::LocationImport => config.locations.concurrency,
                 TaskKind::ApiImageImport | TaskKind::Import => config.import.concurrent_jobs,
             };
             // Leave a slot for other projects, so that one project's slow sources cannot block them.
             let jobs = &self.services.data.jobs;
             let of_project = jobs.running_of(task.made.kind, task.made.owner.as_deref());
-            if jobs.running(task.made.kind) >= most || most > 1 && of_project + 1 >= most {
+            if jobs.running(task.made.kind) >= limit || limit > 1 && of_project + 1 >= limit {
                 continue;
             }
             let node = self.services.registry.node();
@@ -100,16 +99,12 @@ impl Importer {
     /// Quarantines the staged files that the next sweep removes, unless their image has data or was deleted. A file that
     /// cannot be quarantined is not removed.
     async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
+        let (services, staging) = (&self.services, &self.services.staging.named);
         for suspect in std::mem::take(&mut self.suspects) {
             if let Ok(id) = suspect.key.parse()
-                && (self.services.registry.image_local(id)?)
+                && (services.registry.image_local(id)?)
                     .is_none_or(|image| image.locations.is_empty())
-                && !matches!(
-                    self.services
-                        .quarantine(&self.services.staging.named, id)
-                        .await,
-                    Ok(true)
-                )
+                && !matches!(services.quarantine(staging, id).await, Ok(true))
             {
                 continue;
             }
@@ -140,10 +135,8 @@ impl Importer {
                 "removed staged files that nobody needs"
             );
         }
-        let (now, mut interval) = (
-            registry.clock(),
-            self.services.config.workers.reaper.sweep_interval,
-        );
+        let now = registry.clock();
+        let mut interval = self.services.config.workers.reaper.sweep_interval;
         if !self.suspects.is_empty() {
             // Recheck soon: the files take space that uploads need, and no other node is involved.
             interval = interval.min(POLL_INTERVAL);
@@ -189,10 +182,7 @@ impl Worker for Importer {
     }
 
     async fn wait(&mut self) {
-        tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = self.woken() => {}
-        }
+        drop(timeout(POLL_INTERVAL, self.woken()).await);
     }
 
     async fn woken(&mut self) {

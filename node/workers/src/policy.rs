@@ -51,9 +51,8 @@ impl Worker for PolicyReader {
             // The task can fail if the runtime is shutting down.
             Err(_) => {}
         }
-        metrics
-            .policy_stale
-            .set(self.services.policy.is_stale().into());
+        let is_stale = self.services.policy.is_stale();
+        metrics.policy_stale.set(is_stale.into());
         Ok(Progress::Idle)
     }
 

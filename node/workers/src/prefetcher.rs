@@ -32,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
+    cleaner::run_blocking,
     framework::{notes, pass_schedule::PassSchedule},
 };
 
@@ -59,8 +60,9 @@ pub struct Prefetcher {
     schedule: PassSchedule,
     /// The images in the queue, and when each was first seen there.
     waiting: HashMap<ImageId, Timestamp>,
-    /// The total number of images seen in the queue. The next field counts those that were fetched.
+    /// The total number of images seen in the queue.
     queued: u64,
+    /// The total number of images fetched.
     fetched: u64,
     /// During a dry run, the images that the pinned sets would have pinned.
     would_pin: Option<Vec<ImageId>>,
@@ -87,14 +89,12 @@ impl Prefetcher {
             // only if some image is pinned. Clear them here.
             services.cache.pin([]);
         }
-        let mut timetable = PassSchedule::new(
-            &services.config.workers.prefetcher.schedule,
-            services.registry.clock(),
-        );
-        timetable.run_now();
+        let config = &services.config.workers.prefetcher;
+        let mut schedule = PassSchedule::new(&config.schedule, services.registry.clock());
+        schedule.run_now();
         Self {
             services,
-            schedule: timetable,
+            schedule,
             waiting: HashMap::new(),
             queued: 0,
             fetched: 0,
@@ -112,20 +112,17 @@ impl Prefetcher {
             self.attempts.clear();
             return Ok(Progress::Idle);
         };
-        let advanced = self.advance(id).await?;
+        // Read the record on every step, because the image may have been deleted or its data moved.
+        let image = self.services.registry.read().await?.image(id)?;
+        let advanced = self.advance(image).await;
         let bytes = self.job.as_ref().map_or(0, |job| job.read);
         match advanced {
             Ok(false) => {}
             Ok(true) => {
-                if let Some(PrefetchJob {
-                    manifest: known,
-                    local_url: near,
-                    ..
-                }) = self.job.take()
-                {
+                if let Some(job) = self.job.take() {
                     let now = self.services.registry.clock();
                     let cached = &self.services.data.cached;
-                    cached.note_fetched(id, known.name, near, now);
+                    cached.note_fetched(id, job.manifest.name, job.local_url, now);
                 }
                 self.fetched += 1;
                 self.services.metrics.cache_prefetched_images.inc();
@@ -142,26 +139,23 @@ impl Prefetcher {
 
     /// Returns findings for the work that a dry run is skipping.
     fn would_fetch(&self) -> Vec<Finding> {
-        let Some(spared) = &self.would_pin else {
+        let Some(unpinned) = &self.would_pin else {
             return Vec::new();
         };
         let queued = self.services.data.cached.queue().into_iter();
-        let queued = queued.map(|id| (id, "waits in the queue", "the prefetcher fetches it"));
-        let of_sets = spared.iter().map(|id| {
+        let queued = queued
+            .map(|id| Finding::for_image(id, "waits in the queue", "the prefetcher fetches it"));
+        let of_sets = unpinned.iter().map(|id| {
             let remedy = "the prefetcher pins and fetches it, if it fits";
-            (*id, "is in a pinned set, and not pinned", remedy)
+            Finding::for_image(*id, "is in a pinned set, and not pinned", remedy)
         });
-        let all = queued.chain(of_sets).take(Report::MOST_FINDINGS);
-        all.map(|(id, wrong, remedy)| Finding::new(format!("image {id}"), wrong, remedy))
-            .collect()
+        queued.chain(of_sets).take(Report::MOST_FINDINGS).collect()
     }
 
     /// Updates the backlog with the images that have entered or left the queue.
     fn update_backlog(&mut self) {
-        let (before, now) = (
-            std::mem::take(&mut self.waiting),
-            self.services.registry.clock(),
-        );
+        let before = std::mem::take(&mut self.waiting);
+        let now = self.services.registry.clock();
         for id in self.services.data.cached.queue() {
             let since = before.get(&id).copied();
             self.queued += u64::from(since.is_none());
@@ -169,52 +163,41 @@ impl Prefetcher {
         }
     }
 
-    /// Fetches the next chunks of an image. Returns true once the image is complete. The inner error concerns only this
-    /// image.
-    async fn advance(&mut self, id: ImageId) -> Result<Result<bool, PrefetchError>, StepError> {
-        // Read the record on every step, because the image may have been deleted or its data moved.
-        let view = self.services.registry.read().await?;
-        let image = view.image(id)?;
+    /// Fetches the next chunks of an image. Returns true once the image is complete.
+    async fn advance(&mut self, image: Option<Arc<Image>>) -> Result<bool, PrefetchError> {
         let Some(image) = image.filter(|image| image.status == Status::Active) else {
-            return Ok(Err(PrefetchError::Permanent(
-                "the image is not active any more".into(),
-            )));
+            let cause = "the image is not active any more";
+            return Err(PrefetchError::Permanent(cause.to_owned()));
         };
         let mut job = match self.job.take() {
             Some(job) if job.image.version == image.version => job,
-            _ => match self.begin(image).await {
-                Ok(job) => job,
-                Err(failed) => return Ok(Err(failed)),
-            },
+            _ => self.begin(image).await?,
         };
         let mut done = job.step(&self.services).await;
         // The file on this node's disk is missing or damaged, so fetch from the other locations.
         if done.is_err()
-            && let Some(near) = &job.local_url
+            && let Some(local) = &job.local_url
             && job.image.locations.len() > 1
         {
             let mut others = Image::clone(&job.image);
-            others.locations.retain(|location| location.url != *near);
-            job = match self.begin(Arc::new(others)).await {
-                Ok(job) => job,
-                Err(failed) => return Ok(Err(failed)),
-            };
+            others.locations.retain(|location| location.url != *local);
+            job = self.begin(Arc::new(others)).await?;
             done = Ok(false);
         }
         self.job = Some(job);
-        Ok(done)
+        done
     }
 
     async fn begin(&self, image: Arc<Image>) -> Result<PrefetchJob, PrefetchError> {
         let services = &self.services;
         let known = services.data.manifests.of(&image, services).await;
-        let known = known.map_err(|error| PrefetchError::Transient(error.to_string()))?;
+        let known = known.map_err(transient)?;
         let reader = Reader {
             class: ReadPriority::Prefetch,
             ..Reader::default()
         };
         let locations = Locations::of(&image, &services.stores, &[]).wanted_by(reader);
-        let near = locations.near().map(|place| place.url.clone());
+        let local_url = locations.near().map(|place| place.url.clone());
         let stats = services.cache.stats();
         let (slots, key) = match locations.keep() {
             Keep::Memory => (stats.memory_slots, "cache.memory"),
@@ -222,15 +205,13 @@ impl Prefetcher {
         };
         if services.data.cached.pins().contains(&image.id) {
             // Apply the pins again, because the image's manifest may only just have become available.
-            self.pin()
-                .await
-                .map_err(|error| PrefetchError::Transient(error.to_string()))?;
+            self.pin().await.map_err(transient)?;
         }
-        if near.is_none() && known.manifest.names().len() as u64 > slots {
+        if local_url.is_none() && known.manifest.names().len() as u64 > slots {
             let cause = format!("the image is larger than the cache ({key})");
             return Err(PrefetchError::Permanent(cause));
         }
-        let locations = match near {
+        let locations = match local_url {
             Some(_) => locations.first(),
             None => locations,
         };
@@ -238,7 +219,7 @@ impl Prefetcher {
             image,
             manifest: known,
             locations: Arc::new(locations),
-            local_url: near,
+            local_url,
             next: 0,
             read: 0,
         })
@@ -282,16 +263,12 @@ impl Prefetcher {
             return Ok(());
         }
         let view = services.registry.read().await?;
-        let pinned = move || cached::apply_pins(&services, &view, &known);
-        let pinned = tokio::task::spawn_blocking(pinned).await;
-        let pinned = pinned.map_err(|died| StepError::CachedImages(died.to_string()))?;
-        Ok(pinned?)
+        run_blocking(move || cached::apply_pins(&services, &view, &known)).await
     }
 
     async fn save(&self) -> Result<(), StepError> {
-        cached::save(&self.services)
-            .await
-            .map_err(StepError::CachedImages)
+        let saved = cached::save(&self.services).await;
+        saved.map_err(StepError::CachedImages)
     }
 }
 
@@ -303,17 +280,21 @@ enum PrefetchError {
     Permanent(String),
 }
 
+fn transient(cause: impl ToString) -> PrefetchError {
+    PrefetchError::Transient(cause.to_string())
+}
+
 impl PrefetchJob {
     async fn step(&mut self, services: &Arc<Services>) -> Result<bool, PrefetchError> {
         let manifest = &self.manifest.manifest;
         let end = manifest
             .chunk_count()
             .min(self.next.saturating_add(MAX_SCANNED_PER_STEP));
-        let near = self.local_url.is_some();
+        let is_local = self.local_url.is_some();
         let mut wanted: Vec<(u32, ChunkName)> = Vec::new();
         while self.next < end && wanted.len() < MAX_FETCHES_PER_STEP {
             if let ChunkRef::Data(name) = manifest.chunk(self.next)
-                && (near || services.cache.count_held(&[name]) == 0)
+                && (is_local || services.cache.count_held(&[name]) == 0)
             {
                 wanted.push((self.next, name));
             }
@@ -327,12 +308,11 @@ impl PrefetchJob {
             let source = ChunkSource::from_plane(Arc::clone(services), locations, name, offset);
             let len = manifest.chunk_len(index);
             async move {
-                if near {
+                if is_local {
                     return source.verify(len).await;
                 }
-                let fetched = services
-                    .cache
-                    .chunk(name, len, Arc::new(source), Turn::Ahead);
+                let source = Arc::new(source);
+                let fetched = services.cache.chunk(name, len, source, Turn::Ahead);
                 fetched.await.map(drop).map_err(|error| error.to_string())
             }
         });
@@ -342,10 +322,8 @@ impl PrefetchJob {
         fetched.await.map_err(PrefetchError::Transient)?;
         let ended = self.next == manifest.chunk_count();
         let names = manifest.names();
-        if ended && !near && services.cache.count_held(names) < names.len() {
-            return Err(PrefetchError::Transient(
-                "the cache did not keep all of it".into(),
-            ));
+        if ended && !is_local && services.cache.count_held(names) < names.len() {
+            return Err(transient("the cache did not keep all of it"));
         }
         Ok(ended)
     }
@@ -368,7 +346,7 @@ impl Worker for Prefetcher {
         }
         if self.schedule.is_due(self.services.registry.clock()) {
             match &mut self.would_pin {
-                Some(spared) => *spared = sets::unpinned(&self.services).await?,
+                Some(unpinned) => *unpinned = sets::unpinned(&self.services).await?,
                 None => sets::sync_pinned_sets(&self.services).await?,
             }
             self.schedule.record_pass(self.services.registry.clock());
@@ -415,18 +393,16 @@ impl Worker for Prefetcher {
             format!("image {id}: {} of {chunks} chunks", job.next)
         };
         let failures = self.services.data.cached.failures().into_iter();
-        Report {
+        let findings = failures.map(abandoned_finding).chain(self.would_fetch());
+        self.schedule.report(Report {
             cursor: self.job.as_ref().map(cursor),
             found: self.queued,
             healed: self.fetched,
             backlog: self.waiting.len() as u64,
             backlog_since: self.waiting.values().min().copied(),
-            findings: failures
-                .map(abandoned_finding)
-                .chain(self.would_fetch())
-                .collect(),
-            ..self.schedule.report()
-        }
+            findings: findings.collect(),
+            ..Report::default()
+        })
     }
 }
 
@@ -438,9 +414,7 @@ pub fn diagnose_pins(services: &Services) -> Vec<Finding> {
 }
 
 fn abandoned_finding(failure: cached::PrefetchFailure) -> Finding {
-    Finding::new(
-        format!("image {}", failure.image),
-        format!("was not fetched into the cache: {}", failure.cause),
-        "see to the cause, then queue it again",
-    )
+    let wrong = format!("was not fetched into the cache: {}", failure.cause);
+    let remedy = "see to the cause, then queue it again";
+    Finding::for_image(failure.image, wrong, remedy)
 }

@@ -47,7 +47,10 @@ use glimpse_data::{
     stores::late_deletes,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use self::decide::{Removal, UploadFacts, UploadState};
 use crate::{
@@ -153,8 +156,9 @@ impl Reaper {
     /// therefore sent so that the next step sees the lease as expired.
     async fn clean_up_uploads(&mut self) -> Result<(), StepError> {
         let (dead, overdue) = self.dead_uploads().await?;
+        let registry = &self.services.registry;
         if overdue {
-            self.services.registry.data_reaped(Vec::new()).await?;
+            registry.data_reaped(Vec::new()).await?;
         }
         let mut outcome = Ok(());
         for mut dead in dead {
@@ -163,12 +167,8 @@ impl Reaper {
             }
             // Copying the object into quarantine may take longer than one lease.
             let saving = dead.quarantine(&self.services);
-            match self
-                .collector
-                .lease
-                .run_with_renewal(&self.services.registry, saving)
-                .await
-            {
+            let lease = &mut self.collector.lease;
+            match lease.run_with_renewal(registry, saving).await {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
                     outcome = outcome.and(Err(StepError::store(&dead.store, error)));
@@ -177,13 +177,12 @@ impl Reaper {
                 None => break,
             }
             match clean_up_upload(&self.services, &dead, self.collector.lease.deadline()).await {
-                Ok(resolved) => {
-                    if resolved {
-                        self.collector.step_removals += 1;
-                        self.services.data.counters.uploads_reaped.add(1);
-                        tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
-                    }
+                Ok(true) => {
+                    self.collector.step_removals += 1;
+                    self.services.data.counters.uploads_reaped.add(1);
+                    tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
                 }
+                Ok(false) => {}
                 Err(CleanupError::Registry(error)) => return Err(error.into()),
                 Err(CleanupError::Store(error)) => {
                     outcome = outcome.and(Err(StepError::store(&dead.store, error)));
@@ -212,10 +211,10 @@ impl Reaper {
                 return Ok((dead, overdue));
             };
             after = Some(last.image_id);
-            for row in rows
-                .iter()
-                .filter(|row| self.collector.handles_store(&row.upload.store))
-            {
+            for row in &rows {
+                if !self.collector.handles_store(&row.upload.store) {
+                    continue;
+                }
                 let image = match row.image_exists {
                     true => view.image(row.image_id)?,
                     false => None,
@@ -224,7 +223,7 @@ impl Reaper {
                 let live = self.services.data.is_live(upload.id);
                 let parts = self.services.staging.parts.holds(row.image_id, upload.id);
                 let of_this_node = me == Some(upload.node);
-                let fate = decide::classify_upload(&UploadFacts {
+                let state = decide::classify_upload(&UploadFacts {
                     from_this_node: of_this_node,
                     from_this_process: upload.incarnation == self.services.registry.incarnation(),
                     is_running: live,
@@ -234,7 +233,7 @@ impl Reaper {
                     lease_expired: now > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
                 });
-                match fate {
+                match state {
                     UploadState::Alive => overdue |= !live && clock > upload.lease_until,
                     UploadState::Dead(removal) => {
                         dead.push(DeadUpload::from_row(row, removal == Removal::Object));
@@ -273,10 +272,8 @@ impl Reaper {
     /// Removes the objects that uploads found in the way under their keys.
     async fn remove_leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let mut left = self
-            .services
-            .data
-            .take_leftovers(|store| self.collector.handles_store(store));
+        let data = &self.services.data;
+        let mut left = data.take_leftovers(|store| self.collector.handles_store(store));
         while self.collector.may_remove()
             && let Some((name, id)) = left.pop_first()
         {
@@ -284,13 +281,13 @@ impl Reaper {
             match self.collector.remove_leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
-                    self.services.data.return_leftovers(left);
+                    data.return_leftovers(left);
                     return Err(error);
                 }
                 result => outcome = outcome.and(result.map(drop)),
             }
         }
-        self.services.data.return_leftovers(left);
+        data.return_leftovers(left);
         outcome
     }
 }
@@ -335,10 +332,7 @@ impl Worker for Reaper {
     }
 
     async fn wait(&mut self) {
-        tokio::select! {
-            () = tokio::time::sleep(self.config.interval) => {}
-            () = self.woken() => {}
-        }
+        drop(timeout(self.config.interval, self.woken()).await);
     }
 
     async fn woken(&mut self) {
@@ -358,10 +352,7 @@ impl Worker for Reaper {
     }
 
     fn pace(&self) -> RateLimit {
-        RateLimit {
-            items_per_second: Some(self.config.removals_per_second),
-            ..RateLimit::default()
-        }
+        RateLimit::items(self.config.removals_per_second)
     }
 
     fn report(&self) -> Report {

@@ -63,10 +63,10 @@ pub struct Sharer {
 impl Sharer {
     /// Creates the worker. Returns `None` if no store uses per-project accounts.
     pub fn from_services(services: Arc<Services>) -> Option<Self> {
-        let duty = SingletonLease::from_config(&services.config, Self::NAME);
+        let lease = SingletonLease::from_config(&services.config, Self::NAME);
         services.stores.has_multi_tenant().then(|| Self {
             services,
-            lease: duty,
+            lease,
             desired: BTreeMap::new(),
             as_of: None,
             next_scan: Instant::now(),
@@ -75,10 +75,8 @@ impl Sharer {
 
     /// Recomputes the wanted permissions if the registry has changed.
     async fn refresh_desired(&mut self) -> Result<(), Error> {
-        let (view, services) = (
-            self.services.registry.read().await?,
-            Arc::clone(&self.services),
-        );
+        let view = self.services.registry.read().await?;
+        let services = Arc::clone(&self.services);
         let index = Some(view.applied_index());
         let began = Instant::now();
         if index == self.as_of || began < self.next_scan {
@@ -90,26 +88,21 @@ impl Sharer {
         };
         let now = Some(self.services.registry.clock());
         let wanted = all?.into_iter().map(|(object, readers)| {
-            let (due, failures, behind) = match self.desired.get(&object) {
+            let (due, failures, stale_since) = match self.desired.get(&object) {
                 _ if self.as_of.is_none() => (Some(began), 0, now),
                 Some(before) if before.readers == readers => {
                     (before.due, before.failures, before.stale_since)
                 }
-                before => (
-                    None,
-                    0,
-                    before.and_then(|before| before.stale_since).or(now),
-                ),
+                Some(before) => (None, 0, before.stale_since.or(now)),
+                None => (None, 0, now),
             };
-            (
-                object,
-                DesiredReaders {
-                    readers,
-                    due,
-                    failures,
-                    stale_since: behind,
-                },
-            )
+            let desired = DesiredReaders {
+                readers,
+                due,
+                failures,
+                stale_since,
+            };
+            (object, desired)
         });
         (self.desired, self.as_of) = (wanted.collect(), index);
         self.next_scan = Instant::now() + began.elapsed() * SCAN_DELAY_FACTOR;
@@ -161,8 +154,8 @@ async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut
     let Some(projects) = reachable(services, object) else {
         return;
     };
-    let told = projects.share(&object.url, &wanted.readers).await;
-    if let Err(error) = &told
+    let result = projects.share(&object.url, &wanted.readers).await;
+    if let Err(error) = &result
         && !matches!(error, StoreError::NotFound)
     {
         tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
@@ -170,24 +163,24 @@ async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut
         wanted.stale_since = None;
     }
     wanted.due =
-        Some(Instant::now() + next_delay(&services.config.workers, &told, &mut wanted.failures));
+        Some(Instant::now() + next_delay(&services.config.workers, &result, &mut wanted.failures));
 }
 
 /// Returns the delay until an object's readers are sent again, and updates its failure count.
 fn next_delay(
     config: &WorkersConfig,
-    told: &Result<(), StoreError>,
+    result: &Result<(), StoreError>,
     failures: &mut u32,
 ) -> Duration {
     let before = std::mem::take(failures);
-    let most = match told {
+    let max_delay = match result {
         Ok(()) => return config.reaper.sweep_interval,
         // The object may be gone for good, but a handoff server also reports it as not found, so keep retrying.
         Err(StoreError::NotFound) => config.reaper.sweep_interval,
         Err(_) => config.max_backoff,
     };
     *failures = before.saturating_add(1);
-    backoff(before, config.first_backoff, most)
+    backoff(before, config.first_backoff, max_delay)
 }
 
 fn reachable<'a>(services: &'a Services, object: &SharedObject) -> Option<&'a dyn Projects> {
@@ -215,16 +208,16 @@ impl Worker for Sharer {
         });
         due.sort_by_key(|(_, wanted)| wanted.due);
         for some in due.chunks_mut(MAX_CONCURRENT_REQUESTS) {
-            let telling = join_all(
+            let updates = join_all(
                 some.iter_mut()
                     .map(|(object, wanted)| update_readers(services, object, wanted)),
             );
-            let told = self
+            let result = self
                 .lease
-                .run_with_renewal(&services.registry, telling)
+                .run_with_renewal(&services.registry, updates)
                 .await;
             // End the step, so that recent changes are handled before the remaining updates.
-            if told.is_none() || began.elapsed() > services.config.workers.reaper.interval {
+            if result.is_none() || began.elapsed() > services.config.workers.reaper.interval {
                 return Ok(Progress::Busy);
             }
         }
@@ -237,10 +230,7 @@ impl Worker for Sharer {
     }
 
     fn report(&self) -> Report {
-        let behind = self
-            .desired
-            .values()
-            .filter_map(|wanted| wanted.stale_since);
+        let behind = self.desired.values().filter_map(|one| one.stale_since);
         Report {
             backlog: behind.clone().count() as u64,
             backlog_since: behind.min(),

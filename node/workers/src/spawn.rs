@@ -22,7 +22,6 @@ use crate::{
 pub struct WorkersHandle {
     tasks: JoinSet<()>,
     controls: Vec<Arc<WorkerControl>>,
-    cpu_throttle: Arc<CpuThrottle>,
 }
 
 impl WorkersHandle {
@@ -39,21 +38,33 @@ impl WorkersHandle {
             }
         }
     }
+}
 
-    fn spawn<W: Worker>(
-        &mut self,
-        worker: W,
-        services: &Arc<Services>,
-        shutdown: &CancellationToken,
-    ) {
+/// Starts workers and collects their handles.
+struct Spawner<'a> {
+    services: &'a Arc<Services>,
+    shutdown: &'a CancellationToken,
+    cpu_throttle: Arc<CpuThrottle>,
+    handle: WorkersHandle,
+}
+
+impl Spawner<'_> {
+    /// Starts a plain task, which shutdown cancels at any point.
+    fn spawn_task(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.shutdown.clone().run_until_cancelled_owned(task);
+        let task = async { task.await.unwrap_or_default() };
+        self.handle.tasks.spawn(task);
+    }
+
+    fn spawn<W: Worker>(&mut self, worker: W) {
         let control = Arc::new(WorkerControl::for_worker(&worker));
-        self.controls.push(Arc::clone(&control));
-        let (services, shutdown) = (Arc::clone(services), shutdown.clone());
-        let breaks = match W::CAN_PAUSE {
+        self.handle.controls.push(Arc::clone(&control));
+        let (services, shutdown) = (Arc::clone(self.services), self.shutdown.clone());
+        let throttle = match W::CAN_PAUSE {
             true => Arc::clone(&self.cpu_throttle),
             false => Arc::new(CpuThrottle::disabled()),
         };
-        self.tasks.spawn(async move {
+        self.handle.tasks.spawn(async move {
             let conditions = || Conditions {
                 is_paused: notes::is_paused(&services.registry, W::NAME),
                 is_closed: services.registry.closed().is_some(),
@@ -62,106 +73,83 @@ impl WorkersHandle {
                 load: services.overload.load(),
             };
             let config = &services.config.workers;
-            runner::run(worker, config, &control, conditions, &breaks, &shutdown).await;
+            runner::run(worker, config, &control, conditions, &throttle, &shutdown).await;
         });
     }
 }
 
 /// Runs a worker forever in the simulation, without client load or operator commands.
 #[cfg(test)]
-pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<storage_context::StorageContext>) {
+pub(crate) async fn simulate<W: Worker>(worker: W, storage: Arc<storage_context::StorageContext>) {
     let (control, shutdown) = (WorkerControl::for_worker(&worker), CancellationToken::new());
     let conditions = || Conditions {
-        now: holdings.registry.clock(),
+        now: storage.registry.clock(),
         ..Conditions::default()
     };
-    let span = tracing::info_span!("node", raft_id = holdings.registry.node());
-    let (config, breaks) = (&holdings.config, CpuThrottle::disabled());
-    let running = runner::run(worker, config, &control, conditions, &breaks, &shutdown);
+    let span = tracing::info_span!("node", raft_id = storage.registry.node());
+    let (config, throttle) = (&storage.config, CpuThrottle::disabled());
+    let running = runner::run(worker, config, &control, conditions, &throttle, &shutdown);
     tracing::Instrument::instrument(running, span).await;
 }
 
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
 pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> WorkersHandle {
-    let loaded = Arc::clone(services);
-    let crowding = move || loaded.overload.client_cpu_share();
-    let mut handle = WorkersHandle {
-        tasks: JoinSet::new(),
-        controls: Vec::new(),
-        cpu_throttle: Arc::new(CpuThrottle::new(&services.config.workers, crowding)),
+    let shared = || Arc::clone(services);
+    let loaded = shared();
+    let client_load = move || loaded.overload.client_cpu_share();
+    let mut spawner = Spawner {
+        services,
+        shutdown,
+        cpu_throttle: Arc::new(CpuThrottle::new(&services.config.workers, client_load)),
+        handle: WorkersHandle {
+            tasks: JoinSet::new(),
+            controls: Vec::new(),
+        },
     };
     for reaper in reaper::Reaper::all(services) {
-        handle.spawn(reaper, services, shutdown);
+        spawner.spawn(reaper);
     }
-    let policy = policy::PolicyReader::from_services(Arc::clone(services));
-    handle.spawn(policy, services, shutdown);
-    let prefetcher = prefetcher::Prefetcher::from_services(Arc::clone(services));
-    handle.spawn(prefetcher, services, shutdown);
-    let saving = glimpse_data::cached::save_periodically(Arc::clone(services));
-    let saving = shutdown.clone().run_until_cancelled_owned(saving);
-    handle
-        .tasks
-        .spawn(async { saving.await.unwrap_or_default() });
-    handle.spawn(
-        cleaner::Cleaner::from_services(Arc::clone(services)),
-        services,
-        shutdown,
-    );
-    if let Some(auditor) = cache_auditor::CacheAuditor::from_services(Arc::clone(services)) {
-        handle.spawn(auditor, services, shutdown);
+    spawner.spawn(policy::PolicyReader::from_services(shared()));
+    spawner.spawn(prefetcher::Prefetcher::from_services(shared()));
+    let plane = Arc::clone(&services.plane);
+    spawner.spawn_task(glimpse_data::cached::save_periodically(plane));
+    spawner.spawn(cleaner::Cleaner::from_services(shared()));
+    if let Some(auditor) = cache_auditor::CacheAuditor::from_services(shared()) {
+        spawner.spawn(auditor);
     }
-    let holdings = storage_context::StorageContext::from_services(services);
-    let auditor = store_auditor::StoreAuditor::new(Arc::clone(&holdings));
-    handle.spawn(auditor, services, shutdown);
-    let scanner = store_auditor::StoreScanner::new(Arc::clone(&holdings));
-    handle.spawn(scanner, services, shutdown);
-    let replicator = replicator::Replicator::new(Arc::clone(&holdings));
-    handle.spawn(replicator, services, shutdown);
-    if let Some(presence) = roster::HeartbeatWorker::new(holdings) {
-        handle.spawn(presence, services, shutdown);
+    let storage = storage_context::StorageContext::from_services(services);
+    spawner.spawn(store_auditor::StoreAuditor::new(Arc::clone(&storage)));
+    spawner.spawn(store_auditor::StoreScanner::new(Arc::clone(&storage)));
+    spawner.spawn(replicator::Replicator::new(Arc::clone(&storage)));
+    if let Some(heartbeat) = roster::HeartbeatWorker::new(storage) {
+        spawner.spawn(heartbeat);
     }
-    let importer = importer::Importer::from_services(Arc::clone(services));
-    handle.spawn(importer, services, shutdown);
-    let auditor = registry_auditor::RegistryAuditor::from_services(Arc::clone(services));
-    handle.spawn(auditor, services, shutdown);
-    handle.spawn(
-        updater::Updater::from_services(Arc::clone(services)),
-        services,
-        shutdown,
-    );
-    handle.spawn(
-        purger::Purger::from_services(Arc::clone(services)),
-        services,
-        shutdown,
-    );
-    if let Some(sharer) = sharer::Sharer::from_services(Arc::clone(services)) {
-        handle.spawn(sharer, services, shutdown);
+    spawner.spawn(importer::Importer::from_services(shared()));
+    spawner.spawn(registry_auditor::RegistryAuditor::from_services(shared()));
+    spawner.spawn(updater::Updater::from_services(shared()));
+    spawner.spawn(purger::Purger::from_services(shared()));
+    if let Some(sharer) = sharer::Sharer::from_services(shared()) {
+        spawner.spawn(sharer);
     }
     for replicator in site_replicator::SiteReplicator::all(services) {
-        handle.spawn(replicator, services, shutdown);
+        spawner.spawn(replicator);
     }
     // Store health probes are plain tasks, not workers: a probe may be cancelled at any point, and must not wait for
     // another store's probe.
     let stores = services.stores.by_name.values();
     for named in stores.filter(|named| named.store.capabilities().one_server) {
-        let watching = shutdown
-            .clone()
-            .run_until_cancelled_owned(health::watch(named.clone()));
-        handle
-            .tasks
-            .spawn(async { watching.await.unwrap_or_default() });
+        spawner.spawn_task(health::watch(named.clone()));
     }
-    handle
+    spawner.handle
 }
 
 /// Releases the leases that this process holds for singleton tasks.
 pub async fn release_leases(services: &Services) {
     let known = services.registry.read_local().cluster().unwrap_or_default();
-    let is_own = |duty: &&glimpse_registry::cluster::Duty| {
-        duty.incarnation == services.registry.incarnation()
-    };
-    for duty in known.duties.iter().filter(is_own) {
-        if let Err(error) = services.registry.leave_duty(&duty.name).await {
+    for duty in &known.duties {
+        if duty.incarnation == services.registry.incarnation()
+            && let Err(error) = services.registry.leave_duty(&duty.name).await
+        {
             tracing::debug!(%error, "the duties of this node end with their leases");
         }
     }

@@ -93,62 +93,57 @@ impl CopyVerifier {
     /// Reads and hashes about `slice` more bytes. Returns the result, or `None` if there is more to read.
     pub(crate) async fn advance(
         &mut self,
-        holdings: &StorageContext,
+        storage: &StorageContext,
         slice: u64,
     ) -> Option<VerifyOutcome> {
-        let _turn = holdings.acquire_read_permit(&self.copy).await;
-        let read = self.read(
-            holdings,
-            cpu_throttle::slice_bytes(slice).next_multiple_of(CHUNK_SIZE.into()),
-        );
+        let _permit = storage.acquire_read_permit(&self.copy).await;
+        let slice = cpu_throttle::slice_bytes(slice).next_multiple_of(CHUNK_SIZE.into());
+        let read = self.read(storage, slice);
         read.await.unwrap_or_else(|error| Some(failed(&error)))
     }
 
     fn wrong_size(&self, stat: &Stat) -> Option<VerifyOutcome> {
         let size = self.image.size.filter(|size| *size != stat.size)?;
-        let words = format!("{} bytes instead of {size}", stat.size);
-        Some(VerifyOutcome::Defect(Defect::WrongSize, words))
+        let cause = format!("{} bytes instead of {size}", stat.size);
+        Some(VerifyOutcome::Defect(Defect::WrongSize, cause))
     }
 
     async fn read(
         &mut self,
-        holdings: &StorageContext,
+        storage: &StorageContext,
         slice: u64,
     ) -> Result<Option<VerifyOutcome>, StoreError> {
-        let (stat, mut proof) = match self.reading.take() {
+        let (stat, mut digest) = match self.reading.take() {
             Some(reading) => reading,
             None => {
                 let stat = self.store.stat(&self.copy.url).await?;
                 if let Some(seen) = self.wrong_size(&stat) {
                     return Ok(Some(seen));
                 }
-                let Some(proof) = RunningDigest::for_image(&self.image)? else {
+                let Some(digest) = RunningDigest::for_image(&self.image)? else {
                     return Ok(Some(VerifyOutcome::Healthy));
                 };
-                (stat, proof)
+                (stat, digest)
             }
         };
-        let (url, end) = (
-            &self.copy.url,
-            stat.size.min(self.offset.saturating_add(slice)),
-        );
+        let url = &self.copy.url;
+        let end = stat.size.min(self.offset.saturating_add(slice));
         let pieces = match &stat.parts {
             Some(data) => self.store.get_part(url, self.offset..end, data).await?,
             None => self.store.get(url, self.offset..end).await?,
         };
-        self.offset += proof.update(holdings, pieces).await?;
+        self.offset += digest.update(storage, pieces).await?;
         if self.offset != end {
             // This is a store failure, not a defect of the object, whose size was correct.
-            return Err(StoreError::unavailable(
-                "an answer of another length than was asked for",
-            ));
+            let cause = "an answer of another length than was asked for";
+            return Err(StoreError::unavailable(cause));
         }
         if end < stat.size {
-            self.reading = Some((stat, proof));
+            self.reading = Some((stat, digest));
             return Ok(None);
         }
-        let wrong = proof.find_mismatch(holdings, &self.image).await?;
-        let corrupt = |words| VerifyOutcome::Defect(Defect::Corrupt, words);
+        let wrong = digest.find_mismatch(storage, &self.image).await?;
+        let corrupt = |cause| VerifyOutcome::Defect(Defect::Corrupt, cause);
         Ok(Some(wrong.map_or(VerifyOutcome::Healthy, corrupt)))
     }
 }
@@ -186,28 +181,26 @@ impl RunningDigest {
     /// Hashes the next part of the data, which must start at a chunk boundary. Returns its length in bytes.
     async fn update(
         &mut self,
-        holdings: &StorageContext,
+        storage: &StorageContext,
         pieces: Pieces,
     ) -> Result<u64, StoreError> {
-        let (mut chunks, mut naming, mut taken) = (ChunkReader::new(pieces), VecDeque::new(), 0);
+        let (mut chunks, mut digests, mut taken) = (ChunkReader::new(pieces), VecDeque::new(), 0);
         loop {
             let (chunk, length) = chunks.next_chunk().await?;
             taken += u64::from(length);
             match self {
                 Self::Hash(hashers, _) => {
                     for piece in &chunk {
-                        hashers
-                            .update(piece)
-                            .await
-                            .map_err(StoreError::unavailable)?;
+                        let hashed = hashers.update(piece).await;
+                        hashed.map_err(StoreError::unavailable)?;
                     }
                 }
                 Self::Chunks(manifest) => {
-                    naming.extend(
-                        (length > 0).then(|| (holdings.machine.chunk_digest(chunk), length)),
-                    );
-                    while (length == 0 || naming.len() > MAX_CONCURRENT_HASHES)
-                        && let Some((name, length)) = naming.pop_front()
+                    if length > 0 {
+                        digests.push_back((storage.machine.chunk_digest(chunk), length));
+                    }
+                    while (length == 0 || digests.len() > MAX_CONCURRENT_HASHES)
+                        && let Some((name, length)) = digests.pop_front()
                     {
                         let counted = manifest.append(name.await?, length);
                         counted.ok_or(StoreError::Unsupported("too many chunks"))?;
@@ -223,7 +216,7 @@ impl RunningDigest {
     /// Compares the final digest with the record. Returns a description of the mismatch, if any.
     async fn find_mismatch(
         self,
-        holdings: &StorageContext,
+        storage: &StorageContext,
         image: &Image,
     ) -> Result<Option<String>, StoreError> {
         let what = match self {
@@ -231,8 +224,8 @@ impl RunningDigest {
                 if image.manifest.map(|reference| reference.name) == Some(found.encode().0.0) {
                     return Ok(None);
                 }
-                let right = holdings.machine.local_manifest(image).await;
-                let chunks = right.and_then(|right| wrong_chunks(&found, &right));
+                let expected = storage.machine.local_manifest(image).await;
+                let chunks = expected.and_then(|expected| wrong_chunks(&found, &expected));
                 chunks.unwrap_or_else(|| "manifest".to_owned())
             }
             Self::Hash(hashers, hash) => {
@@ -243,15 +236,14 @@ impl RunningDigest {
                 "hash".to_owned()
             }
         };
-        Ok(Some(format!(
-            "its bytes do not agree with the image's {what}"
-        )))
+        let mismatch = format!("its bytes do not agree with the image's {what}");
+        Ok(Some(mismatch))
     }
 }
 
-fn wrong_chunks(found: &Manifest, right: &Manifest) -> Option<String> {
-    let count = found.chunk_count().min(right.chunk_count());
-    let mut wrong = (0..count).filter(|index| found.chunk(*index) != right.chunk(*index));
+fn wrong_chunks(found: &Manifest, expected: &Manifest) -> Option<String> {
+    let count = found.chunk_count().min(expected.chunk_count());
+    let mut wrong = (0..count).filter(|index| found.chunk(*index) != expected.chunk(*index));
     let offset = u64::from(wrong.next()?) * u64::from(CHUNK_SIZE);
     let wrong = wrong.count() + 1;
     Some(format!(

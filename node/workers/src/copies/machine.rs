@@ -53,8 +53,8 @@ pub(crate) fn chunk_digest(chunk: &[Bytes]) -> ChunkRef {
 #[async_trait]
 impl Machine for Arc<Services> {
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        let naming = cpu_throttle::spawn_charged(move || chunk_digest(&chunk));
-        Box::pin(async { naming.await.map_err(StoreError::unavailable) })
+        let hashing = cpu_throttle::spawn_charged(move || chunk_digest(&chunk));
+        Box::pin(async { hashing.await.map_err(StoreError::unavailable) })
     }
 
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
@@ -63,10 +63,8 @@ impl Machine for Arc<Services> {
     }
 
     async fn local_manifest(&self, image: &Image) -> Option<Manifest> {
-        let known = self
-            .data
-            .manifests
-            .get(image.manifest.as_ref()?, &self.manifests);
+        let reference = image.manifest.as_ref()?;
+        let known = self.data.manifests.get(reference, &self.manifests);
         Some(known.await.ok()?.manifest.clone())
     }
 

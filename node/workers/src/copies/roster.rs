@@ -101,13 +101,10 @@ pub(crate) fn share_of(image: ImageId) -> u8 {
 
 /// Returns a node's score for rendezvous hashing (Thaler and Ravishankar, 1998). When a node joins or leaves, only its
 /// own items move. The score uses the node's name, so that a replacement inherits the items of the node it replaces.
-fn rendezvous_score(thing: &[u8], node: &str) -> [u8; 32] {
+fn rendezvous_score(item: &[u8], node: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    hasher
-        .update(thing)
-        .update(node.as_bytes())
-        .finalize()
-        .into()
+    hasher.update(item).update(node.as_bytes());
+    hasher.finalize().into()
 }
 
 impl Roster {
@@ -115,27 +112,22 @@ impl Roster {
     pub fn read(
         view: &View,
         me: Option<&str>,
-        silences: &BTreeMap<u64, MissedHeartbeats>,
+        missed: &BTreeMap<u64, MissedHeartbeats>,
     ) -> Result<Self, Error> {
         let mut members = Vec::new();
         for node in view.cluster()?.live().filter(|_| me.is_some()) {
-            let Heartbeat {
-                time,
-                disks,
-                full,
-                has_torn_write,
-                ..
-            } = read_heartbeat(view, node.raft_id)?;
-            let silence = silences.get(&node.raft_id);
+            let heartbeat = read_heartbeat(view, node.raft_id)?;
+            let silence = missed.get(&node.raft_id);
             members.push(Member {
                 raft_id: node.raft_id,
                 name: node.name.clone(),
-                is_down: silence
-                    .is_some_and(|was| was.last == time && was.beats >= HEARTBEATS_PER_TIMEOUT),
+                is_down: silence.is_some_and(|was| {
+                    was.last == heartbeat.time && was.beats >= HEARTBEATS_PER_TIMEOUT
+                }),
                 is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
-                disks,
-                full_stores: full,
-                has_torn_write,
+                disks: heartbeat.disks,
+                full_stores: heartbeat.full,
+                has_torn_write: heartbeat.has_torn_write,
             });
         }
         let me = me.map(str::to_owned);
@@ -201,9 +193,9 @@ pub(crate) struct HeartbeatWorker {
 
 impl HeartbeatWorker {
     /// Creates the worker. Returns `None` on a standalone node.
-    pub(crate) fn new(holdings: Arc<StorageContext>) -> Option<Self> {
-        holdings.node.is_some().then_some(Self {
-            storage: holdings,
+    pub(crate) fn new(storage: Arc<StorageContext>) -> Option<Self> {
+        storage.node.is_some().then_some(Self {
+            storage,
             has_written: false,
         })
     }
@@ -222,31 +214,23 @@ impl HeartbeatWorker {
             full.keys().cloned().collect()
         };
         let has_torn_write = self.storage.machine.has_torn_write().await;
-        let (time, spooled) = (
-            registry.time(),
-            self.storage.worker_state.spooled.lock().len(),
-        );
-        notes::write(
-            registry,
-            &heartbeat_key(registry.node()),
-            &Heartbeat {
-                time,
-                disks,
-                full,
-                spooled,
-                has_torn_write,
-            },
-        )
-        .await
+        let heartbeat = Heartbeat {
+            time: registry.time(),
+            disks,
+            full,
+            spooled: self.storage.worker_state.spooled.lock().len(),
+            has_torn_write,
+        };
+        notes::write(registry, &heartbeat_key(registry.node()), &heartbeat).await
     }
 
     fn track_heartbeats(&self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
-        let mut silences = self.storage.worker_state.missed_heartbeats.lock();
+        let mut missed = self.storage.worker_state.missed_heartbeats.lock();
         let mut now = BTreeMap::new();
         for node in view.cluster()?.live() {
             let last = read_heartbeat(&view, node.raft_id)?.time;
-            let before = silences.get(&node.raft_id).filter(|was| was.last == last);
+            let before = missed.get(&node.raft_id).filter(|was| was.last == last);
             let beats = before.map_or(0, |was| was.beats.saturating_add(1));
             if beats == HEARTBEATS_PER_TIMEOUT {
                 tracing::warn!(
@@ -256,7 +240,7 @@ impl HeartbeatWorker {
             }
             now.insert(node.raft_id, MissedHeartbeats { last, beats });
         }
-        *silences = now;
+        *missed = now;
         Ok(())
     }
 }
@@ -283,11 +267,10 @@ impl Worker for HeartbeatWorker {
 
     async fn wait(&mut self) {
         let config = &self.storage.config;
+        let interval = config.absence / HEARTBEATS_PER_TIMEOUT;
         let pause = match self.has_written {
-            true => config.absence / HEARTBEATS_PER_TIMEOUT,
-            false => config
-                .first_backoff
-                .min(config.absence / HEARTBEATS_PER_TIMEOUT),
+            true => interval,
+            false => config.first_backoff.min(interval),
         };
         tokio::time::sleep(pause).await;
     }

@@ -90,8 +90,8 @@ pub(crate) trait Machine: Send + Sync {
 impl StorageContext {
     /// Returns the cluster's members according to `view`.
     pub(crate) fn roster(&self, view: &View) -> Result<Roster, Error> {
-        let silences = self.worker_state.missed_heartbeats.lock().clone();
-        let mut roster = Roster::read(view, self.node.as_deref(), &silences)?;
+        let missed = self.worker_state.missed_heartbeats.lock().clone();
+        let mut roster = Roster::read(view, self.node.as_deref(), &missed)?;
         // A replaced node that is still running must not be mistaken for the new node with the same name.
         let is_anothers =
             |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
@@ -104,11 +104,8 @@ impl StorageContext {
     /// Returns whether the log of any node has a saved torn write, so that the registry may lack an acknowledged change.
     pub(crate) async fn has_torn_write(&self) -> Result<bool, Error> {
         let roster = self.roster(&self.registry.read_local())?;
-        let mut others = roster
-            .members
-            .iter()
-            .filter(|one| !roster.is_me(Some(&one.name)));
-        Ok(others.any(|one| one.has_torn_write) || self.machine.has_torn_write().await)
+        let is_torn = |one: &Member| !roster.is_me(Some(&one.name)) && one.has_torn_write;
+        Ok(roster.members.iter().any(is_torn) || self.machine.has_torn_write().await)
     }
 
     /// Returns true if the copies of soft-deleted images are marked, repaired and moved like any others. Without
@@ -119,7 +116,7 @@ impl StorageContext {
     }
 
     /// Creates this node's handle on the lease of a singleton task.
-    pub(crate) fn singleton_lease(&self, name: impl Into<String>) -> SingletonLease {
+    pub(crate) fn singleton_lease(&self, name: &str) -> SingletonLease {
         SingletonLease::for_deployment(name, self.deployment, self.config.duty_lease)
     }
 
@@ -147,13 +144,9 @@ impl StorageContext {
             // A deleted image keeps its copies, but is not copied to additional stores.
             let may_enter = !image.is_deleted() || image.is_in(&rule.store);
             if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
-                wanted
-                    .entry(rule.store.as_str())
-                    .or_default()
-                    .push(PlacementRequirement {
-                        copies: rule.copies,
-                        nodes: &rule.nodes,
-                    });
+                let (copies, nodes) = (rule.copies, rule.nodes.as_slice());
+                let requirements = wanted.entry(rule.store.as_str()).or_default();
+                requirements.push(PlacementRequirement { copies, nodes });
             }
         }
         wanted
@@ -161,11 +154,7 @@ impl StorageContext {
 
     /// Acquires a read permit for the copy's store, at lower priority than all clients.
     pub(crate) async fn acquire_read_permit(&self, copy: &Location) -> Option<ReadPermit> {
-        Some(
-            self.stores
-                .get(&copy.store)?
-                .acquire_background_permit()
-                .await,
-        )
+        let named = self.stores.get(&copy.store)?;
+        Some(named.acquire_background_permit().await)
     }
 }

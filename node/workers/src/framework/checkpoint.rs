@@ -45,8 +45,8 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
 
     /// Reads the checkpoint again, and returns it if another node or process has changed it.
     pub(crate) fn reload(&mut self) -> Option<T> {
-        let noted = notes::read(&self.registry, &self.key);
-        (std::mem::replace(&mut self.saved, noted) != self.saved).then(|| self.saved())
+        let stored = notes::read(&self.registry, &self.key);
+        (std::mem::replace(&mut self.saved, stored) != self.saved).then(|| self.saved())
     }
 
     /// Returns true if the checkpoint interval has passed since the last [`Checkpoint::save`].
@@ -56,18 +56,18 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
 
     /// Saves the position if it has changed. Nothing is saved until all nodes run a version that supports key-value
     /// records.
-    pub(crate) async fn save(&mut self, now: &T) -> Result<()> {
+    pub(crate) async fn save(&mut self, position: &T) -> Result<()> {
         self.saved_at = Instant::now();
-        if self.saved == *now && !self.is_uncertain {
+        if self.saved == *position && !self.is_uncertain {
             return Ok(());
         }
         self.is_uncertain = true;
-        let written = match *now == T::default() {
+        let written = match *position == T::default() {
             true => self.registry.put_note(&self.key, None).await,
-            false => notes::write(&self.registry, &self.key, now).await,
+            false => notes::write(&self.registry, &self.key, position).await,
         };
         match written {
-            Ok(()) => self.saved.clone_from(now),
+            Ok(()) => self.saved.clone_from(position),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
         }

@@ -2,7 +2,7 @@
 //!
 //! A delay between steps is not enough: a step may compute for many milliseconds, and all workers may start one at the
 //! same moment. So once a step has used a [`QUANTUM`] of CPU time, it is paused at its next await point and joins a
-//! queue shared by all workers. Time spent waiting for a store is not counted here (see `pace::rest`).
+//! queue shared by all workers. Time spent waiting for a store is not counted here (see `throttle_delay`).
 
 use std::{cell::Cell, future::poll_fn, pin::pin, task::Poll, time::Duration};
 
@@ -41,7 +41,7 @@ impl StepUsage {
 }
 
 /// Returns how many bytes a step should read at once. This is a single chunk if the step has been paused for clients,
-/// because a read holds an `NoPauseGuard` guard and cannot be paused.
+/// because a read holds a `NoPauseGuard` and cannot be paused.
 pub(crate) fn slice_bytes(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),
@@ -62,10 +62,10 @@ pub(crate) struct CpuThrottle {
 impl CpuThrottle {
     pub(crate) fn new(
         config: &WorkersConfig,
-        crowding: impl Fn() -> f64 + Send + Sync + 'static,
+        client_load: impl Fn() -> f64 + Send + Sync + 'static,
     ) -> Self {
         Self {
-            client_load: Box::new(crowding),
+            client_load: Box::new(client_load),
             pause_factor: config.break_under_load,
             // Keep pauses well below the lease time, because leases are not renewed during a pause.
             max_pause: config.max_break.min(config.duty_lease / 8),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use glimpse_host::timestamp;
-use glimpse_registry::image::Timestamp;
+use glimpse_registry::image::{ImageId, Timestamp};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
@@ -22,6 +22,11 @@ impl Finding {
     /// Formats the subject of a finding about an image's copies in a store.
     pub(crate) fn copy_subject(image: impl std::fmt::Display, store: &str) -> String {
         format!("image {image} in store {store}")
+    }
+
+    /// Creates a finding about an image.
+    pub(crate) fn for_image(image: ImageId, wrong: impl Into<String>, remedy: &str) -> Self {
+        Self::new(format!("image {image}"), wrong, remedy)
     }
 
     /// Creates a finding from its subject, problem and remedy.

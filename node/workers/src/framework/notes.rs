@@ -22,9 +22,8 @@ pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str
 
 /// Replaces the note under `key`. Fails in the same cases as [`Registry::put_note`].
 pub(crate) async fn write(registry: &Registry, key: &str, note: &impl Serialize) -> Result<()> {
-    registry
-        .put_note(key, serde_json::to_string(note).ok())
-        .await
+    let json = serde_json::to_string(note).ok();
+    registry.put_note(key, json).await
 }
 
 fn pause_key(worker: &str) -> String {
@@ -65,6 +64,11 @@ fn settings_key(worker: &str) -> String {
 /// Returns the overrides for the workers with this name, from this node's local state.
 pub fn settings(registry: &Registry, worker: &str) -> Settings {
     read(registry, &settings_key(worker))
+}
+
+/// Returns true if an operator has paused the workers with this name or put them in dry-run mode.
+pub(crate) fn is_suspended(registry: &Registry, worker: &str) -> bool {
+    is_paused(registry, worker) || settings(registry, worker).dry_run
 }
 
 /// Replaces the overrides for the workers with this name on all nodes.

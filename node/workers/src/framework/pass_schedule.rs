@@ -54,13 +54,13 @@ impl PassSchedule {
         self.next.map_or(POLL_INTERVAL, until).min(POLL_INTERVAL)
     }
 
-    /// Returns a report with only the fields about passes filled in.
-    pub(crate) fn report(&self) -> Report {
+    /// Returns `base` with the fields about passes filled in.
+    pub(crate) fn report(&self, base: Report) -> Report {
         Report {
             passes: self.passes,
             last_pass: self.last,
             next_pass: self.next,
-            ..Report::default()
+            ..base
         }
     }
 }

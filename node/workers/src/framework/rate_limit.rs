@@ -40,6 +40,14 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
+    /// Returns limits that count only items.
+    pub(crate) fn items(per_second: u32) -> Self {
+        Self {
+            items_per_second: Some(per_second),
+            ..Self::default()
+        }
+    }
+
     /// Returns these limits with the operator's overrides applied.
     pub fn with(&self, set: &Settings) -> Self {
         Self {

@@ -74,7 +74,7 @@ impl<K: Ord + Hash> RetryTable<K> {
         self.failing.retain(|item, _| is_wanted(item));
     }
 
-    /// Makes all items due now, including quarantined ones. Used by [`DecompressThread::hurry`](crate::Worker::hurry).
+    /// Makes all items due now, including quarantined ones. Used by [`Worker::hurry`](crate::Worker::hurry).
     pub fn hurry(&mut self) {
         let now = Instant::now();
         for failing in self.failing.values_mut() {

@@ -46,10 +46,10 @@ pub(crate) struct SingletonLease {
 
 impl SingletonLease {
     /// Creates a handle for a lease that has not been acquired yet.
-    pub(crate) fn new(name: impl Into<String>, lease: Option<Duration>) -> Self {
+    pub(crate) fn new(name: &str, duration: Option<Duration>) -> Self {
         Self {
-            name: name.into(),
-            duration: lease,
+            name: name.to_owned(),
+            duration,
             inherits: false,
             deadline: None,
             observed_lease: None,
@@ -58,32 +58,23 @@ impl SingletonLease {
 
     /// Creates a handle for an unacquired lease, using the node's configuration.
     pub(crate) fn from_config(config: &Config, name: &str) -> Self {
-        Self::for_deployment(
-            name,
-            DeploymentKind::from_config(config),
-            config.workers.duty_lease,
-        )
+        let deployment = DeploymentKind::from_config(config);
+        Self::for_deployment(name, deployment, config.workers.duty_lease)
     }
 
     /// Creates a handle for an unacquired lease, for a node with the given competitors.
-    pub(crate) fn for_deployment(
-        name: impl Into<String>,
-        company: DeploymentKind,
-        lease: Duration,
-    ) -> Self {
+    pub(crate) fn for_deployment(name: &str, deployment: DeploymentKind, lease: Duration) -> Self {
+        let duration = (deployment != DeploymentKind::Standalone).then_some(lease);
         Self {
-            inherits: company == DeploymentKind::Database,
-            ..Self::new(
-                name,
-                (company != DeploymentKind::Standalone).then_some(lease),
-            )
+            inherits: deployment == DeploymentKind::Database,
+            ..Self::new(name, duration)
         }
     }
 
     /// Returns true if this node still holds the lease.
     pub(crate) fn is_held(&self) -> bool {
-        let goes_on = |until| Instant::now() < until || is_planted("an owner goes on for ever");
-        self.duration.is_none() || self.deadline.is_some_and(goes_on)
+        let is_valid = |until| Instant::now() < until || is_planted("an owner goes on for ever");
+        self.duration.is_none() || self.deadline.is_some_and(is_valid)
     }
 
     /// Returns the lease duration, or `None` on a standalone node.

@@ -1,7 +1,5 @@
 //! The [`Worker`] trait that every background worker implements, and the results of a worker's step.
 
-use std::future::Future;
-
 use crate::{RateLimit, Report, Work};
 
 /// The outcome of a successful step.

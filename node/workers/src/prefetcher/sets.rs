@@ -23,11 +23,8 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
         cached::apply_pins(&services, &view, &[])?;
         let pins = cached.pins();
-        for id in members
-            .iter()
-            .filter(|id| wanted.contains(id) && pins.contains(id))
-        {
-            if !cached.enqueue(*id) {
+        for id in &members {
+            if wanted.contains(id) && pins.contains(id) && !cached.enqueue(*id) {
                 // Unpin the image, so that the next pass treats it as new and queues it again.
                 cached.pin(*id, false);
             }

@@ -6,7 +6,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_config::PurgerConfig;
-use glimpse_data::{key_deletion::PendingKeyDeletion, services::Services};
+use glimpse_data::{
+    key_deletion::{self, PendingKeyDeletion},
+    services::Services,
+};
 use glimpse_registry::{
     Error, View,
     image::{ImageId, Timestamp},
@@ -42,11 +45,11 @@ enum ImageState {
 }
 
 impl ImageState {
-    fn load(view: &View, image: ImageId, debt: &PendingKeyDeletion) -> Result<Self, Error> {
+    fn load(view: &View, image: ImageId, deletion: &PendingKeyDeletion) -> Result<Self, Error> {
         Ok(match view.image(image)? {
             Some(image) if image.is_deleted() => Self::SoftDeleted,
-            Some(_) => Self::Alive(debt.since),
-            None => Self::Gone(view.deleted_at(image)?.unwrap_or(debt.since)),
+            Some(_) => Self::Alive(deletion.since),
+            None => Self::Gone(view.deleted_at(image)?.unwrap_or(deletion.since)),
         })
     }
 }
@@ -104,82 +107,73 @@ impl Purger {
         let (registry, tokens) = (&self.services.registry, &self.services.key_manager.tokens);
         // Take a fresh view for each token, because a token is stored after its note is written.
         tokens.retain(|image| {
-            !matches!(
-                glimpse_data::key_deletion::pending_key_deletion(&registry.read_local(), image),
-                Ok(None)
-            )
+            let pending = key_deletion::pending_key_deletion(&registry.read_local(), image);
+            !matches!(pending, Ok(None))
         });
         let view = registry.read_local();
-        let (cluster, mut debts) = (
-            view.cluster()?,
-            glimpse_data::key_deletion::pending_key_deletions(&view)?,
-        );
+        let cluster = view.cluster()?;
+        let mut deletions = key_deletion::pending_key_deletions(&view)?;
         let is_others =
             |node| node != registry.node() && cluster.live().any(|it| it.raft_id == node);
-        debts.retain(|image, debt| !is_others(debt.node) && !tokens.is_in_use(*image));
-        debts.retain(|image, debt| {
-            match ImageState::load(&view, *image, debt) {
+        deletions.retain(|image, deletion| !is_others(deletion.node) && !tokens.is_in_use(*image));
+        deletions.retain(|image, deletion| {
+            match ImageState::load(&view, *image, deletion) {
                 Ok(ImageState::SoftDeleted) => return false,
-                Ok(ImageState::Alive(since) | ImageState::Gone(since)) => debt.since = since,
+                Ok(ImageState::Alive(since) | ImageState::Gone(since)) => deletion.since = since,
                 // The error is reported when this entry is processed.
                 Err(_) => {}
             }
             true
         });
-        let new = debts
+        let new = deletions
             .keys()
             .filter(|it| !self.pending_deletions.contains_key(it));
         self.totals.found += new.count() as u64;
-        self.retries.retain(|image| debts.contains_key(image));
-        self.causes.retain(|image, _| debts.contains_key(image));
-        self.pending_deletions = debts;
+        self.retries.retain(|image| deletions.contains_key(image));
+        self.causes.retain(|image, _| deletions.contains_key(image));
+        self.pending_deletions = deletions;
         Ok(())
     }
 
     /// Processes one pending key deletion. Returns true if one was due.
     async fn process_key(&mut self) -> Result<bool, Error> {
         self.load_pending()?;
-        let due = self
-            .pending_deletions
-            .keys()
-            .find(|image| self.retries.is_due(image));
+        let mut images = self.pending_deletions.keys();
+        let due = images.find(|image| self.retries.is_due(image));
         let Some(image) = due.copied().filter(|_| !self.is_dry_run()) else {
             return Ok(false);
         };
         let services = Arc::clone(&self.services);
         let (view, now) = (services.registry.read().await?, services.registry.clock());
-        let Some(debt) = glimpse_data::key_deletion::pending_key_deletion(&view, image)? else {
+        let Some(deletion) = key_deletion::pending_key_deletion(&view, image)? else {
             return Ok(true);
         };
         if services.key_manager.tokens.is_in_use(image) {
             return Ok(true);
         }
-        let state = ImageState::load(&view, image, &debt)?;
+        let state = ImageState::load(&view, image, &deletion)?;
         drop(view);
         let outcome = match decide_key_action(state, now, &self.config) {
             KeyAction::Wait => Err("its image is not deleted yet".to_owned()),
             KeyAction::Cancel => Ok(()),
             KeyAction::Delete => {
-                let paid = debt.delete_key(&services, image).await;
-                self.totals.healed += u64::from(paid.is_ok());
-                paid.map_err(|error| error.to_string())
+                let deleted = deletion.delete_key(&services, image).await;
+                self.totals.healed += u64::from(deleted.is_ok());
+                deleted.map_err(|error| error.to_string())
             }
             KeyAction::GiveUp => {
-                tracing::error!(image.id = %image, secret = debt.secret, "the encryption key of a deleted image is given up");
+                tracing::error!(image.id = %image, secret = deletion.secret, "the encryption key of a deleted image is given up");
                 services.metrics.purger_left_keys.inc();
                 Ok(())
             }
         };
-        match outcome {
-            Ok(()) => glimpse_data::key_deletion::remove_pending_deletion(&services, image)
-                .await
-                .map(|()| true),
-            Err(cause) => {
-                let is_put_off = self.retries.failed(image, &cause);
-                self.causes.insert(image, cause);
-                Ok(is_put_off)
-            }
+        if let Err(cause) = outcome {
+            let is_deferred = self.retries.failed(image, &cause);
+            self.causes.insert(image, cause);
+            return Ok(is_deferred);
         }
+        key_deletion::remove_pending_deletion(&services, image).await?;
+        Ok(true)
     }
 
     /// Frees a batch of IDs, and returns true if there are more to examine. Any node may do this, because the registry
@@ -243,10 +237,7 @@ impl Worker for Purger {
     }
 
     fn pace(&self) -> RateLimit {
-        RateLimit {
-            items_per_second: Some(self.config.steps_per_second),
-            ..RateLimit::default()
-        }
+        RateLimit::items(self.config.steps_per_second)
     }
 
     fn report(&self) -> Report {
@@ -270,7 +261,7 @@ impl Worker for Purger {
             quarantined: self.retries.quarantined().count() as u64,
             cursor: self.after.map(|id| id.to_string()),
             backlog: self.pending_deletions.len() as u64,
-            backlog_since: self.pending_deletions.values().map(|debt| debt.since).min(),
+            backlog_since: self.pending_deletions.values().map(|it| it.since).min(),
             findings: findings.collect(),
             ..self.totals.clone()
         }

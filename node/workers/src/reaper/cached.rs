@@ -8,7 +8,7 @@ use std::sync::Arc;
 use glimpse_data::cached;
 
 use super::Reaper;
-use crate::{StepError, framework::cpu_throttle};
+use crate::{StepError, cleaner, framework::cpu_throttle};
 
 impl Reaper {
     /// Evicts the chunks of deleted images, except those that other images use.
@@ -30,15 +30,6 @@ impl Reaper {
         }
         // Confirm with a linearizable read, because this node may lag behind, for example after a start.
         let gone = cached::unreadable_images(&services.registry.read().await?, missing)?;
-        let turn = Arc::clone(&services.data.cached.survey_limiter)
-            .acquire_owned()
-            .await;
-        let services = Arc::clone(services);
-        let freed = tokio::task::spawn_blocking(move || {
-            let _one = turn;
-            cached::evict_images(&services, &gone)
-        });
-        let freed = freed.await;
-        Ok(freed.map_err(|died| StepError::CachedImages(died.to_string()))??)
+        cleaner::evict(services, gone).await
     }
 }

@@ -54,41 +54,38 @@ pub(crate) struct Collector {
 
 /// Returns true if a store has a dedicated reaper. The default store needs none if it is a directory, because the node
 /// is not ready without it anyway.
-fn has_dedicated_reaper(holdings: &StorageContext, store: &str) -> bool {
-    let can = holdings
-        .writable(store)
-        .map(|named| named.store.capabilities());
-    can.is_some_and(|can| can.is_remote() || store != holdings.stores.default)
+fn has_dedicated_reaper(storage: &StorageContext, store: &str) -> bool {
+    storage.writable(store).is_some_and(|named| {
+        named.store.capabilities().is_remote() || store != storage.stores.default
+    })
 }
 
 impl Collector {
     /// Creates all collectors of a node.
-    pub(crate) fn all(holdings: &Arc<StorageContext>) -> Vec<Self> {
-        let apart = holdings
-            .stores
-            .by_name
-            .keys()
-            .filter(|name| has_dedicated_reaper(holdings, name));
+    pub(crate) fn all(storage: &Arc<StorageContext>) -> Vec<Self> {
+        let names = storage.stores.by_name.keys();
+        let dedicated = names.filter(|name| has_dedicated_reaper(storage, name));
+        let stores = dedicated.cloned().map(Some).chain([None]);
         let one = |store| Self {
             store,
-            ..Self::new(Arc::clone(holdings), holdings.config.reaper.clone())
+            ..Self::new(Arc::clone(storage), storage.config.reaper.clone())
         };
-        apart.cloned().map(Some).chain([None]).map(one).collect()
+        stores.map(one).collect()
     }
 
     /// Creates the general collector, which handles all stores without a dedicated one.
-    pub(super) fn new(holdings: Arc<StorageContext>, config: ReaperConfig) -> Self {
+    pub(super) fn new(storage: Arc<StorageContext>, config: ReaperConfig) -> Self {
         Self {
-            lease: holdings.singleton_lease(Reaper::NAME),
+            lease: storage.singleton_lease(Reaper::NAME),
             failed: RetryTable::new(&WorkersConfig {
                 first_backoff: config.first_backoff,
                 max_backoff: config.max_backoff,
                 quarantine: config.max_backoff,
                 max_failing: config.max_failures,
-                ..holdings.config.clone()
+                ..storage.config.clone()
             }),
             step_removals: 0,
-            storage: holdings,
+            storage,
             config,
             store: None,
             unacknowledged: BTreeSet::new(),
@@ -102,8 +99,7 @@ impl Collector {
 
     /// Returns true if an operator has paused the reaper or put it in dry-run mode.
     pub(super) fn is_suspended(&self) -> bool {
-        let registry = &self.storage.registry;
-        notes::is_paused(registry, Reaper::NAME) || notes::settings(registry, Reaper::NAME).dry_run
+        notes::is_suspended(&self.storage.registry, Reaper::NAME)
     }
 
     /// Returns true if the step's batch is not used up and the reaper is not held back. Checked before every removal,
@@ -140,14 +136,12 @@ impl Collector {
         let next = self.next_sweep.values().min();
         let left = next.map(|next| next.saturating_duration_since(Instant::now()));
         report.next_pass = left.map(|left| self.storage.registry.clock().plus(left));
-        for (store, census) in &self.scans {
-            report.findings.extend(census.findings(store, &self.config));
+        let mut searched = BTreeMap::new();
+        for (store, scan) in &self.scans {
+            report.findings.extend(scan.findings(store, &self.config));
+            searched.insert(store, scan.counts());
         }
-        let searched = self
-            .scans
-            .iter()
-            .map(|(store, census)| (store.clone(), census.counts()));
-        report.details = json!({"searched": BTreeMap::from_iter(searched)});
+        report.details = json!({"searched": searched});
         report
     }
 

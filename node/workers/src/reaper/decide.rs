@@ -95,19 +95,17 @@ pub(crate) fn decide_orphan(
     seen: Option<Duration>,
     grace: Duration,
 ) -> OrphanAction {
-    match (object, seen) {
-        (
-            ObjectClass::Unknown
-            | ObjectClass::Uploading
-            | ObjectClass::ImageHasData
-            | ObjectClass::Unrecorded,
-            _,
-        ) => OrphanAction::Keep,
-        _ if is_planted("the grace is ignored") => OrphanAction::Remove,
-        (ObjectClass::Leftover | ObjectClass::Stray, Some(seen)) if seen >= grace => {
-            OrphanAction::Remove
+    match object {
+        ObjectClass::Unknown
+        | ObjectClass::Uploading
+        | ObjectClass::ImageHasData
+        | ObjectClass::Unrecorded => OrphanAction::Keep,
+        ObjectClass::Leftover | ObjectClass::Stray => {
+            match is_planted("the grace is ignored") || seen.is_some_and(|seen| seen >= grace) {
+                true => OrphanAction::Remove,
+                false => OrphanAction::Suspect,
+            }
         }
-        (ObjectClass::Leftover | ObjectClass::Stray, _) => OrphanAction::Suspect,
     }
 }
 

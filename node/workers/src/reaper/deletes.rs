@@ -31,14 +31,12 @@ enum DeleteAction<'a> {
 }
 
 impl<'a> DeleteAction<'a> {
-    fn decide(holdings: &'a StorageContext, pending: &PendingDelete) -> Result<Self, StepError> {
+    fn decide(storage: &'a StorageContext, pending: &PendingDelete) -> Result<Self, StepError> {
         let Location { url, store, .. } = &pending.location;
-        let image = holdings.registry.image_local(pending.image_id)?;
+        let image = storage.registry.image_local(pending.image_id)?;
         // Ignore defective copies, which stay in the record until they are rebuilt.
-        let mut kept = image
-            .iter()
-            .flat_map(|image| image.copies())
-            .filter(|at| at.defect().is_none());
+        let copies = image.iter().flat_map(|image| image.copies());
+        let mut kept = copies.filter(|at| at.defect().is_none());
         // The record may list the same location without its credentials, or under another name for its store.
         let clean =
             |url: &str| location_repair::strip_credentials(url).unwrap_or_else(|| url.to_owned());
@@ -50,18 +48,16 @@ impl<'a> DeleteAction<'a> {
         // Match a renamed store only if the image is gone. An existing image may have a new copy under the store's new
         // name.
         let renamed =
-            || location_repair::store_at(&holdings.stores, url).filter(|_| image.is_none());
-        Ok(holdings
-            .store_or_staging(store)
-            .or_else(renamed)
-            .map_or(Self::Wait, Self::Remove))
+            || location_repair::store_at(&storage.stores, url).filter(|_| image.is_none());
+        let named = storage.store_or_staging(store).or_else(renamed);
+        Ok(named.map_or(Self::Wait, Self::Remove))
     }
 
     /// Spares an object on a server that another image also refers to; it is deleted with the last such image.
     /// `references` caches the scan of the records for the rest of the batch.
     async fn unless_shared(
         self,
-        holdings: &StorageContext,
+        storage: &StorageContext,
         pending: &PendingDelete,
         references: &mut Option<References>,
     ) -> Result<Self, Error> {
@@ -69,7 +65,7 @@ impl<'a> DeleteAction<'a> {
             Self::Remove(named) if named.store.capabilities().one_server => named,
             Self::Remove(_) | Self::Forget | Self::Wait | Self::Shared => return Ok(self),
         };
-        let view = holdings.registry.read_local();
+        let view = storage.registry.read_local();
         let references = match references {
             Some(references) => references,
             None => references.insert(References::scan(&view, named).await?),
@@ -81,10 +77,9 @@ impl<'a> DeleteAction<'a> {
         tracing::warn!(image.id = %id, %other, url = redact_url(url), "an object stays, because another image has it too");
         let image = view.image(id)?;
         let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
-        Ok(if is_replaced {
-            Self::Shared
-        } else {
-            Self::Forget
+        Ok(match is_replaced {
+            true => Self::Shared,
+            false => Self::Forget,
         })
     }
 }
@@ -95,14 +90,15 @@ impl Collector {
     /// Failures that do not fit in the retry table have no backoff of their own. After a batch of them the pass ends,
     /// and the next pass starts after them, so that failing entries cannot starve the rest of the queue.
     pub(crate) async fn process_deletes(&mut self) -> Result<(), StepError> {
-        let holdings = Arc::clone(&self.storage);
+        let storage = Arc::clone(&self.storage);
+        let registry = &storage.registry;
         self.warn_of_overdue();
         let mut after = std::mem::take(&mut self.resume);
         let mut unremembered = 0;
         // An unreachable store, or one node's part of it, is skipped for the rest of the pass.
         let mut down = BTreeSet::new();
         while self.lease.is_held() {
-            let view = holdings.registry.read_local();
+            let view = registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
             drop(view);
             if after == 0 {
@@ -127,8 +123,8 @@ impl Collector {
                 {
                     continue;
                 }
-                let errand = DeleteAction::decide(&holdings, pending)?;
-                let store = match errand {
+                let action = DeleteAction::decide(&storage, pending)?;
+                let store = match action {
                     DeleteAction::Remove(named) => &named.name,
                     DeleteAction::Forget | DeleteAction::Wait | DeleteAction::Shared => {
                         &location.store
@@ -140,30 +136,25 @@ impl Collector {
                 if !self.may_remove() {
                     return self.acknowledge_removals().await;
                 }
-                let errand = errand
-                    .unless_shared(&holdings, pending, &mut references)
+                let action = action
+                    .unless_shared(&storage, pending, &mut references)
                     .await?;
                 // If the store has an account per project, a failure in one account says nothing about the others.
-                let is_one = (holdings.store_or_staging(store))
+                let has_one_account = (storage.store_or_staging(store))
                     .is_none_or(|named| named.store.projects().is_none());
                 // The removal must not outlast the lease. Once another node has taken over and processed this entry,
                 // the location may hold a new copy.
-                let removing = Self::remove(&holdings, pending, errand);
+                let removing = Self::remove(&storage, pending, action);
                 let removed = match is_planted("a removal outlasts its lease") {
                     true => Some(removing.await),
-                    false => {
-                        self.lease
-                            .run_with_renewal(&holdings.registry, removing)
-                            .await
-                    }
+                    false => self.lease.run_with_renewal(registry, removing).await,
                 };
                 let Some(removed) = removed else {
                     return self.acknowledge_removals().await;
                 };
                 match removed {
                     Ok(()) => {
-                        let forgotten =
-                            stored_boots::delete_if_no_data(&holdings.registry, pending.image_id);
+                        let forgotten = stored_boots::delete_if_no_data(registry, pending.image_id);
                         // A full registry rejects this write, and that must not block the removal of data.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");
@@ -174,7 +165,7 @@ impl Collector {
                         self.failed.forget(&entry);
                     }
                     Err(error) => {
-                        if is_one
+                        if has_one_account
                             && matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_))
                         {
                             down.insert(place);
@@ -196,12 +187,12 @@ impl Collector {
     }
 
     async fn remove(
-        holdings: &StorageContext,
+        storage: &StorageContext,
         pending: &PendingDelete,
-        errand: DeleteAction<'_>,
+        action: DeleteAction<'_>,
     ) -> Result<(), StoreError> {
         let location = &pending.location;
-        let named = match errand {
+        let named = match action {
             DeleteAction::Remove(named) => named,
             DeleteAction::Forget => {
                 tracing::info!(image.id = %pending.image_id, url = redact_url(&location.url), "a location is given up, and its data stays");
@@ -216,7 +207,7 @@ impl Collector {
         named.health.check()?;
         match objects::remove(named.of(location).as_ref(), &location.url).await {
             Ok(removed) => {
-                holdings.counters.objects_reaped.add(u64::from(removed));
+                storage.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
             }
             // Treat this as done, as another node would have. Any object under the key is later found as an orphan.
@@ -229,9 +220,8 @@ impl Collector {
 
     /// Records a failed removal so that it is retried with backoff. Returns false if the retry table is full.
     fn schedule_retry(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
-        let is_remembered = self
-            .failed
-            .failed((pending.sequence, pending.image_id), error);
+        let entry = (pending.sequence, pending.image_id);
+        let is_remembered = self.failed.failed(entry, error);
         match is_remembered {
             true => tracing::warn!(
                 image.id = %pending.image_id,
@@ -252,15 +242,13 @@ impl Collector {
         if self.unacknowledged.is_empty() {
             return Ok(());
         }
-        let (registry, sequences) = (
-            &self.storage.registry,
-            Vec::from_iter(self.unacknowledged.clone()),
-        );
-        let told = match self.lease.duration() {
+        let registry = &self.storage.registry;
+        let sequences = Vec::from_iter(self.unacknowledged.clone());
+        let result = match self.lease.duration() {
             Some(_) => registry.data_reaped_on_duty(Reaper::NAME, sequences).await,
             None => registry.data_reaped(sequences).await,
         };
-        match told {
+        match result {
             // If the lease was lost, its next holder repeats the removals.
             Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
             Err(error) => return Err(error.into()),
@@ -271,11 +259,8 @@ impl Collector {
 
     /// Returns this collector's entries from the first batch of the queue.
     fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
-        let mut head = self
-            .storage
-            .registry
-            .read_local()
-            .pending_deletes(0, self.config.batch)?;
+        let view = self.storage.registry.read_local();
+        let mut head = view.pending_deletes(0, self.config.batch)?;
         head.retain(|pending| self.handles_store(&pending.location.store));
         Ok(head)
     }
@@ -285,9 +270,8 @@ impl Collector {
     }
 
     fn warn_of_overdue(&mut self) {
-        if self
-            .warned
-            .is_none_or(|at| at.elapsed() >= self.config.sweep_interval)
+        let interval = self.config.sweep_interval;
+        if self.warned.is_none_or(|at| at.elapsed() >= interval)
             && let Some(oldest) = self.queue_head().unwrap_or_default().first()
             && self.is_overdue(oldest)
         {
@@ -301,10 +285,9 @@ impl Collector {
     pub(super) fn report_queue(&self, report: &mut Report) -> Result<(), Error> {
         let head = self.queue_head()?;
         report.backlog = head.len() as u64;
-        report.backlog_since = head.first().map(|oldest| oldest.queued_at);
-        report.cursor = head
-            .first()
-            .map(|oldest| format!("removal {}", oldest.sequence));
+        let oldest = head.first();
+        report.backlog_since = oldest.map(|oldest| oldest.queued_at);
+        report.cursor = oldest.map(|oldest| format!("removal {}", oldest.sequence));
         report.findings.extend(self.findings(&head));
         Ok(())
     }
@@ -316,14 +299,14 @@ impl Collector {
 
     /// Returns findings for the overdue entries, or for all entries while the reaper is paused or in a dry run.
     fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
-        let (mut findings, is_held_back) = (Vec::new(), !head.is_empty() && self.is_suspended());
+        let (mut findings, is_suspended) = (Vec::new(), !head.is_empty() && self.is_suspended());
         for pending in head {
             let (wrong, remedy) = match self.is_overdue(pending) {
                 true => (
                     "deleted, and overdue for removal",
                     "the log says why it stays",
                 ),
-                false if is_held_back => ("deleted", "the reaper would remove it"),
+                false if is_suspended => ("deleted", "the reaper would remove it"),
                 false => break,
             };
             let subject = Finding::copy_subject(pending.image_id, &pending.location.store);

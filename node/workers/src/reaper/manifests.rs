@@ -24,22 +24,18 @@ impl Reaper {
             return Ok(());
         }
         self.next_manifests = Instant::now() + self.config.sweep_interval;
-        let (after, most) = (self.manifests_after, self.config.max_suspects);
-        let page = self
-            .with_manifest_store(move |bodies| bodies.list(after, most))
-            .await?;
+        let (after, limit) = (self.manifests_after, self.config.max_suspects);
+        let list = self.with_manifest_store(move |store| store.list(after, limit));
+        let page = list.await?;
         // Wrap around to the first page after the last.
         let last = page.last().map(|(name, _)| *name);
-        self.manifests_after = last.filter(|_| page.len() == most);
+        self.manifests_after = last.filter(|_| page.len() == limit);
         let grace = self.config.orphan_grace;
-        let mut unnamed: BTreeSet<ManifestName> = page
-            .into_iter()
-            .filter(|(_, age)| *age >= grace)
-            .map(|(name, _)| name)
-            .collect();
+        let old = page.into_iter().filter(|(_, age)| *age >= grace);
+        let mut unreferenced = BTreeSet::from_iter(old.map(|(name, _)| name));
         for (_, account) in self.services.data.cached.accounts() {
             if let Some(name) = account.manifest {
-                unnamed.remove(&ManifestName(name));
+                unreferenced.remove(&ManifestName(name));
             }
         }
         // Read the registry after the listing. A manifest that was listed as old was referenced by then, if it ever
@@ -47,19 +43,17 @@ impl Reaper {
         let view = self.services.registry.read().await?;
         for images in view.pages(PAGE) {
             for manifest in images?.iter().filter_map(|image| image.manifest) {
-                unnamed.remove(&ManifestName(manifest.name));
+                unreferenced.remove(&ManifestName(manifest.name));
             }
-            if unnamed.is_empty() {
+            if unreferenced.is_empty() {
                 break;
             }
             tokio::task::yield_now().await;
         }
         drop(view);
-        for name in unnamed {
-            let removed = self
-                .with_manifest_store(move |bodies| bodies.remove_older(name, grace))
-                .await?;
-            if removed {
+        for name in unreferenced {
+            let remove = self.with_manifest_store(move |store| store.remove_older(name, grace));
+            if remove.await? {
                 self.services.data.counters.manifests_reaped.add(1);
                 tracing::info!(manifest = ?name, "removed a manifest that no image names");
             }
@@ -72,8 +66,8 @@ impl Reaper {
         &self,
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
     ) -> Result<T, StepError> {
-        let bodies = Arc::clone(&self.services.manifests);
-        tokio::task::spawn_blocking(move || work(&bodies))
+        let store = Arc::clone(&self.services.manifests);
+        tokio::task::spawn_blocking(move || work(&store))
             .await
             .map_err(|error| StepError::Manifests(error.to_string()))?
             .map_err(|error| StepError::Manifests(error.to_string()))

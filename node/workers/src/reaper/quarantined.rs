@@ -11,10 +11,8 @@ use crate::{Finding, StepError};
 
 pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Option<Finding> {
     let quarantined = Quarantined::from_key(&object.key)?;
-    let (image, expiry) = (
-        quarantined.image.to_string(),
-        quarantined.expiry(config.orphan_quarantine),
-    );
+    let image = quarantined.image;
+    let expiry = quarantined.expiry(config.orphan_quarantine);
     Some(Finding::new(
         format!("object {} in store {store}", object.key),
         format!(
@@ -33,17 +31,10 @@ pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Op
 pub(super) async fn in_staging(staging: &NamedStore) -> Result<Vec<Listed>, StepError> {
     let is_quarantined =
         |object: &Listed| std::future::ready(Quarantined::from_key(&object.key).is_some());
-    let list = async {
-        staging
-            .store
-            .list()
-            .await?
-            .try_filter(is_quarantined)
-            .try_collect()
-            .await
-    };
-    list.await
-        .map_err(|error| StepError::store(&staging.name, error))
+    let failed = |error| StepError::store(&staging.name, error);
+    let objects = staging.store.list().await.map_err(failed)?;
+    let quarantined = objects.try_filter(is_quarantined);
+    quarantined.try_collect().await.map_err(failed)
 }
 
 impl Collector {
@@ -73,9 +64,8 @@ impl Collector {
             match named.own().stat(url).await {
                 Ok(Stat { foreign: true, .. }) => continue,
                 Ok(Stat { foreign: false, .. }) => {
-                    objects::remove(named.own().as_ref(), url)
-                        .await
-                        .map_err(failed)?;
+                    let removed = objects::remove(named.own().as_ref(), url).await;
+                    removed.map_err(failed)?;
                     tracing::warn!(
                         store = named.name,
                         key,

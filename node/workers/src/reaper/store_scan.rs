@@ -1,6 +1,6 @@
 //! Lists everything in a store and checks it against the records, which is the reverse of the store audit.
 //!
-//! The census changes nothing, and its memory use does not grow with the size of the store.
+//! The scan changes nothing, and its memory use does not grow with the size of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -109,20 +109,20 @@ impl ObjectCount {
 impl StoreScan {
     /// Scans this node's part of a store. `before` is the result of the previous scan.
     pub(super) async fn run(
-        holdings: &StorageContext,
+        storage: &StorageContext,
         named: &NamedStore,
         before: Option<&Self>,
         config: &ReaperConfig,
     ) -> Result<Self, StepError> {
         let failed = |error| StepError::store(&named.name, error);
-        let roster = holdings.roster(&holdings.registry.read_local())?;
-        let mut census = Self::default();
+        let roster = storage.roster(&storage.registry.read_local())?;
+        let mut scan = Self::default();
         let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
             // Do not fail the scan, because the permission to list them may be missing permanently.
             tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
             before.map(Self::suspected_attempts).unwrap_or_default()
         });
-        census.unfinished = attempts.len() as u64;
+        scan.unfinished = attempts.len() as u64;
         let attempts = stream::iter(attempts).map(|attempt| Ok(StoreItem::Attempt(attempt)));
         let objects = named.own().list().await.map_err(failed)?;
         let mut quarantined = Vec::new();
@@ -134,50 +134,50 @@ impl StoreScan {
             std::future::ready(!is_quarantined)
         });
         let objects = objects.map_ok(|Listed { key, url, .. }| StoreItem::Object { key, url });
-        let mut things = attempts.chain(objects);
-        while let Some(thing) = things.try_next().await.map_err(failed)? {
-            if thing.key().is_empty() {
-                census.temporary += 1;
+        let mut items = attempts.chain(objects);
+        while let Some(item) = items.try_next().await.map_err(failed)? {
+            if item.key().is_empty() {
+                scan.temporary += 1;
                 continue;
             }
-            let about = thing.classify(&holdings.registry.read_local(), &roster, &named.name)?;
-            let since = before.and_then(|before| Some(before.suspects.get(&thing)?.since));
-            census.count(thing, about, since, config);
+            let class = item.classify(&storage.registry.read_local(), &roster, &named.name)?;
+            let since = before.and_then(|before| Some(before.suspects.get(&item)?.since));
+            scan.count(item, class, since, config);
             tokio::task::coop::consume_budget().await;
         }
-        drop(things);
-        census.quarantined = quarantined;
+        drop(items);
+        scan.quarantined = quarantined;
         // If the orphans suddenly drop below the safety limit, the listing may be incomplete, so restart the grace
         // period.
         if before.is_some_and(|before| before.exceeds_orphan_limit(config))
-            && !census.exceeds_orphan_limit(config)
+            && !scan.exceeds_orphan_limit(config)
             && !is_planted("a listing is trusted when it is empty")
         {
-            let anew = SuspectedOrphan {
+            let restarted = SuspectedOrphan {
                 since: Instant::now(),
                 is_removable: false,
             };
-            census.suspects.values_mut().for_each(|one| *one = anew);
+            scan.suspects.values_mut().for_each(|one| *one = restarted);
         }
-        Ok(census)
+        Ok(scan)
     }
 
     /// Counts one item. `since` is when it was first suspected, if an earlier scan found it.
     fn count(
         &mut self,
-        thing: StoreItem,
-        about: ObjectClass,
+        item: StoreItem,
+        class: ObjectClass,
         since: Option<Instant>,
         config: &ReaperConfig,
     ) {
         self.objects += 1;
         let seen = since.map(|since| since.elapsed());
-        match decide::decide_orphan(&about, seen, config.orphan_grace) {
-            OrphanAction::Keep if about == ObjectClass::Unknown => {
+        match decide::decide_orphan(&class, seen, config.orphan_grace) {
+            OrphanAction::Keep if class == ObjectClass::Unknown => {
                 self.unknown += 1;
-                if thing.key().parse::<ImageId>().is_ok() {
-                    self.foreign.add(thing.key());
-                    if let StoreItem::Object { key, url } = thing
+                if item.key().parse::<ImageId>().is_ok() {
+                    self.foreign.add(item.key());
+                    if let StoreItem::Object { key, url } = item
                         && self.unknown_images.len() < Report::MOST_FINDINGS
                     {
                         self.unknown_images.push((key, url));
@@ -186,28 +186,28 @@ impl StoreScan {
             }
             // Count only complete objects as unrecorded, because an unfinished upload may be the replicator's.
             OrphanAction::Keep => {
-                if about == ObjectClass::Unrecorded && matches!(thing, StoreItem::Object { .. }) {
-                    self.unrecorded.add(thing.key());
+                if class == ObjectClass::Unrecorded && matches!(item, StoreItem::Object { .. }) {
+                    self.unrecorded.add(item.key());
                 }
             }
-            fate @ (OrphanAction::Suspect | OrphanAction::Remove) => {
+            action @ (OrphanAction::Suspect | OrphanAction::Remove) => {
                 self.orphans += 1;
-                self.repeated += u64::from(match &thing {
+                self.repeated += u64::from(match &item {
                     StoreItem::Attempt(attempt) => !self.attempted.insert(attempt.key.clone()),
                     StoreItem::Object { key, .. } => self.attempted.contains(key),
                 });
                 let suspect = SuspectedOrphan {
                     since: since.unwrap_or_else(Instant::now),
-                    is_removable: fate == OrphanAction::Remove,
+                    is_removable: action == OrphanAction::Remove,
                 };
                 let has_room = self.suspects.len() < config.max_suspects;
-                self.suspects.extend(has_room.then_some((thing, suspect)));
+                self.suspects.extend(has_room.then_some((item, suspect)));
             }
         }
     }
 
     fn suspected_attempts(&self) -> Vec<Attempt> {
-        let attempt = |thing: &StoreItem| match thing {
+        let attempt = |item: &StoreItem| match item {
             StoreItem::Attempt(attempt) => Some(attempt.clone()),
             StoreItem::Object { .. } => None,
         };
@@ -215,19 +215,16 @@ impl StoreScan {
     }
 
     /// Drops a suspected orphan from the results after it has been dealt with.
-    pub(super) fn remove_suspect(&mut self, thing: &StoreItem) {
-        if self.suspects.remove(thing).is_some() {
+    pub(super) fn remove_suspect(&mut self, item: &StoreItem) {
+        if self.suspects.remove(item).is_some() {
             (self.orphans, self.objects) = (self.orphans - 1, self.objects - 1);
-            self.unfinished -= u64::from(matches!(thing, StoreItem::Attempt(_)));
+            self.unfinished -= u64::from(matches!(item, StoreItem::Attempt(_)));
         }
     }
 
     pub(super) fn exceeds_orphan_limit(&self, config: &ReaperConfig) -> bool {
-        decide::exceeds_orphan_limit(
-            self.orphans.saturating_sub(self.repeated),
-            self.objects,
-            config,
-        )
+        let orphans = self.orphans.saturating_sub(self.repeated);
+        decide::exceeds_orphan_limit(orphans, self.objects, config)
     }
 
     pub(super) fn counts(&self) -> Value {
@@ -275,8 +272,8 @@ impl StoreScan {
                 format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
-        let orphan = |thing: &StoreItem| {
-            let (what, remedy) = match thing {
+        let orphan = |item: &StoreItem| {
+            let (what, remedy) = match item {
                 StoreItem::Object { key, url } => (
                     "object",
                     format!(
@@ -285,11 +282,8 @@ impl StoreScan {
                 ),
                 StoreItem::Attempt(_) => ("unfinished upload", remedy.to_owned()),
             };
-            Finding::new(
-                format!("{what} {} in store {store}", thing.key()),
-                "an orphan: no record owns it",
-                remedy,
-            )
+            let subject = format!("{what} {} in store {store}", item.key());
+            Finding::new(subject, "an orphan: no record owns it", remedy)
         };
         let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
         findings

@@ -31,19 +31,16 @@ pub(crate) enum SweepScope {
 
 impl Collector {
     /// Scans the stores that are due and removes confirmed orphans. A failure in one store does not affect the others.
-    pub(crate) async fn sweep(&mut self, part: SweepScope) -> Result<(), StepError> {
+    pub(crate) async fn sweep(&mut self, scope: SweepScope) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let holdings = Arc::clone(&self.storage);
-        for (name, named) in &holdings.stores.by_name {
-            let theirs = named.elsewhere.is_some() != (part == SweepScope::PerNode);
-            if theirs || !self.handles_store(name) || !named.store.capabilities().writable {
+        let storage = Arc::clone(&self.storage);
+        for (name, named) in &storage.stores.by_name {
+            let in_scope = named.elsewhere.is_some() == (scope == SweepScope::PerNode);
+            if !in_scope || !self.handles_store(name) || !named.store.capabilities().writable {
                 continue;
             }
-            if self
-                .next_sweep
-                .get(name)
-                .is_none_or(|due| *due <= Instant::now())
-            {
+            let due = self.next_sweep.get(name);
+            if due.is_none_or(|due| *due <= Instant::now()) {
                 let result = self.scan_store(named).await;
                 let pause = match result {
                     Ok(()) => self.config.sweep_interval,
@@ -52,9 +49,9 @@ impl Collector {
                 self.next_sweep.insert(name.clone(), Instant::now() + pause);
                 outcome = outcome.and(result);
             }
-            if let Some(mut census) = self.scans.remove(name) {
-                outcome = outcome.and(self.remove_orphans(named, &mut census).await);
-                self.scans.insert(name.clone(), census);
+            if let Some(mut scan) = self.scans.remove(name) {
+                outcome = outcome.and(self.remove_orphans(named, &mut scan).await);
+                self.scans.insert(name.clone(), scan);
             }
         }
         outcome
@@ -73,35 +70,32 @@ impl Collector {
         }
         // Keep the previous results until the whole store has been scanned.
         let before = self.scans.get(name);
-        let mut census = StoreScan::run(&self.storage, named, before, &self.config).await?;
+        let mut scan = StoreScan::run(&self.storage, named, before, &self.config).await?;
         let is_new =
-            |thing: &&StoreItem| before.is_none_or(|before| !before.suspects.contains_key(*thing));
-        self.totals.found += census.suspects.keys().filter(is_new).count() as u64;
-        self.raise_alarm(name, &census);
-        let expired = self.delete_expired(named, &mut census.quarantined).await;
-        self.scans.insert(name.clone(), census);
+            |item: &&StoreItem| before.is_none_or(|before| !before.suspects.contains_key(*item));
+        self.totals.found += scan.suspects.keys().filter(is_new).count() as u64;
+        self.raise_alarm(name, &scan);
+        let expired = self.delete_expired(named, &mut scan.quarantined).await;
+        self.scans.insert(name.clone(), scan);
         self.totals.passes += 1;
         self.totals.last_pass = Some(self.storage.registry.clock());
         expired
     }
 
     /// Raises the store's alarm if suspiciously many objects look orphaned, and clears it otherwise.
-    fn raise_alarm(&self, store: &str, census: &StoreScan) {
+    fn raise_alarm(&self, store: &str, scan: &StoreScan) {
         let mut alarms = self.storage.worker_state.orphan_alarms.lock();
-        if !census.exceeds_orphan_limit(&self.config) {
+        if !scan.exceeds_orphan_limit(&self.config) {
             alarms.remove(store);
             return;
         }
         let confirmed = *alarms.entry(store.to_owned()).or_default();
         let is_covered = |one: &SuspectedOrphan| confirmed.is_some_and(|at| one.since <= at);
-        if !census.suspects.values().all(is_covered) {
-            let StoreScan {
-                orphans, objects, ..
-            } = census;
+        if !scan.suspects.values().all(is_covered) {
             tracing::error!(
                 store,
-                orphans,
-                objects,
+                orphans = scan.orphans,
+                objects = scan.objects,
                 "too much looks orphaned: it stays until `glimpse worker confirm reaper`"
             );
         }
@@ -111,19 +105,14 @@ impl Collector {
     async fn remove_orphans(
         &mut self,
         named: &NamedStore,
-        census: &mut StoreScan,
+        scan: &mut StoreScan,
     ) -> Result<(), StepError> {
-        let alarm = self
-            .storage
-            .worker_state
-            .orphan_alarms
-            .lock()
-            .get(&named.name)
-            .copied();
+        let alarms = &self.storage.worker_state.orphan_alarms;
+        let alarm = alarms.lock().get(&named.name).copied();
         let is_released =
             |one: &SuspectedOrphan| alarm.is_none_or(|confirmed| Some(one.since) <= confirmed);
         let (mut gone, mut outcome) = (Vec::new(), Ok(()));
-        for (thing, suspect) in &mut census.suspects {
+        for (item, suspect) in &mut scan.suspects {
             if !suspect.is_removable || !is_released(suspect) {
                 continue;
             }
@@ -132,8 +121,8 @@ impl Collector {
             }
             suspect.is_removable = false;
             self.step_removals += 1;
-            match self.remove_orphan(named, thing, *suspect).await {
-                Ok(is_gone) => gone.extend(is_gone.then(|| thing.clone())),
+            match self.remove_orphan(named, item, *suspect).await {
+                Ok(is_gone) => gone.extend(is_gone.then(|| item.clone())),
                 Err(error) => {
                     outcome = Err(error);
                     break;
@@ -141,7 +130,7 @@ impl Collector {
             }
         }
         self.totals.healed += gone.len() as u64;
-        gone.iter().for_each(|thing| census.remove_suspect(thing));
+        gone.iter().for_each(|item| scan.remove_suspect(item));
         outcome
     }
 
@@ -149,24 +138,21 @@ impl Collector {
     async fn remove_orphan(
         &self,
         named: &NamedStore,
-        thing: &StoreItem,
+        item: &StoreItem,
         suspect: SuspectedOrphan,
     ) -> Result<bool, StepError> {
-        let (name, store, key) = (&named.name, named.own(), thing.key());
+        let (name, store, key) = (&named.name, named.own(), item.key());
         // The final check uses a linearizable read instead of this node's local state.
         let view = self.storage.registry.read().await?;
-        let about = thing.classify(&view, &self.storage.roster(&view)?, name)?;
-        let fate = decide::decide_orphan(
-            &about,
-            Some(suspect.since.elapsed()),
-            self.config.orphan_grace,
-        );
+        let class = item.classify(&view, &self.storage.roster(&view)?, name)?;
+        let seen = Some(suspect.since.elapsed());
+        let action = decide::decide_orphan(&class, seen, self.config.orphan_grace);
         let (Ok(id), OrphanAction::Remove, false) =
-            (key.parse::<ImageId>(), fate, self.is_suspended())
+            (key.parse::<ImageId>(), action, self.is_suspended())
         else {
             return Ok(false);
         };
-        let url = match thing {
+        let url = match item {
             StoreItem::Object { url, .. } => url,
             StoreItem::Attempt(attempt) => {
                 tracing::info!(
@@ -180,7 +166,7 @@ impl Collector {
                 return Ok(discarded.is_ok());
             }
         };
-        if about == ObjectClass::Stray {
+        if class == ObjectClass::Stray {
             // Hand the object to the replicator, which verifies the other copies before removing it.
             let mut strays = self.storage.worker_state.unrecorded_copies.lock();
             let has_room = strays.len() < self.config.max_failures;
@@ -208,13 +194,12 @@ impl Collector {
         // Delete by the URL that was listed. A key's location may depend on the image's owner, which is no longer
         // known.
         match objects::remove_uploaded(named, url).await {
-            Ok(removed) => {
-                if removed {
-                    self.storage.counters.orphans_reaped.add(1);
-                    tracing::warn!(image.id = key, store = name, "removed an orphan");
-                }
-                Ok(removed)
+            Ok(true) => {
+                self.storage.counters.orphans_reaped.add(1);
+                tracing::warn!(image.id = key, store = name, "removed an orphan");
+                Ok(true)
             }
+            Ok(false) => Ok(false),
             Err(error) => {
                 tracing::warn!(image.id = key, store = name, %error, "an orphan stays");
                 Ok(false)
@@ -226,39 +211,26 @@ impl Collector {
 /// Returns the findings of a single scan of the stores and staging, as far as this node can reach them, and of the
 /// overdue deletions.
 pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
-    let (holdings, config, mut findings) = (
-        StorageContext::from_services(services),
-        &services.config.workers.reaper,
-        Vec::new(),
-    );
+    let storage = StorageContext::from_services(services);
+    let (config, mut findings) = (&services.config.workers.reaper, Vec::new());
     drop(services.registry.read().await?);
-    for (name, named) in &holdings.stores.by_name {
+    for (name, named) in &storage.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
-            let census = StoreScan::run(&holdings, named, None, config).await?;
-            findings.extend(census.findings(name, config));
+            let scan = StoreScan::run(&storage, named, None, config).await?;
+            findings.extend(scan.findings(name, config));
         }
     }
-    for collector in Collector::all(&holdings) {
+    for collector in Collector::all(&storage) {
         findings.extend(collector.queue_findings()?);
     }
-    let in_staging = quarantined::in_staging(&holdings.staging)
-        .await
-        .unwrap_or_default();
-    findings.extend(
-        in_staging
-            .iter()
-            .filter_map(|object| quarantined::finding(&holdings.staging.name, object, config)),
-    );
-    let staged = staging::unneeded_files(services.staging.named.store.as_ref(), || {
-        services.registry.read_local()
-    });
-    let staged = staged.await?.into_iter().map(|Listed { key, .. }| {
-        Finding::new(
-            format!("staged file {key}"),
-            "no image needs it",
-            "the importer removes it",
-        )
-    });
-    findings.extend(staged);
+    let named = &storage.staging;
+    for object in quarantined::in_staging(named).await.unwrap_or_default() {
+        findings.extend(quarantined::finding(&named.name, &object, config));
+    }
+    let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());
+    for Listed { key, .. } in staged.await? {
+        let (subject, remedy) = (format!("staged file {key}"), "the importer removes it");
+        findings.push(Finding::new(subject, "no image needs it", remedy));
+    }
     Ok(findings)
 }

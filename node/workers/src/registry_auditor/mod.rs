@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use glimpse_data::services::Services;
 use glimpse_registry::{
     Error, View,
-    audit::{Audit, Bookmark, Flaw, Terms},
+    audit::{Audit, Bookmark, Flaw},
 };
 use tokio::{
     sync::oneshot,
@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
-    framework::{checkpoint::Checkpoint, notes},
+    framework::{checkpoint::Checkpoint, cpu_throttle, notes},
 };
 
 pub use self::suspects::InconsistencyTracker;
@@ -46,9 +46,9 @@ enum AuditState {
 struct ParkedAudit(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
 
 impl ParkedAudit {
-    fn new(audit: Audit, most: Duration) -> Self {
+    fn new(audit: Audit, max_hold: Duration) -> Self {
         let (call, called) = oneshot::channel();
-        let held = async move { timeout(most, called).await.ok().map(|_| audit) };
+        let held = async move { timeout(max_hold, called).await.ok().map(|_| audit) };
         Self(call, tokio::spawn(held))
     }
 
@@ -114,20 +114,13 @@ impl RegistryAuditor {
     }
 }
 
-fn audit_terms(services: &Services) -> Terms {
+/// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
+async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let stores = services.stores.by_name.keys().cloned().collect();
     let config = &services.config.workers.registry_auditor;
-    config.terms(services.registry.node(), stores)
-}
-
-/// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
-async fn advance(services: &Services, look: AuditState) -> Result<Result<Vec<Flaw>, Audit>, Error> {
-    let (terms, rows) = (
-        audit_terms(services),
-        services.config.workers.registry_auditor.slice,
-    );
-    let advanced = crate::framework::cpu_throttle::spawn_charged(move || {
-        let mut audit = match look {
+    let (terms, rows) = (config.terms(services.registry.node(), stores), config.slice);
+    let advanced = cpu_throttle::spawn_charged(move || {
+        let mut audit = match from {
             AuditState::InMemory(audit) => *audit,
             AuditState::FromView(view, bookmark) => {
                 let mut audit = Audit::new(&view, terms);
@@ -147,14 +140,14 @@ async fn advance(services: &Services, look: AuditState) -> Result<Result<Vec<Fla
 
 /// Runs a complete audit without throttling and returns its findings. Changes nothing.
 pub async fn diagnose_registry(services: &Services) -> Result<Vec<Finding>, Error> {
-    let mut look = AuditState::FromView(services.registry.read().await?, None);
+    let mut state = AuditState::FromView(services.registry.read().await?, None);
     loop {
-        match advance(services, look).await? {
+        match advance(services, state).await? {
             Ok(flaws) => {
-                let ills = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
-                return Ok(ills.map(suspects::finding).collect());
+                let problems = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
+                return Ok(problems.map(suspects::finding).collect());
             }
-            Err(audit) => look = AuditState::InMemory(Box::new(audit)),
+            Err(audit) => state = AuditState::InMemory(Box::new(audit)),
         }
     }
 }
@@ -166,10 +159,10 @@ impl Worker for RegistryAuditor {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let Some(look) = self.next_audit().await? else {
+        let Some(state) = self.next_audit().await? else {
             return Ok(Progress::Idle);
         };
-        match advance(&self.services, look).await? {
+        match advance(&self.services, state).await? {
             Ok(flaws) => self.conclude(flaws).await?,
             Err(audit) => self.park(audit).await,
         }
@@ -189,16 +182,8 @@ impl Worker for RegistryAuditor {
     }
 
     fn pace(&self) -> RateLimit {
-        RateLimit {
-            items_per_second: Some(
-                self.services
-                    .config
-                    .workers
-                    .registry_auditor
-                    .rows_per_second,
-            ),
-            ..RateLimit::default()
-        }
+        let config = &self.services.config.workers.registry_auditor;
+        RateLimit::items(config.rows_per_second)
     }
 
     fn report(&self) -> Report {

@@ -133,29 +133,23 @@ impl InconsistencyTracker {
                 }
             }
             if stage == SuspectStage::Repaired {
-                stage = repair(registry, &flaw.remedy)
-                    .await
-                    .unwrap_or_else(|error| {
-                        tracing::warn!(subject, %error, "a repair failed and will be tried again");
-                        SuspectStage::Suspected
-                    });
+                let repaired = repair(registry, &flaw.remedy).await;
+                stage = repaired.unwrap_or_else(|error| {
+                    tracing::warn!(subject, %error, "a repair failed and will be tried again");
+                    SuspectStage::Suspected
+                });
             }
             self.all.push(SuspectedInconsistency { flaw, stage, since });
         }
-        for gone in earlier
-            .iter()
-            .filter(|it| it.stage == SuspectStage::Repaired)
-        {
+        earlier.retain(|it| it.stage == SuspectStage::Repaired);
+        for gone in &earlier {
             self.totals.healed += 1;
             tracing::info!(subject = gone.flaw.subject, "the registry is repaired");
         }
         self.totals.passes += 1;
         self.totals.last_pass = Some(now.1);
-        let pause = match self
-            .all
-            .iter()
-            .all(|it| it.stage == SuspectStage::Confirmed)
-        {
+        let mut stages = self.all.iter().map(|it| it.stage);
+        let pause = match stages.all(|stage| stage == SuspectStage::Confirmed) {
             true => Some(self.config.interval).filter(|interval| !interval.is_zero()),
             false => Some(self.config.second_look),
         };
@@ -173,10 +167,8 @@ impl InconsistencyTracker {
 
     /// Builds the worker's status report.
     pub fn report(&self, now: Timestamp) -> Report {
-        let open = self
-            .all
-            .iter()
-            .filter(|it| it.stage != SuspectStage::Repaired);
+        let all = self.all.iter();
+        let open = all.filter(|it| it.stage != SuspectStage::Repaired);
         let next = |due: Instant| now.plus(due.saturating_duration_since(Instant::now()));
         Report {
             next_pass: self.due.map(next),

@@ -49,15 +49,14 @@ pub(super) fn decide_jobs<'a>(
     may_unspool: bool,
 ) -> Vec<(&'a str, ReplicationJob)> {
     let decided = |facts: &ReplicationFacts<'a>| Some((facts.store, decide_job(facts)?));
-    let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
-    if errands.is_empty() && may_unspool {
-        errands.extend(
-            facts
-                .first()
-                .map(|facts| (facts.store, ReplicationJob::Unspool)),
-        );
+    let mut jobs = Vec::from_iter(facts.iter().filter_map(decided));
+    if jobs.is_empty()
+        && may_unspool
+        && let Some(first) = facts.first()
+    {
+        jobs.push((first.store, ReplicationJob::Unspool));
     }
-    errands
+    jobs
 }
 
 /// Returns the job for one store, or `None` if there is nothing to do yet.
@@ -79,9 +78,8 @@ fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
     for (at, copy) in copies.iter().enumerate() {
         if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
-            return roster
-                .owns(facts.image)
-                .then(|| ReplicationJob::Forget(copy.clone()));
+            let is_mine = roster.owns(facts.image);
+            return is_mine.then(|| ReplicationJob::Forget(copy.clone()));
         }
     }
     let is_mine = |copy: &&Location| match copy.holder() {
@@ -127,31 +125,25 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     }
     // This node's object may be the last intact one, and other nodes fetch only from recorded copies, so get it
     // recorded.
-    let is_recorded_right = mine.map_or(facts.unrecorded_copy.is_none(), |own| {
+    let is_recorded_correctly = mine.map_or(facts.unrecorded_copy.is_none(), |own| {
         own.defect().is_none()
     });
     let is_needed = copies.iter().any(|copy| copy.defect().is_some())
         && !holders.iter().any(|node| sound_at(node).is_some());
-    if is_needed && (!is_recorded_right || facts.is_spooled && mine.is_none()) {
+    if is_needed && (!is_recorded_correctly || facts.is_spooled && mine.is_none()) {
         return Some(ReplicationJob::MakeCopy(mine.cloned()));
     }
     let own = mine.or(facts.unrecorded_copy.as_ref())?.clone().exact();
-    let kept = Vec::from_iter(
-        holders
-            .iter()
-            .filter_map(sound_at)
-            .cloned()
-            .map(Location::exact),
-    );
+    let kept = holders.iter().filter_map(sound_at).cloned();
+    let kept = Vec::from_iter(kept.map(Location::exact));
     let is_enough = kept.len() >= (holders.len() + missing).max(1)
         || is_planted("a copy is given up before the others are made") && !kept.is_empty();
     // A node that has not reported its disks may be mounting this node's directory.
-    let has_told = |node: &str| {
-        roster
-            .member(node)
-            .is_none_or(|one| one.disks.contains_key(facts.store))
+    let has_reported = |node: &str| {
+        let member = roster.member(node);
+        member.is_none_or(|one| one.disks.contains_key(facts.store))
     };
-    let is_sure = has_told(me) && copies.iter().filter_map(Location::holder).all(has_told);
+    let is_sure = has_reported(me) && copies.iter().filter_map(Location::holder).all(has_reported);
     (is_enough && is_sure).then_some(ReplicationJob::Drop { own, kept })
 }
 
@@ -160,13 +152,8 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
 pub(super) fn desired_holders<'a>(facts: &'a ReplicationFacts) -> HolderChoice<'a> {
     let roster = facts.roster;
     let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
-    let staying = Vec::from_iter(
-        facts
-            .copies
-            .iter()
-            .filter_map(Location::holder)
-            .filter(stays),
-    );
+    let holders = facts.copies.iter().filter_map(Location::holder);
+    let staying = Vec::from_iter(holders.filter(stays));
     if facts.requirements.is_empty() && (facts.copies.is_empty() || !staying.is_empty()) {
         return HolderChoice {
             holders: staying,

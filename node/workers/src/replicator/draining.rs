@@ -19,24 +19,22 @@ const PAGE: usize = 1000;
 
 /// Counts what the node named `node` still stores on its local disks.
 pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, String> {
-    count(&StorageContext::from_services(services), node)
-        .await
-        .map_err(|error| error.to_string())
+    let backlog = count(&StorageContext::from_services(services), node).await;
+    backlog.map_err(|error| error.to_string())
 }
 
-async fn count(holdings: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
-    let view = holdings.registry.read().await?;
-    let roster = holdings.roster(&view)?;
+async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
+    let view = storage.registry.read().await?;
+    let roster = storage.roster(&view)?;
     // A copy that was written while a node ran alone could be on any node until that node has claimed it.
     let may_be_here = |copy: &Location| {
-        let named = holdings.stores.get(&copy.store);
+        let named = storage.stores.get(&copy.store);
         named.is_some_and(|named| named.elsewhere.is_some())
             && !roster.is_shared(&copy.store)
             && (copy.holder() == Some(node) || roster.is_unclaimed(copy))
     };
-    let (registry, mut left) = (&holdings.registry, DrainBacklog::default());
-    let is_held_back = notes::is_paused(registry, Replicator::NAME)
-        || notes::settings(registry, Replicator::NAME).dry_run;
+    let mut left = DrainBacklog::default();
+    let is_suspended = notes::is_suspended(&storage.registry, Replicator::NAME);
     for page in view.pages(PAGE) {
         for image in &page? {
             let Some(Location { store, .. }) = image.copies().find(may_be_here) else {
@@ -44,42 +42,33 @@ async fn count(holdings: &StorageContext, node: &str) -> Result<DrainBacklog, Er
             };
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
-            let (id, wanted) = (
-                image.id,
-                holdings
-                    .placement_requirements(image)
-                    .remove(store.as_str()),
-            );
-            let choice = placement_requirements::choose_holders(
-                &wanted.unwrap_or_default(),
-                &roster.candidates(id, &store),
-            );
+            let (id, member) = (image.id, roster.member(node));
+            let mut by_store = storage.placement_requirements(image);
+            let requirements = by_store.remove(store.as_str()).unwrap_or_default();
+            let candidates = roster.candidates(id, &store);
+            let choice = placement_requirements::choose_holders(&requirements, &candidates);
             let (takers, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
-            if is_held_back {
-                left.obstacle = Some("the replicator is paused, or runs dry".to_owned());
+            let obstacle = if is_suspended {
+                "the replicator is paused, or runs dry".to_owned()
             } else if !roster.is_up(node) {
-                left.obstacle =
-                    Some("it is absent, and only a node itself gives its copies up".to_owned());
-            } else if roster
-                .member(node)
-                .is_some_and(|it| !it.disks.contains_key(&store))
-            {
-                left.obstacle = Some(format!(
-                    "it has not said that its directory of store {store} is there"
-                ));
-            } else if image.is_deleted() && !holdings.maintains_kept_images() {
-                left.obstacle = Some(format!(
+                "it is absent, and only a node itself gives its copies up".to_owned()
+            } else if member.is_some_and(|it| !it.disks.contains_key(&store)) {
+                format!("it has not said that its directory of store {store} is there")
+            } else if image.is_deleted() && !storage.maintains_kept_images() {
+                format!(
                     "image {id} is deleted and kept here. It is moved once all nodes are updated and have \
                      workers.reaper.keep_deleted, or after `glimpse image restore`"
-                ));
+                )
             } else if image.is_lost() {
-                left.obstacle = Some(format!("image {id} has no sound copy"));
+                format!("image {id} has no sound copy")
             } else if takers < wanted {
-                let why = format!(
+                format!(
                     "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `copies` or `nodes` in its rules"
-                );
-                left.obstacle = Some(why);
-            }
+                )
+            } else {
+                continue;
+            };
+            left.obstacle = Some(obstacle);
         }
         tokio::task::yield_now().await;
     }

@@ -57,6 +57,9 @@ pub(super) enum ReplicationError {
     TooSlow,
 }
 
+/// The result of a replication job.
+pub(super) type JobResult = Result<ReplicationOutcome, ReplicationError>;
+
 /// The context of a running replication job.
 pub(super) struct JobExecution {
     pub(super) storage: Arc<StorageContext>,
@@ -71,19 +74,16 @@ pub(super) struct JobExecution {
 }
 
 impl JobExecution {
-    pub(super) async fn run(
-        self,
-        errand: ReplicationJob,
-    ) -> Result<ReplicationOutcome, ReplicationError> {
+    pub(super) async fn run(self, job: ReplicationJob) -> JobResult {
         self.store.health.check()?;
-        match errand {
+        match job {
             ReplicationJob::Forget(copy) => self.record(Some(&copy), None, None).await,
             ReplicationJob::Unspool => self.unspool().await,
             ReplicationJob::Claim(copy) => match self.store.own().stat(&copy.url).await {
-                Ok(_) => self
-                    .adopt(Some(&copy), &copy.url)
-                    .await
-                    .map(|_| ReplicationOutcome::Recheck),
+                Ok(_) => {
+                    self.adopt(Some(&copy), &copy.url).await?;
+                    Ok(ReplicationOutcome::Recheck)
+                }
                 Err(StoreError::NotFound | StoreError::BadLocation) => {
                     Ok(ReplicationOutcome::Unchanged)
                 }
@@ -97,18 +97,17 @@ impl JobExecution {
             }
             ReplicationJob::MakeCopy(defective) => self.make_copy(defective.as_ref()).await,
             ReplicationJob::Drop { own, kept } => {
-                for copy in kept
-                    .iter()
-                    .filter(|_| !is_planted("other copies are trusted unread"))
-                {
-                    self.verify_copy(copy, self.store.of(copy)).await?;
+                for copy in &kept {
+                    if !is_planted("other copies are trusted unread") {
+                        self.verify_copy(copy, self.store.of(copy)).await?;
+                    }
                 }
                 self.record(Some(&own), None, Some(own.clone())).await
             }
         }
     }
 
-    async fn build_manifest(&self) -> Result<ReplicationOutcome, ReplicationError> {
+    async fn build_manifest(&self) -> JobResult {
         let learned = self.storage.machine.manifest(&self.image).await;
         learned.map_err(ReplicationError::Manifest)?;
         self.meter.spend(self.image.size.unwrap_or(0)).await;
@@ -120,10 +119,7 @@ impl JobExecution {
         }
     }
 
-    async fn make_copy(
-        mut self,
-        defective: Option<&Location>,
-    ) -> Result<ReplicationOutcome, ReplicationError> {
+    async fn make_copy(mut self, defective: Option<&Location>) -> JobResult {
         if let Some(copy) = defective {
             let aimed = self.pin_to_holder(copy.clone());
             match self.is_healthy(&aimed, self.store.of(&aimed)).await? {
@@ -184,10 +180,7 @@ impl JobExecution {
 
     /// Queues a defective object for the reaper, so that a healthy copy can take its key. The object may hold the only
     /// good version of some chunks, so the whole image is first secured elsewhere.
-    async fn discard_defective(
-        &self,
-        defective: Location,
-    ) -> Result<ReplicationOutcome, ReplicationError> {
+    async fn discard_defective(&self, defective: Location) -> JobResult {
         if self.store.store.has_clones(&defective.url).await? {
             return Err(StoreError::InUse.into());
         }
@@ -197,11 +190,7 @@ impl JobExecution {
     }
 
     /// Records the object at `url` as this node's copy, keeping the metadata that clients set on the copy it replaces.
-    async fn adopt(
-        &self,
-        replaced: Option<&Location>,
-        url: &str,
-    ) -> Result<ReplicationOutcome, ReplicationError> {
+    async fn adopt(&self, replaced: Option<&Location>, url: &str) -> JobResult {
         let mut copy = self.store.location(url.to_owned());
         for (key, value) in replaced.iter().flat_map(|replaced| &replaced.metadata) {
             copy.metadata
@@ -217,15 +206,13 @@ impl JobExecution {
         struck: Option<&Location>,
         sound: Option<Location>,
         discarded: Option<Location>,
-    ) -> Result<ReplicationOutcome, ReplicationError> {
+    ) -> JobResult {
         let (registry, began) = (&self.storage.registry, &self.image);
         let locations = began.locations_with(struck, sound.map(|copy| copy.with_defect(None)));
         let mut image = Arc::clone(began);
         for _ in 0..RECORD_ATTEMPTS {
-            match registry
-                .set_copies(&image, locations.clone(), discarded.clone())
-                .await
-            {
+            let update = registry.set_copies(&image, locations.clone(), discarded.clone());
+            match update.await {
                 Ok(()) => return Ok(ReplicationOutcome::Repaired),
                 Err(Error::Rejected(
                     Rejection::VersionConflict { .. } | Rejection::ImageNotFound,

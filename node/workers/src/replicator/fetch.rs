@@ -36,12 +36,8 @@ impl JobExecution {
     /// Returns the image's reachable copies, with healthy before defective and then local before remote.
     pub(super) fn sources(&self) -> Vec<CopySource> {
         let (roster, mut sources) = (&self.roster, Vec::new());
-        for copy in self
-            .image
-            .copies()
-            .chain(self.unrecorded_object.clone())
-            .map(|copy| self.pin_to_holder(copy))
-        {
+        for copy in self.image.copies().chain(self.unrecorded_object.clone()) {
+            let copy = self.pin_to_holder(copy);
             let is_away = copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_up(node));
             if let Some(named) = self.storage.stores.get(&copy.store)
                 && !is_away
@@ -70,9 +66,8 @@ impl JobExecution {
         let sources = self.without_spool().await?;
         for index in 0..sources.manifest.chunk_count() {
             sources.chunk(index).await?;
-            self.meter
-                .spend(sources.manifest.chunk_len(index).into())
-                .await;
+            let length = sources.manifest.chunk_len(index);
+            self.meter.spend(length.into()).await;
         }
         Ok(())
     }
@@ -104,15 +99,15 @@ impl ChunkSources<'_> {
             let slice = cpu_throttle::slice_bytes(self.execution.storage.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads within the slice, because the job may be suspended for a long time between slices.
-            let (mut asked, mut bytes) = (left.by_ref().take(slice), 0);
-            let mut coming = FuturesOrdered::new();
+            let (mut indexes, mut bytes) = (left.by_ref().take(slice), 0);
+            let mut reads = FuturesOrdered::new();
             loop {
-                while coming.len() < MAX_CONCURRENT_READS
-                    && let Some(index) = asked.next()
+                while reads.len() < MAX_CONCURRENT_READS
+                    && let Some(index) = indexes.next()
                 {
-                    coming.push_back(self.chunk(index));
+                    reads.push_back(self.chunk(index));
                 }
-                let Some(chunk) = coming.next().await else {
+                let Some(chunk) = reads.next().await else {
                     break;
                 };
                 for piece in chunk? {
@@ -130,23 +125,13 @@ impl ChunkSources<'_> {
         let ChunkRef::Data(name) = wanted else {
             return Ok(vec![Cache::zeros(length as usize)]);
         };
-        let (offset, holdings) = (
-            u64::from(index) * u64::from(CHUNK_SIZE),
-            &self.execution.storage,
-        );
+        let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+        let (storage, end) = (&self.execution.storage, offset + u64::from(length));
         let (first, count) = (self.last.load(Relaxed), self.copies.len());
-        for (at, (copy, store)) in self
-            .copies
-            .iter()
-            .enumerate()
-            .cycle()
-            .skip(first)
-            .take(count)
-        {
-            let _turn = holdings.acquire_read_permit(copy).await;
-            if let Ok(pieces) = store
-                .get(&copy.url, offset..offset + u64::from(length))
-                .await
+        for at in (first..first + count).map(|at| at % count) {
+            let (copy, store) = &self.copies[at];
+            let _permit = storage.acquire_read_permit(copy).await;
+            if let Ok(pieces) = store.get(&copy.url, offset..end).await
                 && let Ok((chunk, _)) = ChunkReader::new(pieces).next_chunk().await
                 && self.matches_digest(wanted, &chunk).await?
             {
@@ -154,14 +139,10 @@ impl ChunkSources<'_> {
                 return Ok(chunk);
             }
         }
-        let present = self
-            .execution
-            .roster
-            .members
-            .iter()
-            .filter(|one| !one.is_down);
+        let members = self.execution.roster.members.iter();
+        let present = members.filter(|one| !one.is_down);
         let nodes: Vec<u64> = present.map(|one| one.raft_id).collect();
-        match holdings.machine.cached_chunk(name, length, &nodes).await {
+        match storage.machine.cached_chunk(name, length, &nodes).await {
             Some(chunk) if self.matches_digest(wanted, &chunk).await? => Ok(chunk),
             Some(_) | None => Err(ReplicationError::NoSource(offset)),
         }

@@ -34,7 +34,7 @@ use tokio::time::{Instant, timeout};
 use self::{
     decide::{ReplicationFacts, ReplicationJob},
     deficits::ReplicaDeficits,
-    execute::{JobExecution, ReplicationError, ReplicationOutcome},
+    execute::{JobExecution, JobResult, ReplicationError, ReplicationOutcome},
     pick::ImagePicker,
     stepped_task::SteppedTask,
 };
@@ -52,14 +52,12 @@ pub use self::survey::diagnose_placement;
 /// An image in a store.
 type WorkItem = (ImageId, String);
 
-type Outcome = Result<ReplicationOutcome, ReplicationError>;
-
 /// A replication job in progress.
 struct RunningJob {
     item: WorkItem,
     /// When the need for the job was found.
     since: Timestamp,
-    job: SteppedTask<Outcome>,
+    job: SteppedTask<JobResult>,
     /// The name of the lease that the job needs, if any.
     lease_name: Option<String>,
     /// The timeout for the job's next step. Each byte transferred extends it and elapsed time reduces it, so that a
@@ -99,11 +97,11 @@ pub(crate) struct Replicator {
 
 impl Replicator {
     /// Creates the replicator of a node.
-    pub(crate) fn new(holdings: Arc<StorageContext>) -> Self {
+    pub(crate) fn new(storage: Arc<StorageContext>) -> Self {
         Self {
-            picker: ImagePicker::new(Arc::clone(&holdings), Self::NAME),
-            retries: RetryTable::new(&holdings.config),
-            storage: holdings,
+            picker: ImagePicker::new(Arc::clone(&storage), Self::NAME),
+            retries: RetryTable::new(&storage.config),
+            storage,
             roster: Roster::default(),
             kept_change: None,
             queue: VecDeque::new(),
@@ -128,8 +126,8 @@ impl Replicator {
     ) -> Vec<(WorkItem, ReplicationJob)> {
         let is_whole = image.copies().all(|copy| copy.defect().is_none());
         let may_unspool = is_whole && self.storage.is_spooled_too_long(image.id);
-        let errands = decide::decide_jobs(facts, may_unspool).into_iter();
-        Vec::from_iter(errands.map(|(store, errand)| ((image.id, store.to_owned()), errand)))
+        let jobs = decide::decide_jobs(facts, may_unspool).into_iter();
+        Vec::from_iter(jobs.map(|(store, job)| ((image.id, store.to_owned()), job)))
     }
 
     /// Examines the next images and queues those that need work. Returns the number of records read.
@@ -139,9 +137,8 @@ impl Replicator {
             self.next_poll = Instant::now() + self.storage.config.replicator.poll;
             self.poll().await;
         }
-        let images = self
-            .picker
-            .next_images(&self.storage.registry.read_local())?;
+        let registry = &self.storage.registry;
+        let images = self.picker.next_images(&registry.read_local())?;
         images.iter().for_each(|image| self.check_image(image));
         if let (pass, true) = self.picker.pass() {
             self.deficits.forget_before(pass);
@@ -156,15 +153,9 @@ impl Replicator {
             .waiting
             .extract_if(.., |item, _| self.retries.is_due(item));
         self.queue.extend(due);
-        let strays = Vec::from_iter(
-            self.storage
-                .worker_state
-                .unrecorded_copies
-                .lock()
-                .keys()
-                .cloned(),
-        );
-        for item in strays {
+        let unrecorded = &self.storage.worker_state.unrecorded_copies;
+        let items = Vec::from_iter(unrecorded.lock().keys().cloned());
+        for item in items {
             self.enqueue(item);
         }
         // A spool failure must not delay the images that do not need the spool.
@@ -174,30 +165,30 @@ impl Replicator {
     }
 
     async fn scan_spool(&mut self) -> Result<(), ReplicationError> {
-        let holdings = Arc::clone(&self.storage);
+        let storage = Arc::clone(&self.storage);
         let pass = match is_planted("the spool is listed only once") {
             true => Some(0),
             false => Some(self.picker.pass().0),
         };
         if self.spool_listed != pass {
-            holdings.list_spool().await?;
+            storage.list_spool().await?;
             self.spool_listed = pass;
         }
-        let spooled = Vec::from_iter(holdings.worker_state.spooled.lock().keys().copied());
+        let spooled = Vec::from_iter(storage.worker_state.spooled.lock().keys().copied());
         if spooled.is_empty() {
             return Ok(());
         }
-        let view = holdings.registry.read().await?;
+        let view = storage.registry.read().await?;
         for id in spooled {
             match view.image(id)? {
-                None => holdings.unspool(id).await?,
+                None => storage.unspool(id).await?,
                 Some(image)
                     if image.copies().any(|copy| copy.defect().is_some())
                         || !view.leaving(id)?.is_empty() =>
                 {
-                    holdings.mark_spooled(id);
+                    storage.mark_spooled(id);
                 }
-                Some(image) if holdings.is_spooled_too_long(id) => self.check_image(&image),
+                Some(image) if storage.is_spooled_too_long(id) => self.check_image(&image),
                 Some(_) => {}
             }
         }
@@ -207,8 +198,8 @@ impl Replicator {
     fn check_image(&mut self, image: &Image) {
         let facts = survey::gather_facts(&self.storage, &self.roster, image);
         self.deficits.record(image, &facts, self.picker.pass().0);
-        for (item, errand) in self.jobs_for(image, &facts) {
-            self.found += u64::from(self.enqueue(item) && errand != ReplicationJob::Unspool);
+        for (item, job) in self.jobs_for(image, &facts) {
+            self.found += u64::from(self.enqueue(item) && job != ReplicationJob::Unspool);
         }
     }
 
@@ -227,52 +218,51 @@ impl Replicator {
         let view = self.storage.registry.read().await?;
         self.rescan_if_changed(&view)?;
         let image = view.image(item.0)?;
-        let errand = image.as_ref().and_then(|image| {
+        let job = image.as_ref().and_then(|image| {
             let facts = survey::gather_facts(&self.storage, &self.roster, image);
-            let mut errands = self.jobs_for(image, &facts).into_iter();
-            errands.find(|(of, _)| *of == item)
+            let mut jobs = self.jobs_for(image, &facts).into_iter();
+            jobs.find(|(of, _)| *of == item)
         });
         let named = self.storage.stores.get(&item.1).cloned();
-        let (Some(image), Some((_, errand)), Some(named)) = (image, errand, named) else {
+        let (Some(image), Some((_, job)), Some(named)) = (image, job, named) else {
             self.clear_item(&item);
             return Ok(());
         };
         if let Some(announced) = &mut self.dry_run_findings {
             if announced.len() < Report::MOST_FINDINGS {
-                let finding =
-                    survey::dry_run_finding(Finding::copy_subject(item.0, &item.1), &errand);
-                announced.insert(item.clone(), finding);
+                let subject = Finding::copy_subject(item.0, &item.1);
+                announced.insert(item.clone(), survey::dry_run_finding(subject, &job));
             }
             self.clear_item(&item);
             return Ok(());
         }
         // Wait while a deletion is queued for this place, because the reaper would remove a copy written there now.
-        let has_parts = self.roster.is_per_node_store(&item.1);
+        let is_per_node = self.roster.is_per_node_store(&item.1);
         let is_in_the_way = view.leaving(image.id)?.iter().any(|copy| {
             copy.store == item.1
-                && (!has_parts || !copy.is_exact() || self.roster.is_me(copy.holder()))
+                && (!is_per_node || !copy.is_exact() || self.roster.is_me(copy.holder()))
         });
         if is_in_the_way && !is_planted("a copy is made where one is still to be removed") {
             self.defer(item, since);
             return Ok(());
         }
-        let (holdings, roster) = (Arc::clone(&self.storage), self.roster.clone());
+        let (storage, roster) = (Arc::clone(&self.storage), self.roster.clone());
         let writes_for_all =
-            !has_parts && holdings.node.is_some() && errand != ReplicationJob::Unspool;
-        let duty = writes_for_all.then(|| format!("{}/{}", Self::NAME, share_of(image.id)));
-        let act = |tally| JobExecution {
-            storage: holdings,
+            !is_per_node && storage.node.is_some() && job != ReplicationJob::Unspool;
+        let lease_name = writes_for_all.then(|| format!("{}/{}", Self::NAME, share_of(image.id)));
+        let execution = |meter| JobExecution {
+            storage,
             roster,
             image,
             store: named,
-            meter: tally,
+            meter,
             unrecorded_object: None,
         };
         self.running = Some(RunningJob {
             item,
             since,
-            job: SteppedTask::new(|tally| act(tally).run(errand)),
-            lease_name: duty,
+            job: SteppedTask::new(|meter| execution(meter).run(job)),
+            lease_name,
             timeout: self.storage.config.replicator.patience,
         });
         Ok(())
@@ -287,10 +277,10 @@ impl Replicator {
         };
         let Some(outcome) = outcome else {
             let earned = bytes as f64 / self.storage.config.replicator.min_rate as f64;
-            let patience = running
+            let extended = running
                 .timeout
                 .saturating_add(Duration::from_secs_f64(earned));
-            running.timeout = patience.saturating_sub(begun.elapsed());
+            running.timeout = extended.saturating_sub(begun.elapsed());
             self.running = Some(running);
             return bytes;
         };
@@ -305,7 +295,7 @@ impl Replicator {
 
     /// Runs [`SteppedTask::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease cannot
     /// be acquired or kept.
-    async fn under_lease(&mut self, running: &mut RunningJob) -> Option<(u64, Option<Outcome>)> {
+    async fn under_lease(&mut self, running: &mut RunningJob) -> Option<(u64, Option<JobResult>)> {
         let too_slow = (0, Some(Err(ReplicationError::TooSlow)));
         let step = timeout(running.timeout, running.job.advance());
         let step = async { step.await.unwrap_or(too_slow) };
@@ -320,7 +310,7 @@ impl Replicator {
         }
     }
 
-    fn conclude(&mut self, item: WorkItem, since: Timestamp, outcome: Outcome) {
+    fn conclude(&mut self, item: WorkItem, since: Timestamp, outcome: JobResult) {
         let (image, store) = (item.0, item.1.as_str());
         match outcome {
             Ok(ReplicationOutcome::Repaired) => {
@@ -335,14 +325,9 @@ impl Replicator {
             Ok(ReplicationOutcome::Recheck) => self.defer(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "the copies of an image cannot be put right now");
-                self.last_failure = Some(format!(
-                    "{}: {failure}",
-                    Finding::copy_subject(image, store)
-                ));
-                if matches!(
-                    failure,
-                    ReplicationError::Store(StoreError::Full | StoreError::KeptFree)
-                ) {
+                let subject = Finding::copy_subject(image, store);
+                self.last_failure = Some(format!("{subject}: {failure}"));
+                if let ReplicationError::Store(StoreError::Full | StoreError::KeptFree) = failure {
                     let mut full = self.storage.worker_state.full_stores.lock();
                     full.insert(store.to_owned(), Instant::now());
                 }
@@ -355,11 +340,8 @@ impl Replicator {
     /// Clears the state of an item that needs no further work.
     fn clear_item(&mut self, item: &WorkItem) {
         self.retries.forget(item);
-        self.storage
-            .worker_state
-            .unrecorded_copies
-            .lock()
-            .remove(item);
+        let unrecorded = &self.storage.worker_state.unrecorded_copies;
+        unrecorded.lock().remove(item);
     }
 
     /// Sets an item aside to be examined again soon. If too many are waiting, it is left to the next pass.

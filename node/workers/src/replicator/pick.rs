@@ -33,8 +33,9 @@ pub(super) struct ImagePicker {
     seen_until: Timestamp,
     /// When the next pass starts, unless one is still in progress then.
     next_pass: Instant,
-    /// The number of passes started. The next field counts those completed.
+    /// The number of passes started.
     passes_started: u64,
+    /// The number of passes completed.
     passes: u64,
     last_pass: Option<Timestamp>,
 }
@@ -42,13 +43,13 @@ pub(super) struct ImagePicker {
 impl ImagePicker {
     /// Creates a picker that first finishes the checkpointed pass, and then makes a full pass to cover what has changed
     /// meanwhile.
-    pub(super) fn new(holdings: Arc<StorageContext>, worker: &str) -> Self {
-        let registry = &holdings.registry;
-        let interval = holdings.config.replicator.checkpoint_interval;
+    pub(super) fn new(storage: Arc<StorageContext>, worker: &str) -> Self {
+        let registry = &storage.registry;
+        let interval = storage.config.replicator.checkpoint_interval;
         let checkpoint = Checkpoint::per_node(registry, worker, interval);
         Self {
             seen_until: registry.time(),
-            storage: holdings,
+            storage,
             state: checkpoint.saved(),
             checkpoint,
             next_pass: Instant::now(),
@@ -66,9 +67,9 @@ impl ImagePicker {
     /// Returns the next images to examine. The list is empty if there are none for now.
     pub(super) fn next_images(&mut self, view: &View) -> Result<Vec<Arc<Image>>, Error> {
         let mut images = view.changed_after(self.seen_until, PAGE)?;
-        self.seen_until = images
-            .last()
-            .map_or(self.seen_until, |last| last.updated_at);
+        if let Some(last) = images.last() {
+            self.seen_until = last.updated_at;
+        }
         if self.state.cursor.is_none() && self.next_pass <= Instant::now() {
             (self.state.cursor, self.passes_started) = (Some(0), self.passes_started + 1);
             self.next_pass = Instant::now() + self.storage.config.replicator.interval;
@@ -78,13 +79,12 @@ impl ImagePicker {
             let last = page.last().filter(|_| page.len() == PAGE);
             self.state.cursor = last.map(|last| last.row.saturating_add(1));
             if self.state.cursor.is_none() {
-                (self.passes, self.last_pass) =
-                    (self.passes + 1, Some(self.storage.registry.clock()));
+                self.passes += 1;
+                self.last_pass = Some(self.storage.registry.clock());
             }
-            images.extend(
-                page.into_iter()
-                    .filter(|_| !is_planted("only what has changed is placed")),
-            );
+            if !is_planted("only what has changed is placed") {
+                images.extend(page);
+            }
         }
         Ok(images)
     }

@@ -1,7 +1,7 @@
 //! The spool, which holds an image while the objects that may contain its only good chunks are being replaced.
 //!
 //! An image stays in the spool for `keep_spooled` after its copies are repaired, because a server may perform a delete
-//! long after the request timed out. It is then removed once a copy has been verified again (`Errand::Unspool`).
+//! long after the request timed out. It is then removed once a copy has been verified again (`ReplicationJob::Unspool`).
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 use tokio::time::Instant;
 
-use super::execute::{JobExecution, ReplicationError, ReplicationOutcome};
+use super::execute::{JobExecution, JobResult, ReplicationError, ReplicationOutcome};
 use crate::copies::storage_context::StorageContext;
 
 impl StorageContext {
@@ -89,12 +89,12 @@ impl JobExecution {
     }
 
     async fn spool(&self) -> Result<(), ReplicationError> {
-        let (holdings, id) = (&self.storage, self.image.id);
-        if let Some((spool, copies)) = holdings.spooled(id).await? {
+        let (storage, id) = (&self.storage, self.image.id);
+        if let Some((spool, copies)) = storage.spooled(id).await? {
             for copy in copies {
                 match self.is_healthy(&copy, Arc::clone(&spool)).await? {
                     Some(true) => {
-                        holdings.mark_spooled(id);
+                        storage.mark_spooled(id);
                         return Ok(());
                     }
                     // Check the other sources first, because this damaged file may be the last to hold some of the
@@ -107,25 +107,23 @@ impl JobExecution {
                 }
             }
         }
-        let spool = holdings.machine.spool(true).await?;
+        let spool = storage.machine.spool(true).await?;
         let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
         // Record this before writing, because a failed write may still have taken effect.
         holdings.mark_spooled(id);
         let fetched = self.fetch_into(spool.as_ref()).await;
         if let Err(ReplicationError::NoSource(_) | ReplicationError::Manifest(_)) = fetched {
-            holdings.worker_state.spooled.lock().remove(&id);
+            storage.worker_state.spooled.lock().remove(&id);
         }
         self.verify_copy(&spool_location(fetched?), spool).await
     }
 
     /// Removes the image from the spool after verifying a copy. The absence of defect marks is not enough, because the
     /// auditor may not have checked the copies yet.
-    pub(super) async fn unspool(&self) -> Result<ReplicationOutcome, ReplicationError> {
+    pub(super) async fn unspool(&self) -> JobResult {
         self.verify_any_copy().await?;
-        self.storage
-            .unspool(self.image.id)
-            .await
-            .map_err(ReplicationError::Spool)?;
+        let removed = self.storage.unspool(self.image.id).await;
+        removed.map_err(ReplicationError::Spool)?;
         Ok(ReplicationOutcome::Unchanged)
     }
 }

@@ -48,9 +48,9 @@ impl<T> SteppedTask<T> {
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let tally = StepMeter::default();
-        let work = Box::pin(work(tally.clone()));
-        Self { work, meter: tally }
+        let meter = StepMeter::default();
+        let work = Box::pin(work(meter.clone()));
+        Self { work, meter }
     }
 
     /// Runs one step. Returns the bytes processed, and the task's result if it has finished.

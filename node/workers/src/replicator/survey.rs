@@ -21,38 +21,35 @@ const PAGE: usize = 256;
 /// Returns the facts for each store that has the image or should have it. Returns nothing while the image's copies must
 /// not be changed.
 pub(super) fn gather_facts<'a>(
-    holdings: &'a StorageContext,
+    storage: &'a StorageContext,
     roster: &'a Roster,
     image: &'a Image,
 ) -> Vec<ReplicationFacts<'a>> {
     // An unknown store may be configured under a new name, in which case a second location would be the same object.
     // The updater must resolve that first.
-    let is_known = |at: &Location| holdings.stores.get(&at.store).is_some();
+    let is_known = |at: &Location| storage.stores.get(&at.store).is_some();
     let is_renamed = |at: &Location| {
         !is_known(at)
-            && store_at(&holdings.stores, &at.url).is_some_and(|new| !image.is_in(&new.name))
+            && store_at(&storage.stores, &at.url).is_some_and(|new| !image.is_in(&new.name))
     };
     let locations = &image.locations;
-    let may_change = image.is_at_rest() || image.is_deleted() && holdings.maintains_kept_images();
+    let may_change = image.is_at_rest() || image.is_deleted() && storage.maintains_kept_images();
     if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
-    let wanted = holdings.placement_requirements(image);
+    let wanted = storage.placement_requirements(image);
     let stores = image.locations.iter().map(|at| at.store.as_str());
     let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
     let of_store = |store: &'a str| {
-        let named = holdings.writable(store)?;
+        let named = storage.writable(store)?;
         // Until the nodes have reported their disks, it is unknown whether they share a directory.
         if named.elsewhere.is_some() && !roster.is_per_node_store(store) && !roster.is_shared(store)
         {
             return None;
         }
-        let stray = holdings
-            .worker_state
-            .unrecorded_copies
-            .lock()
-            .get(&(image.id, store.to_owned()))
-            .cloned();
+        let unrecorded = &storage.worker_state.unrecorded_copies;
+        let item = (image.id, store.to_owned());
+        let stray = unrecorded.lock().get(&item).cloned();
         Some(ReplicationFacts {
             roster,
             image: image.id,
@@ -60,15 +57,15 @@ pub(super) fn gather_facts<'a>(
             copies: image.copies().filter(|copy| copy.store == store).collect(),
             requirements: wanted.get(store).cloned().unwrap_or_default(),
             unrecorded_copy: stray.map(|url| named.location(url)),
-            is_spooled: holdings.is_spooled(image.id),
+            is_spooled: storage.is_spooled(image.id),
         })
     };
     stores.into_iter().filter_map(of_store).collect()
 }
 
 /// Returns the finding that a dry run reports instead of running a job.
-pub(super) fn dry_run_finding(subject: String, errand: &ReplicationJob) -> Finding {
-    let (wrong, remedy) = match errand {
+pub(super) fn dry_run_finding(subject: String, job: &ReplicationJob) -> Finding {
+    let (wrong, remedy) = match job {
         ReplicationJob::MakeCopy(None) => ("a copy is wanted", "this node would make it"),
         ReplicationJob::MakeCopy(Some(_)) => {
             ("a copy is defective", "this node would make it anew")
@@ -96,23 +93,21 @@ pub(super) fn dry_run_finding(subject: String, errand: &ReplicationJob) -> Findi
 /// Returns the problem and its remedy if the store has fewer healthy copies than required.
 pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static str)> {
     let ReplicationFacts { roster, copies, .. } = facts;
-    let has_parts = roster.is_per_node_store(facts.store);
-    let is_there =
-        |copy: &&Location| !has_parts || copy.holder().is_none_or(|node| roster.is_up(node));
-    let sound = copies
-        .iter()
-        .filter(is_there)
-        .filter(|copy| copy.defect().is_none());
+    let is_per_node = roster.is_per_node_store(facts.store);
+    let is_reachable =
+        |copy: &&Location| !is_per_node || copy.holder().is_none_or(|node| roster.is_up(node));
+    let present = copies.iter().filter(is_reachable);
+    let sound = present.filter(|copy| copy.defect().is_none());
     let count = |want: &PlacementRequirement| {
         let counts =
-            |copy: &&Location| !has_parts || copy.holder().is_none_or(|at| want.admits(at));
+            |copy: &&Location| !is_per_node || copy.holder().is_none_or(|at| want.admits(at));
         sound.clone().filter(counts).count()
     };
     let want = placement_requirements::or_default_requirement(&facts.requirements)
         .iter()
         .find(|want| count(want) < want.copies)?;
     let (sound, wanted) = (count(want), want.copies);
-    let remedy = match has_parts {
+    let remedy = match is_per_node {
         false if sound > 0 => {
             "more than one takes a cluster in which each node has its own directory"
         }
@@ -129,11 +124,9 @@ pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static st
 /// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
 /// and images that are lost or have too few copies.
 pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
-    let (holdings, view) = (
-        StorageContext::from_services(services),
-        services.registry.read().await?,
-    );
-    let roster = holdings.roster(&view)?;
+    let storage = StorageContext::from_services(services);
+    let view = services.registry.read().await?;
+    let roster = storage.roster(&view)?;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
     for node in &roster.members {
         let (wrong, remedy) = match (node.is_down, node.is_draining) {
@@ -146,9 +139,9 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         };
         lost.push(Finding::new(format!("node {}", node.name), wrong, remedy));
     }
-    for (index, rule) in holdings.placement.iter().enumerate() {
+    for (index, rule) in storage.placement.iter().enumerate() {
         for node in &rule.nodes {
-            if holdings.node.is_some() && roster.member(node).is_none() {
+            if storage.node.is_some() && roster.member(node).is_none() {
                 lost.push(Finding::new(
                     format!("placement[{index}].nodes"),
                     format!("{node:?} is no member of the cluster"),
@@ -162,14 +155,14 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             if image.is_lost() && !image.is_deleted() {
                 let remedy =
                     "unless a cache has it: put an object back from a backup (docs/copies.md)";
-                lost.push(Finding::new(
-                    format!("image {}", image.id),
+                lost.push(Finding::for_image(
+                    image.id,
                     "no sound copy is left",
                     remedy,
                 ));
                 continue;
             }
-            for facts in gather_facts(&holdings, &roster, &image) {
+            for facts in gather_facts(&storage, &roster, &image) {
                 let found = shortfall(&facts);
                 short.extend(found.map(|(wrong, remedy)| {
                     Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)

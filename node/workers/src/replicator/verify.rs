@@ -56,13 +56,12 @@ impl JobExecution {
     }
 
     async fn check_copy(&self, copy: &Location, store: Arc<dyn Store>) -> VerifyOutcome {
-        let mut look = CopyVerifier::new(Arc::clone(&self.image), copy.clone(), store);
+        let mut verifier = CopyVerifier::new(Arc::clone(&self.image), copy.clone(), store);
         loop {
-            let before = look.offset;
-            let seen = look
-                .advance(&self.storage, self.storage.config.replicator.slice)
-                .await;
-            self.meter.spend(look.offset - before).await;
+            let before = verifier.offset;
+            let slice = self.storage.config.replicator.slice;
+            let seen = verifier.advance(&self.storage, slice).await;
+            self.meter.spend(verifier.offset - before).await;
             if let Some(seen) = seen {
                 return seen;
             }
@@ -92,13 +91,15 @@ impl JobExecution {
             VerifyOutcome::Healthy => Ok(()),
             VerifyOutcome::Defect(Defect::Unreadable, cause) => Err(unhealthy_error(copy, cause)),
             VerifyOutcome::Defect(_, cause) => {
-                let doubt = SuspectCopy {
+                let suspect = SuspectCopy {
                     image: self.image.id,
                     store: copy.store.clone(),
                     holder: copy.holder().map(str::to_owned),
                 };
-                let most = self.storage.config.store_auditor.max_findings;
-                self.storage.worker_state.report_suspect_copy(doubt, most);
+                let limit = self.storage.config.store_auditor.max_findings;
+                self.storage
+                    .worker_state
+                    .report_suspect_copy(suspect, limit);
                 Err(unhealthy_error(copy, cause))
             }
         }

@@ -32,8 +32,8 @@ pub(super) enum SyncAction {
 ///
 /// An image that was copied to the site is kept in sync even when no rule requires it any more. It may have been made
 /// private, and deleting it is not an option because a deleted ID cannot be reused there.
-pub(super) fn due_action(here: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
-    match (here, entry) {
+pub(super) fn due_action(local: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
+    match (local, entry) {
         (LocalState::Unsettled, _) | (LocalState::Gone, None) => None,
         (LocalState::Gone, Some(_)) => Some(SyncAction::Delete),
         (LocalState::Settled { is_wanted, .. }, None) => is_wanted.then_some(SyncAction::Copy),
@@ -47,10 +47,10 @@ pub(super) fn due_action(here: LocalState, entry: Option<&Entry>) -> Option<Sync
 }
 
 /// Returns true if the site's image is the one that this cluster put there.
-pub(super) fn is_our_copy(entry: &Entry, there: &Record) -> bool {
+pub(super) fn is_our_copy(entry: &Entry, remote: &Record) -> bool {
     let checksum = entry.checksum.as_deref();
-    let has_that_data = entry.size == there.size() && checksum == there.text("checksum");
-    entry.is_ours && (there.status() == "queued" || there.has_data() && has_that_data)
+    let has_that_data = entry.size == remote.size() && checksum == remote.text("checksum");
+    entry.is_ours && (remote.status() == "queued" || remote.has_data() && has_that_data)
 }
 
 #[cfg(test)]

@@ -37,9 +37,13 @@ pub(super) enum SyncError {
     Site(String),
 }
 
+fn site_error(cause: impl ToString) -> SyncError {
+    SyncError::Site(cause.to_string())
+}
+
 impl From<TransferError> for SyncError {
-    fn from(broken: TransferError) -> Self {
-        Self::Site(broken.cause())
+    fn from(error: TransferError) -> Self {
+        Self::Site(error.cause())
     }
 }
 
@@ -55,22 +59,15 @@ impl ImageSync<'_> {
     /// Synchronizes one image. Returns true if anything was changed at the site.
     pub(super) async fn sync_image(&self, id: ImageId) -> Result<bool, SyncError> {
         let view = self.services.registry.read().await?;
-        let (image, entry) = (
-            view.image(id)?,
-            SiteLedger(&self.site.name).entry(&view, id)?,
-        );
-        let (here, members) = match &image {
-            Some(image) => local_state(
-                self.services,
-                self.site,
-                &view,
-                image,
-                self.services.registry.clock(),
-            )?,
+        let image = view.image(id)?;
+        let entry = SiteLedger(&self.site.name).entry(&view, id)?;
+        let now = self.services.registry.clock();
+        let (local, members) = match &image {
+            Some(image) => local_state(self.services, self.site, &view, image, now)?,
             None => (LocalState::Gone, None),
         };
         drop(view);
-        match (due_action(here, entry.as_ref()), here, image) {
+        match (due_action(local, entry.as_ref()), local, image) {
             (Some(SyncAction::Delete), ..) => self.delete(id, entry.unwrap_or_default()).await,
             (Some(_), LocalState::Settled { state, .. }, Some(image)) => {
                 self.copy_or_update(&image, members, state, entry.unwrap_or_default())
@@ -88,21 +85,20 @@ impl ImageSync<'_> {
         before: Entry,
     ) -> Result<bool, SyncError> {
         let (id, target, wanted) = (image.id, &self.copier.target, record(image, members));
-        let there = target.show(id).await?;
-        let has_its_data = there
+        let remote = target.show(id).await?;
+        let has_its_data = remote
             .as_ref()
-            .is_some_and(|there| there.has_data_of(&wanted));
-        if there.as_ref().is_some_and(Record::has_data) && !has_its_data {
-            return Err(SyncError::Site(CopyConflict::DataDiffers.to_string()));
+            .is_some_and(|remote| remote.has_data_of(&wanted));
+        if remote.as_ref().is_some_and(Record::has_data) && !has_its_data {
+            return Err(site_error(CopyConflict::DataDiffers));
         }
-        if there.is_none() && before.agreed.is_some() && !before.is_ours {
+        if remote.is_none() && before.agreed.is_some() && !before.is_ours {
             // The image may have been replicated from that site, and its deletion may be on the way here.
-            return Err(SyncError::Site(
-                "it was there from elsewhere and is deleted there: it is not put back".to_owned(),
-            ));
+            let cause = "it was there from elsewhere and is deleted there: it is not put back";
+            return Err(site_error(cause));
         }
         let mut entry = Entry {
-            is_ours: before.is_ours || there.is_none() || self.site.adopt && has_its_data,
+            is_ours: before.is_ours || remote.is_none() || self.site.adopt && has_its_data,
             size: image.size,
             checksum: image.checksum.clone(),
             agreed: before.agreed,
@@ -111,14 +107,10 @@ impl ImageSync<'_> {
         if entry.is_ours {
             // Write the ledger entry first. Otherwise a crash could leave an untracked image at the site.
             self.write_ledger(id, Some(entry.clone())).await?;
+            let source = LocalSource(self.services, image);
             let line = self
                 .copier
-                .sync_image(
-                    &LocalSource(self.services, image),
-                    &wanted,
-                    there,
-                    SINGLE_ATTEMPT,
-                )
+                .sync_image(&source, &wanted, remote, SINGLE_ATTEMPT)
                 .await;
             if matches!(line.result, Outcome::Conflict | Outcome::Failed) {
                 return Err(SyncError::Site(line.detail));
@@ -126,14 +118,13 @@ impl ImageSync<'_> {
             has_changed = line.result != Outcome::Equal;
             if image.checksum.is_none() {
                 // The data was never hashed locally, so record the site's size and checksum.
-                let there = target.show(id).await?;
-                entry.size = there.as_ref().and_then(Record::size);
-                entry.checksum = there.and_then(|there| Some(there.text("checksum")?.to_owned()));
+                let remote = target.show(id).await?;
+                entry.size = remote.as_ref().and_then(Record::size);
+                entry.checksum =
+                    remote.and_then(|remote| Some(remote.text("checksum")?.to_owned()));
             }
         } else if !has_its_data {
-            return Err(SyncError::Site(
-                "somebody else has made it there, without data".to_owned(),
-            ));
+            return Err(site_error("somebody else has made it there, without data"));
         }
         entry.agreed = Some(state);
         self.write_ledger(id, Some(entry)).await?;
@@ -142,29 +133,25 @@ impl ImageSync<'_> {
 
     async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
         let (site, target) = (&self.site.name, &self.copier.target);
-        let mut there = target.show(id).await?.filter(|_| entry.is_ours);
+        let mut remote = target.show(id).await?.filter(|_| entry.is_ours);
         // Cancel an interrupted upload, which would otherwise wait a day for its remaining data.
-        if there
-            .as_ref()
-            .is_some_and(|there| there.status() == "saving")
-            && target.cancel_resumable(id).await?
-        {
-            there = target.show(id).await?;
+        let is_saving = remote.as_ref().map(Record::status) == Some("saving");
+        if is_saving && target.cancel_resumable(id).await? {
+            remote = target.show(id).await?;
         }
-        let is_deleted = match there {
+        let is_deleted = match remote {
             None => false,
-            Some(there) if !there.is_settled() => {
-                return Err(SyncError::Site(
-                    CopyConflict::InTransition(there.status().to_owned()).to_string(),
-                ));
+            Some(remote) if !remote.is_settled() => {
+                let conflict = CopyConflict::InTransition(remote.status().to_owned());
+                return Err(site_error(conflict));
             }
-            Some(there) if !is_our_copy(&entry, &there) => {
+            Some(remote) if !is_our_copy(&entry, &remote) => {
                 tracing::warn!(image.id = %id, site, "an image that is deleted here has other data at a site, and stays there");
                 false
             }
-            Some(there) => {
+            Some(remote) => {
                 // The image was unprotected when it was deleted here, but that change may not have reached the site.
-                if there.image["protected"] == true {
+                if remote.image["protected"] == true {
                     let unprotect =
                         [json!({"op": "replace", "path": "/protected", "value": false})];
                     target.patch(id, &unprotect).await?;
@@ -178,14 +165,9 @@ impl ImageSync<'_> {
         Ok(is_deleted)
     }
 
-    async fn write_ledger(
-        &self,
-        id: ImageId,
-        entry: Option<Entry>,
-    ) -> glimpse_registry::Result<()> {
-        let _alone = self.ledger_lock.lock().await;
-        SiteLedger(&self.site.name)
-            .set(&self.services.registry, id, entry)
-            .await
+    async fn write_ledger(&self, id: ImageId, entry: Option<Entry>) -> Result<(), SyncError> {
+        let _guard = self.ledger_lock.lock().await;
+        let ledger = SiteLedger(&self.site.name);
+        Ok(ledger.set(&self.services.registry, id, entry).await?)
     }
 }

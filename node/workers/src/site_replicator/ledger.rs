@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Entry {
     /// Whether this cluster created or adopted the image at the site. Other images are only known to exist there.
     pub(super) is_ours: bool,
-    /// The size of the data that was sent to the site. The next field is its checksum.
+    /// The size of the data that was sent to the site.
     pub(super) size: Option<u64>,
+    /// The checksum of the data that was sent to the site.
     pub(super) checksum: Option<String>,
     /// The image's local fingerprint when the site was last in sync, or `None` if it never was.
     pub(super) agreed: Option<u64>,
@@ -62,18 +63,16 @@ impl SiteLedger<'_> {
         if before == entry {
             return Ok(());
         }
-        let note = serde_json::to_string(&page)
-            .ok()
-            .filter(|_| !page.is_empty());
+        let json = serde_json::to_string(&page).ok();
+        let note = json.filter(|_| !page.is_empty());
         registry.put_note(&self.key(number), note).await
     }
 
     /// Reads one page. An unreadable page is treated as empty, which never causes a deletion.
     fn page(self, view: &View, number: u8) -> Result<Page> {
         let note = view.note(&self.key(number))?;
-        Ok(note
-            .and_then(|note| serde_json::from_str(&note).ok())
-            .unwrap_or_default())
+        let page = note.and_then(|note| serde_json::from_str(&note).ok());
+        Ok(page.unwrap_or_default())
     }
 
     fn key(self, number: u8) -> String {

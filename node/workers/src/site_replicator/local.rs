@@ -62,12 +62,8 @@ fn unreadable(cause: impl std::fmt::Display) -> TransferError {
 
 impl LocalSource<'_> {
     async fn load_manifest(&self) -> Result<Arc<LoadedManifest>, TransferError> {
-        self.0
-            .data
-            .manifests
-            .of(self.1, self.0)
-            .await
-            .map_err(unreadable)
+        let manifest = self.0.data.manifests.of(self.1, self.0).await;
+        manifest.map_err(unreadable)
     }
 }
 
@@ -84,8 +80,7 @@ impl Source for LocalSource<'_> {
         let range = start.min(length)..end.unwrap_or(length).min(length);
         let reader = Reader {
             class: ReadPriority::Prefetch,
-            project: None,
-            client: None,
+            ..Reader::default()
         };
         let locations = Arc::new(Locations::of(self.1, &services.stores, &[]).wanted_by(reader));
         let slot = services.download_slots.take(None);

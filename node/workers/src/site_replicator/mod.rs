@@ -63,10 +63,8 @@ async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
     let (cloud, url) = (load_site_cloud(site)?, Some(site.endpoint.as_str()));
     let connected = Endpoint::connect(&cloud, url.filter(|url| !url.is_empty())).await;
     let endpoint = connected.map_err(|cause| cause.to_string())?;
-    endpoint
-        .check_reachable()
-        .await
-        .map_err(TransferError::cause)?;
+    let checked = endpoint.check_reachable().await;
+    checked.map_err(TransferError::cause)?;
     Ok(endpoint)
 }
 
@@ -76,10 +74,8 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
     for site in &services.config.sites {
         if let Err(cause) = connect(site).await {
             let remedy = "bring it back, or mend its credentials; work for it waits until then";
-            found.insert(
-                0,
-                Finding::new(format!("site {}", site.name), cause, remedy),
-            );
+            let subject = format!("site {}", site.name);
+            found.insert(0, Finding::new(subject, cause, remedy));
         }
         let owed = survey(services, site).await?;
         found.extend(owed.iter().filter_map(|owed| owed.finding(&site.name)));
@@ -111,20 +107,15 @@ impl SiteReplicator {
     /// Rebuilds the queue. This also happens during a long pass, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
-        let (config, now) = (
-            &self.services.config.workers.site_replicator,
-            Instant::now(),
-        );
-        let ids = |keep: fn(SyncAction) -> bool| -> BTreeSet<ImageId> {
-            all.iter()
-                .filter(|owed| keep(owed.action))
-                .map(|owed| owed.id)
-                .collect()
-        };
-        let (owed, agreed) = (
-            ids(|due| due != SyncAction::Recheck),
-            ids(|due| due == SyncAction::Recheck),
-        );
+        let config = &self.services.config.workers.site_replicator;
+        let now = Instant::now();
+        let (mut owed, mut agreed) = (BTreeSet::new(), BTreeSet::new());
+        for pending in &all {
+            match pending.action == SyncAction::Recheck {
+                true => agreed.insert(pending.id),
+                false => owed.insert(pending.id),
+            };
+        }
         self.report.found += owed.difference(&self.out_of_sync).count() as u64;
         self.out_of_sync = owed;
         self.unchecked = match now >= self.next_recheck {
@@ -140,9 +131,9 @@ impl SiteReplicator {
         self.queue = open
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
-        let told = all.iter().filter(|_| is_dry_run);
-        let told = told.filter_map(|owed: &PendingAction| owed.finding(&self.site.name));
-        self.report.findings = told.take(Report::MOST_FINDINGS).collect();
+        let findings = all.iter().filter(|_| is_dry_run);
+        let findings = findings.filter_map(|owed: &PendingAction| owed.finding(&self.site.name));
+        self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
         (self.next_survey, self.is_in_pass) = (now + config.interval, true);
         self.report.next_pass = Some(self.services.registry.clock().plus(config.interval));
         if let Some(copier) = &self.copier {
@@ -153,10 +144,8 @@ impl SiteReplicator {
     }
 
     fn update_backlog_age(&mut self) {
-        let since = self
-            .report
-            .backlog_since
-            .unwrap_or(self.services.registry.clock());
+        let now = self.services.registry.clock();
+        let since = self.report.backlog_since.unwrap_or(now);
         self.report.backlog_since = (!self.out_of_sync.is_empty()).then_some(since);
     }
 
@@ -173,18 +162,18 @@ impl SiteReplicator {
             name: site.name.clone(),
             cause,
         })?;
-        let choices = CopyOptions {
+        let options = CopyOptions {
             owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),
             without_data: false,
             unchecked_signatures: site.unchecked_signatures,
         };
         let config = &self.services.config.workers.site_replicator;
-        let bounds = TransferLimits {
+        let limits = TransferLimits {
             rate: site.rate,
             max_known_chunks: config.known_chunks,
             resumable_size: config.resumable_size,
         };
-        Ok(Copier::new(target, choices, &bounds))
+        Ok(Copier::new(target, options, &limits))
     }
 
     /// Synchronizes the first few images in the queue concurrently.
@@ -201,10 +190,8 @@ impl SiteReplicator {
             ledger_lock: tokio::sync::Mutex::new(()),
         };
         let acting = join_all(Vec::from_iter(ids.iter().map(|id| act.sync_image(*id))));
-        let results = self
-            .lease
-            .run_with_renewal(&self.services.registry, acting)
-            .await;
+        let registry = &self.services.registry;
+        let results = self.lease.run_with_renewal(registry, acting).await;
         for (id, result) in ids.iter().zip(results.unwrap_or_default()) {
             items += 1;
             match result {
@@ -260,12 +247,10 @@ impl Worker for SiteReplicator {
     async fn wait(&mut self) {
         let due = self.next_survey.saturating_duration_since(Instant::now());
         let renewal = self.services.config.workers.duty_lease / 8;
-        sleep(if self.lease.is_held() {
-            due.min(renewal)
-        } else {
-            renewal
-        })
-        .await;
+        match self.lease.is_held() {
+            true => sleep(due.min(renewal)).await,
+            false => sleep(renewal).await,
+        }
     }
 
     fn hurry(&mut self) {

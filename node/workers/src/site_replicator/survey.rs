@@ -31,29 +31,22 @@ pub(super) async fn survey(
     services: &Arc<Services>,
     site: &SiteConfig,
 ) -> Result<Vec<PendingAction>> {
-    let (view, services, site) = (
-        services.registry.read().await?,
-        Arc::clone(services),
-        site.clone(),
-    );
+    let view = services.registry.read().await?;
+    let (services, site) = (Arc::clone(services), site.clone());
     let all = tokio::task::spawn_blocking(move || {
         let (mut entries, mut all) = (SiteLedger(&site.name).all(&view)?, Vec::new());
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {
                 let (here, _) = local_state(&services, &site, &view, &image, now)?;
-                let due = due_action(here, entries.remove(&image.id).as_ref());
-                all.extend(due.map(|due| PendingAction {
-                    action: due,
-                    id: image.id,
-                }));
+                let id = image.id;
+                let due = due_action(here, entries.remove(&id).as_ref());
+                all.extend(due.map(|action| PendingAction { action, id }));
             }
         }
         for (id, entry) in entries {
-            all.extend(
-                due_action(LocalState::Gone, Some(&entry))
-                    .map(|due| PendingAction { action: due, id }),
-            );
+            let due = due_action(LocalState::Gone, Some(&entry));
+            all.extend(due.map(|action| PendingAction { action, id }));
         }
         all.sort_by_key(|owed| owed.action);
         Ok(all)

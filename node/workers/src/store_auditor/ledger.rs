@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::decide::{self, Certainty};
 use crate::{
-    Report,
+    Finding, Report,
     copies::copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
 };
 
@@ -37,7 +37,7 @@ pub(super) struct AuditPass {
     pub(super) ended: Option<Timestamp>,
     /// The row of the first image that has not been audited yet.
     pub(super) cursor: u32,
-    /// The number of healthy copies. The next field counts the defective ones.
+    /// The number of healthy copies.
     pub(super) sound: u64,
     pub(super) defective: u64,
     /// The number of copies skipped because their store stayed unavailable or is not configured.
@@ -55,16 +55,17 @@ pub(super) struct DefectRecord {
     pub(super) certainty: Certainty,
     /// When this defect was first seen.
     since: Timestamp,
-    /// When the copy was last checked. The next field is the record's version at that time.
+    /// When the copy was last checked.
     looked: Timestamp,
+    /// The version of the image's record at the last check.
     version: Version,
     /// Whether the copy is still waiting for its recheck.
     #[serde(default)]
     pub(super) is_new: bool,
-    /// When the defect was first seen, by the monotonic clock; the next field is the time of the last check. For a
-    /// finding loaded from an earlier process, both are the time of loading.
+    /// When the defect was first seen or loaded from an earlier process, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
     first_look: Instant,
+    /// When the copy was last checked or its defect was loaded, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
     pub(super) last_look: Instant,
 }
@@ -109,16 +110,14 @@ impl AuditLedger {
     /// Records the result of checking a copy, and logs any change in its state.
     pub(super) fn record(
         &mut self,
-        look: &CopyVerifier,
+        verifier: &CopyVerifier,
         seen: &VerifyOutcome,
         now: Timestamp,
         config: &StoreAuditorConfig,
     ) {
-        let (image, store) = (look.image.id, look.copy.store.as_str());
-        let before = self
-            .findings
-            .extract_if(.., |one| one.refers_to(image, &look.copy))
-            .last();
+        let (image, store) = (verifier.image.id, verifier.copy.store.as_str());
+        let is_same_copy = |one: &mut DefectRecord| one.refers_to(image, &verifier.copy);
+        let before = self.findings.extract_if(.., is_same_copy).last();
         let VerifyOutcome::Defect(defect, cause) = seen else {
             if before.is_some() {
                 tracing::info!(image.id = %image, store, "a stored copy is sound again");
@@ -147,68 +146,57 @@ impl AuditLedger {
             store: store.to_owned(),
             defect,
             certainty,
-            holder: look.copy.holder().map(str::to_owned),
+            holder: verifier.copy.holder().map(str::to_owned),
             since: same.as_ref().map_or(now, |one| one.since),
             first_look: same.map_or_else(Instant::now, |one| one.first_look),
             last_look: Instant::now(),
             looked: now,
             is_new,
-            version: look.image.version,
+            version: verifier.image.version,
         });
         if self.findings.len() > config.max_findings {
             // Drop unreadable copies first, since an outage produces many, and then defects that the records already
             // show.
             self.findings.sort_by_key(|one| {
-                (
-                    one.defect == Defect::Unreadable,
-                    one.mark().is_some(),
-                    !one.is_new,
-                )
+                let is_unreadable = one.defect == Defect::Unreadable;
+                (is_unreadable, one.mark().is_some(), !one.is_new)
             });
             self.findings.truncate(config.max_findings);
         }
     }
 
     pub(super) fn count(&self, certainty: Certainty) -> usize {
-        let those = self
-            .findings
-            .iter()
-            .filter(|one| one.certainty == certainty);
-        those.count()
+        let findings = self.findings.iter();
+        findings.filter(|one| one.certainty == certainty).count()
     }
 
     /// Builds the status report, with times and IDs formatted as in the API.
     pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Report {
         let pass = |pass: &AuditPass| {
-            let mut told = json!(pass);
-            told["began"] = json!(timestamp::text(pass.began));
-            told["ended"] = json!(pass.ended.map(timestamp::text));
-            told
+            let mut value = json!(pass);
+            value["began"] = json!(timestamp::text(pass.began));
+            value["ended"] = json!(pass.ended.map(timestamp::text));
+            value
         };
         let finding = |finding: &DefectRecord| {
-            let mut told = json!(finding);
-            told["image"] = json!(finding.image.to_string());
-            told["looked"] = json!(timestamp::text(finding.looked));
-            told["since"] = json!(timestamp::text(finding.since));
-            told
+            let mut value = json!(finding);
+            value["image"] = json!(finding.image.to_string());
+            value["looked"] = json!(timestamp::text(finding.looked));
+            value["since"] = json!(timestamp::text(finding.since));
+            value
         };
-        let told = |one: &DefectRecord| {
-            let subject = format!("image {} in store {}", one.image, one.store);
-            let (certainty, remedy) = match (one.certainty, one.mark()) {
-                (Certainty::Suspected, _) => ("seen once", "it is looked at again"),
-                (Certainty::Confirmed, None) => {
-                    ("seen twice", "see to the store: the log has its answer")
-                }
-                (Certainty::Confirmed, Some(_)) => (
-                    "seen twice",
-                    "the replicator makes it anew if it finds the data",
-                ),
+        let describe = |one: &DefectRecord| {
+            let certainty = match one.certainty {
+                Certainty::Suspected => "seen once",
+                Certainty::Confirmed => "seen twice",
             };
-            crate::Finding::new(
-                subject,
-                format!("{}, {certainty}", one.defect.as_str()),
-                remedy,
-            )
+            let remedy = match (one.certainty, one.mark()) {
+                (Certainty::Suspected, _) => "it is looked at again",
+                (Certainty::Confirmed, None) => "see to the store: the log has its answer",
+                (_, Some(_)) => "the replicator makes it anew if it finds the data",
+            };
+            let wrong = format!("{}, {certainty}", one.defect.as_str());
+            Finding::new(Finding::copy_subject(one.image, &one.store), wrong, remedy)
         };
         Report {
             passes: self.passes,
@@ -216,7 +204,7 @@ impl AuditLedger {
             last_pass: self.last_pass.as_ref().and_then(|pass| pass.ended),
             next_pass,
             cursor: self.pass.as_ref().map(|pass| pass.cursor.to_string()),
-            findings: self.findings.iter().map(told).collect(),
+            findings: self.findings.iter().map(describe).collect(),
             details: json!({
                 "pass": self.pass.as_ref().map(pass),
                 "last_pass": self.last_pass.as_ref().map(pass),

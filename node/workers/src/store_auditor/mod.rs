@@ -64,13 +64,13 @@ pub struct Auditor<const READS: bool> {
 
 impl<const READS: bool> Auditor<READS> {
     /// Creates this node's auditor, which resumes from its last checkpoint.
-    pub fn new(holdings: Arc<StorageContext>) -> Self {
-        let config = holdings.config.store_auditor.clone();
+    pub fn new(storage: Arc<StorageContext>) -> Self {
+        let config = storage.config.store_auditor.clone();
         let checkpoint =
-            Checkpoint::per_node(&holdings.registry, Self::NAME, config.checkpoint_interval);
+            Checkpoint::per_node(&storage.registry, Self::NAME, config.checkpoint_interval);
         let auditor = Self {
             config,
-            storage: holdings,
+            storage,
             ledger: checkpoint.saved(),
             checkpoint,
             verifiers: Vec::new(),
@@ -110,10 +110,8 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Returns the named store if it is configured and healthy.
     fn auditable(&self, store: &str) -> Option<&NamedStore> {
-        self.storage
-            .stores
-            .get(store)
-            .filter(|named| named.health.check().is_ok())
+        let named = self.storage.stores.get(store);
+        named.filter(|named| named.health.check().is_ok())
     }
 
     /// Updates the list of unavailable stores.
@@ -121,19 +119,16 @@ impl<const READS: bool> Auditor<READS> {
         for (name, named) in &self.storage.stores.by_name {
             if named.health.check().is_ok() {
                 self.down_stores.remove(name);
-            } else {
-                self.down_stores
-                    .entry(name.clone())
-                    .or_insert_with(Instant::now);
+            } else if !self.down_stores.contains_key(name) {
+                self.down_stores.insert(name.clone(), Instant::now());
             }
         }
     }
 
     /// Returns true if the pass should wait for an unavailable store to recover.
     fn waits_for(&self, store: &str) -> bool {
-        self.down_stores
-            .get(store)
-            .is_some_and(|since| since.elapsed() < self.config.outage_patience)
+        let since = self.down_stores.get(store);
+        since.is_some_and(|since| since.elapsed() < self.config.outage_patience)
     }
 
     /// Returns the copies that this node must audit. A copy for which it has a finding remains its responsibility, even
@@ -180,10 +175,8 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Selects the next copies to check, alternating between rechecks and the regular pass.
     fn select_copies(&mut self) -> Result<(), Error> {
-        let (view, now) = (
-            self.storage.registry.read_local(),
-            self.storage.registry.clock(),
-        );
+        let view = self.storage.registry.read_local();
+        let now = self.storage.registry.clock();
         let interval = self.interval();
         let is_due = self.interval_start(&view)?.is_some_and(|then| {
             are_apart(then, now, interval) || self.pass_began.elapsed() >= interval
@@ -198,13 +191,13 @@ impl<const READS: bool> Auditor<READS> {
             });
         }
         let suspect = self.next_recheck(&view)?;
-        let is_doubted = READS && !self.storage.worker_state.suspect_copies.lock().is_empty();
-        if suspect.is_none() && !is_doubted || !self.is_regular_pass {
+        let has_reports = READS && !self.storage.worker_state.suspect_copies.lock().is_empty();
+        if suspect.is_none() && !has_reports || !self.is_regular_pass {
             self.advance_pass(&view, now)?;
         }
         let out_of_turn = match suspect {
             _ if !self.verifiers.is_empty() => None,
-            None if is_doubted => self.next_reported_copy(&view)?,
+            None if has_reports => self.next_reported_copy(&view)?,
             suspect => suspect,
         };
         self.is_regular_pass = out_of_turn.is_none();
@@ -232,17 +225,17 @@ impl<const READS: bool> Auditor<READS> {
     fn next_reported_copy(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         let roster = self.storage.roster(view)?;
         let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
-        while let Some(doubt) = next() {
-            let holder = doubt.holder.as_deref().or(roster.me.as_deref());
+        while let Some(suspect) = next() {
+            let holder = suspect.holder.as_deref().or(roster.me.as_deref());
             let is_it = |copy: &Location| {
-                copy.store == doubt.store
+                copy.store == suspect.store
                     && (!roster.is_per_node_store(&copy.store) || copy.holder() == holder)
                     && copy.defect().is_none()
-                    && self.ledger.finding(doubt.image, copy).is_none()
+                    && self.ledger.finding(suspect.image, copy).is_none()
             };
-            if self.storage.writable(&doubt.store).is_some()
+            if self.storage.writable(&suspect.store).is_some()
                 && !self.is_full()
-                && let Some(image) = view.image(doubt.image)?
+                && let Some(image) = view.image(suspect.image)?
                 && let Some(copy) = image.copies().find(is_it)
             {
                 return Ok(self.verifier_for(&roster, &image, copy));
@@ -274,19 +267,12 @@ impl<const READS: bool> Auditor<READS> {
         };
         let images = view.images_from(pass.cursor, PAGE)?;
         if images.is_empty() {
-            let AuditPass {
-                sound,
-                defective,
-                unchecked,
-                bytes,
-                ..
-            } = pass;
             tracing::info!(
                 worker = Self::NAME,
-                sound,
-                defective,
-                unchecked,
-                bytes,
+                sound = pass.sound,
+                defective = pass.defective,
+                unchecked = pass.unchecked,
+                bytes = pass.bytes,
                 "the stores are audited"
             );
             pass.ended = Some(now);
@@ -300,12 +286,12 @@ impl<const READS: bool> Auditor<READS> {
             if mine.iter().any(|one| self.waits_for(&one.store)) {
                 break;
             }
-            let looks = Vec::from_iter(
-                mine.into_iter()
-                    .map(|one| self.verifier_for(&roster, image, one)),
-            );
-            pass.unchecked += looks.iter().filter(|look| look.is_none()).count() as u64;
-            self.verifiers.extend(looks.into_iter().flatten());
+            for copy in mine {
+                match self.verifier_for(&roster, image, copy) {
+                    Some(verifier) => self.verifiers.push(verifier),
+                    None => pass.unchecked += 1,
+                }
+            }
             if !self.verifiers.is_empty() {
                 break;
             }
@@ -316,57 +302,55 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Continues a check, and returns the number of bytes read.
-    async fn advance(&mut self, mut look: CopyVerifier) -> Result<u64, Error> {
-        let before = look.offset;
+    async fn advance(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
+        let before = verifier.offset;
         let seen = match READS {
-            true => look.advance(&self.storage, self.config.slice).await,
-            false => Some(look.check_size().await),
+            true => verifier.advance(&self.storage, self.config.slice).await,
+            false => Some(verifier.check_size().await),
         };
-        let bytes = look.offset - before;
+        let bytes = verifier.offset - before;
         self.storage.metrics.audit_bytes.inc_by(bytes);
         match seen {
             // If recording the result fails, the image is selected again.
             Some(seen) => self
-                .conclude(&look, &seen)
+                .conclude(&verifier, &seen)
                 .await
                 .inspect_err(|_| self.verifiers.clear())?,
-            None => self.verifiers.push(look),
+            None => self.verifiers.push(verifier),
         }
         Ok(bytes)
     }
 
-    async fn conclude(&mut self, look: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
-        let (registry, id) = (&self.storage.registry, look.image.id);
+    async fn conclude(&mut self, check: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+        let (registry, id) = (&self.storage.registry, check.image.id);
         // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
-        let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&look.copy));
+        let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&check.copy));
         let counts = *seen == VerifyOutcome::Healthy
             || registry.read().await?.image(id)?.is_some_and(is_recorded);
         if counts {
             self.ledger
-                .record(look, seen, registry.clock(), &self.config);
-            self.mark(look, seen).await?;
+                .record(check, seen, registry.clock(), &self.config);
+            self.mark(check, seen).await?;
         }
         if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
-            pass.bytes += look.offset;
+            pass.bytes += check.offset;
             match seen {
                 VerifyOutcome::Healthy => pass.sound += 1,
                 VerifyOutcome::Defect(..) => pass.defective += u64::from(counts),
             }
             if self.verifiers.is_empty() {
                 let skipped = u32::from(is_planted("the cursor skips an image"));
-                pass.cursor = look.image.row.saturating_add(1 + skipped);
+                pass.cursor = check.image.row.saturating_add(1 + skipped);
             }
         }
         Ok(())
     }
 
     /// Sets or clears the copy's defect mark in the record, unless the record has changed since the check began.
-    async fn mark(&self, look: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
-        let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, look);
-        let found = self
-            .ledger
-            .finding(image.id, copy)
-            .and_then(|one| one.mark());
+    async fn mark(&self, verifier: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+        let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, verifier);
+        let finding = self.ledger.finding(image.id, copy);
+        let found = finding.and_then(|one| one.mark());
         let mark = match seen {
             // Keep the mark on a copy that is queued for the reaper, so that it does not count as healthy.
             VerifyOutcome::Healthy
@@ -408,20 +392,13 @@ impl<const READS: bool> Auditor<READS> {
         }
         let (metrics, ledger) = (&self.storage.metrics, &self.ledger);
         let last = ledger.last_pass.clone().unwrap_or_default();
+        let count = |certainty| ledger.count(certainty) as u64;
+        let ended = last.ended.map_or(0, |at| at.0 / 1_000_000);
         for (gauge, value) in [
-            (
-                &metrics.audit_suspected,
-                ledger.count(Certainty::Suspected) as u64,
-            ),
-            (
-                &metrics.audit_defective,
-                ledger.count(Certainty::Confirmed) as u64,
-            ),
+            (&metrics.audit_suspected, count(Certainty::Suspected)),
+            (&metrics.audit_defective, count(Certainty::Confirmed)),
             (&metrics.audit_unchecked, last.unchecked),
-            (
-                &metrics.audit_last_pass,
-                last.ended.map_or(0, |at| at.0 / 1_000_000),
-            ),
+            (&metrics.audit_last_pass, ended),
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
@@ -444,8 +421,8 @@ impl<const READS: bool> Worker for Auditor<READS> {
             self.select_copies()?;
         }
         let progress = match self.verifiers.pop() {
-            Some(look) => {
-                let bytes = self.advance(look).await?;
+            Some(verifier) => {
+                let bytes = self.advance(verifier).await?;
                 Progress::Did(Work { bytes, items: 1 })
             }
             None if self.ledger.pass != before => Progress::Busy,
@@ -474,21 +451,15 @@ impl<const READS: bool> Worker for Auditor<READS> {
                 items_per_second: Some(self.config.reads_per_second),
                 window: self.config.window.clone(),
             },
-            false => RateLimit {
-                items_per_second: Some(self.config.scans_per_second),
-                ..RateLimit::default()
-            },
+            false => RateLimit::items(self.config.scans_per_second),
         }
     }
 
     fn report(&self) -> Report {
-        let audited = self
-            .interval_start(&self.storage.registry.read_local())
-            .ok()
-            .flatten();
-        let next = audited.filter(|_| self.ledger.pass.is_none());
-        self.ledger
-            .report(next.map(|then| then.plus(self.interval())))
+        let start = self.interval_start(&self.storage.registry.read_local());
+        let start = start.ok().flatten().filter(|_| self.ledger.pass.is_none());
+        let next_pass = start.map(|start| start.plus(self.interval()));
+        self.ledger.report(next_pass)
     }
 }
 
@@ -507,11 +478,11 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         row = last.row.saturating_add(1);
         for image in &images {
             for copy in scanner.copies_to_audit(&roster, image) {
-                if let Some(look) = scanner.verifier_for(&roster, image, copy)
-                    && let VerifyOutcome::Defect(defect, cause) = look.check_size().await
+                if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
+                    && let VerifyOutcome::Defect(defect, cause) = verifier.check_size().await
                 {
                     findings.push(Finding::new(
-                        Finding::copy_subject(image.id, &look.copy.store),
+                        Finding::copy_subject(image.id, &verifier.copy.store),
                         format!("{}: {cause}", defect.as_str()),
                         "after a pass of store-scanner and a second look, the replicator makes it anew if it finds the data",
                     ));

@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use self::decide::{RecordUpdate, UpdateFacts};
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
-    framework::{checkpoint::Checkpoint, notes, singleton_lease::SingletonLease},
+    framework::{checkpoint::Checkpoint, cpu_throttle, notes, singleton_lease::SingletonLease},
 };
 
 /// Maximum number of records that one step examines.
@@ -145,9 +145,9 @@ impl Updater {
             match self.needed_update(&image) {
                 None => self.forget(image.id),
                 Some(_) if refused == Some(image.version) || !self.retries.is_due(&image.id) => {}
-                Some(errand) => {
+                Some(update) => {
                     self.state.pass = Some((began, image.row));
-                    return Ok(Some((image, errand)));
+                    return Ok(Some((image, update)));
                 }
             }
             self.state.pass = Some((began, image.row.saturating_add(1)));
@@ -162,19 +162,17 @@ impl Updater {
 
     /// Does the next piece of work: corrects an image's locations, or reads one slice of its data.
     async fn advance(&mut self) -> Result<Work, Error> {
-        let (services, slice) = (
-            Arc::clone(&self.services),
-            crate::framework::cpu_throttle::slice_bytes(self.config.slice),
-        );
+        let services = Arc::clone(&self.services);
+        let slice = cpu_throttle::slice_bytes(self.config.slice);
         let reading = self.backfill.take();
-        let (image, errand) = match &reading {
+        let (image, update) = match &reading {
             Some(reading) => (Arc::clone(&reading.image), RecordUpdate::Backfill),
             None => match self.next_image()? {
                 Some(picked) => picked,
                 None => return Ok(Work::default()),
             },
         };
-        self.record_pending(image.id, errand);
+        self.record_pending(image.id, update);
         let mut work = Work { bytes: 0, items: 1 };
         if notes::settings(&services.registry, Self::NAME).dry_run {
             self.retries.forget(&image.id);
@@ -182,7 +180,7 @@ impl Updater {
             return Ok(Work::default());
         }
         let act = async {
-            if errand == RecordUpdate::RepairLocations {
+            if update == RecordUpdate::RepairLocations {
                 let healed = location_repair::repair_and_save(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
                 return is_saved.then_some(None).ok_or(backfill::Error::Changed);
@@ -212,16 +210,16 @@ impl Updater {
         Ok(work)
     }
 
-    fn record_pending(&mut self, id: ImageId, errand: RecordUpdate) {
+    fn record_pending(&mut self, id: ImageId, update: RecordUpdate) {
         if self.waiting.contains_key(&id) {
             return;
         }
         self.found += 1;
         if self.waiting.len() < self.services.config.workers.max_failing {
-            let (wrong, remedy) = errand.problem_and_remedy();
+            let (wrong, remedy) = update.problem_and_remedy();
             let waiting = PendingUpdate {
                 since: self.services.registry.clock(),
-                finding: Finding::new(format!("image {id}"), wrong, remedy),
+                finding: Finding::for_image(id, wrong, remedy),
                 failed_version: None,
             };
             self.waiting.insert(id, waiting);
@@ -265,16 +263,16 @@ impl Worker for Updater {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let services = Arc::clone(&self.services);
         let (registry, now) = (&services.registry, services.registry.clock());
-        if let Some(noted) = self.checkpoint.reload() {
+        if let Some(stored) = self.checkpoint.reload() {
             // Another node or process has advanced the checkpoint, so discard the local state.
-            (self.state, self.backfill) = (noted, None);
+            (self.state, self.backfill) = (stored, None);
             self.waiting.clear();
             self.retries.retain(|_| false);
         }
         let begins = self.state.pass.is_none()
             && (self.run_requested || self.next_pass()?.is_some_and(|next| next <= now));
-        let goes_on = self.state.pass.is_some() || self.backfill.is_some();
-        if !begins && !goes_on && self.retries.due().next().is_none() {
+        let continues = self.state.pass.is_some() || self.backfill.is_some();
+        if !begins && !continues && self.retries.due().next().is_none() {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));
             if self.lease.deadline().is_some() {
@@ -321,8 +319,6 @@ impl Worker for Updater {
         let (waiting, pass) = (self.waiting.values(), self.state.pass);
         let since = waiting.clone().map(|it| it.since);
         let findings = waiting.map(|it| it.finding.clone());
-        let mut quarantine = Report::default();
-        self.retries.tell(&mut quarantine, ImageId::to_string);
         Report {
             passes: self.state.passes,
             last_pass: self.state.last_pass,
@@ -333,7 +329,8 @@ impl Worker for Updater {
             backlog: self.waiting.len() as u64,
             backlog_since: since.chain(pass.map(|(began, _)| began)).min(),
             findings: findings.take(Report::MOST_FINDINGS).collect(),
-            ..quarantine
+            quarantined: self.retries.quarantined().count() as u64,
+            ..Report::default()
         }
     }
 }
