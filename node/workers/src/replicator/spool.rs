@@ -110,7 +110,7 @@ impl JobExecution {
         let spool = storage.machine.spool(true).await?;
         let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
         // Record this before writing, because a failed write may still have taken effect.
-        holdings.mark_spooled(id);
+        storage.mark_spooled(id);
         let fetched = self.fetch_into(spool.as_ref()).await;
         if let Err(ReplicationError::NoSource(_) | ReplicationError::Manifest(_)) = fetched {
             storage.worker_state.spooled.lock().remove(&id);
