@@ -13,7 +13,6 @@ mod tiers;
 
 use std::{
     collections::HashSet,
-    future::Future,
     path::PathBuf,
     sync::Arc,
     thread::{self, JoinHandle},
@@ -185,24 +184,24 @@ impl Cache {
 
     /// Opens a cache without the index thread, so that only [`Cache::checkpoint`] writes the index.
     pub(crate) fn without_indexer(config: Config) -> Result<Self, Error> {
-        let checks = || VerifyIntervals::new(config.audit_interval, config.residency_interval);
+        let intervals = || VerifyIntervals::new(config.audit_interval, config.residency_interval);
         let opened = Pool::open(Settings {
             dir: config.dir,
             size: config.size,
             keep_free: config.keep_free,
             sendfile: config.sendfile,
-            intervals: checks(),
+            intervals: intervals(),
         });
-        let (pool, no_pool) = match opened {
+        let (pool, disk_tier_error) = match opened {
             Ok(pool) => (pool, None),
             Err(error) if error.is_disk_fault() => {
                 tracing::error!(%error, "the cache has no pool until the next start: its disk cannot be used");
-                (Pool::without_disk(checks()), Some(error))
+                (Pool::without_disk(intervals()), Some(error))
             }
             Err(error) => return Err(error),
         };
         let pool = Arc::new(pool);
-        let memory = Memory::open(config.memory, checks());
+        let memory = Memory::open(config.memory, intervals());
         let unpooled = usize::try_from(config.unpooled_size.max(CHUNK_SIZE.into()));
         let unpooled = unpooled.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let permits = config.max_fills.clamp(1, Semaphore::MAX_PERMITS);
@@ -210,7 +209,7 @@ impl Cache {
             hot_on_disk: config.hot_on_disk && pool.supports_sendfile(),
             memory,
             pool,
-            disk_tier_error: no_pool,
+            disk_tier_error,
             pending_writes: Mutex::default(),
             fills: Arc::default(),
             fill_permits: Arc::new(Semaphore::new(permits)),
@@ -264,7 +263,7 @@ impl Cache {
                             return check_result(Found { cause, ..found }, len, turn);
                         }
                         Err(Error::NoRoom) if turn == Turn::Ahead => return Err(Error::NoRoom),
-                        // The failed fill used another reader's source. Retry once, since ours may work.
+                        // The failed fill used another reader's source. Retry once, since this reader's may work.
                         Err(_) if shared == 1 => {}
                         Err(error) => return Err(error),
                     }

@@ -84,6 +84,14 @@ impl ChunkName {
 }
 
 impl ChunkRef {
+    /// Returns the chunk's digest, or `None` for a chunk of zeros.
+    pub fn name(self) -> Option<ChunkName> {
+        match self {
+            Self::Data(name) => Some(name),
+            Self::Zero => None,
+        }
+    }
+
     /// Computes the manifest entry for the chunk made of `pieces`.
     pub(crate) fn from_pieces(pieces: &[Bytes]) -> Self {
         match pieces.iter().all(|piece| is_zero(piece)) {

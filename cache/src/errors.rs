@@ -63,6 +63,14 @@ impl Error {
     }
 }
 
+/// Maps the error that a file does not exist to `None`.
+pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
 /// Returns true for a transient error, such as a resource shortage in the process or on the disk, which says nothing
 /// about the file itself.
 pub(crate) fn is_transient(error: &io::Error) -> bool {

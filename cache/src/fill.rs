@@ -108,12 +108,9 @@ impl FillWaiter {
     /// Waits for the fill to end and returns its outcome.
     pub(crate) async fn outcome(mut self) -> Result<Found, Error> {
         let ended = || Error::Source("the fill ended without an outcome".into());
-        let outcome = self
-            .0
-            .wait_for(Option::is_some)
-            .await
-            .map_err(|_| ended())?;
-        outcome.clone().unwrap_or_else(|| Err(ended()))
+        let outcome = self.0.wait_for(Option::is_some).await.ok();
+        let outcome = outcome.and_then(|outcome| outcome.clone());
+        outcome.unwrap_or_else(|| Err(ended()))
     }
 }
 
@@ -153,10 +150,10 @@ impl Fill {
     }
 
     fn unregister(&self, table: &mut Table) {
-        let ours = table
+        let is_registered = table
             .get(&self.name)
             .is_some_and(|shared| Arc::ptr_eq(shared, &self.shared));
-        if ours {
+        if is_registered {
             table.remove(&self.name);
         }
     }

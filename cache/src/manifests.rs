@@ -8,13 +8,13 @@ use std::{
     io::{self, ErrorKind, Write as _},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 
 use crate::{
-    errors::{Error, is_transient},
+    errors::{Error, if_exists, is_transient},
     manifest::{Manifest, ManifestName},
 };
 
@@ -45,10 +45,9 @@ impl Manifests {
             Ok(())
         };
         open().map_err(|error| Error::disk("manifests", &error))?;
-        let next_temporary = AtomicU64::new(0);
         Ok(Self {
             dir,
-            next_temporary,
+            next_temporary: AtomicU64::new(0),
             rename_lock: Mutex::default(),
         })
     }
@@ -66,8 +65,8 @@ impl Manifests {
     /// Reads and verifies a manifest. Returns `None` if it is not stored. An entry that is permanently unreadable,
     /// because of a disk fault or because it is not a file, is reported as a bad manifest. Blocks.
     pub fn get(&self, name: ManifestName) -> Result<Option<Manifest>, Error> {
-        let (shelf, file) = self.dir_and_file_name(name);
-        match fs::read(shelf.join(file)) {
+        let (subdir, file) = self.dir_and_file_name(name);
+        match fs::read(subdir.join(file)) {
             Ok(body) => Manifest::decode(name, &body).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) if is_transient(&error) => Err(Error::disk("manifest", &error)),
@@ -88,8 +87,8 @@ impl Manifests {
         let list = || {
             let mut found = Vec::new();
             let first = after.map_or(0, |name| name.0[0]);
-            for shelf in first..=u8::MAX {
-                let mut names = self.list_subdirectory(shelf)?;
+            for prefix in first..=u8::MAX {
+                let mut names = self.list_subdirectory(prefix)?;
                 names.retain(|name| after.is_none_or(|after| *name > after));
                 names.sort_unstable();
                 for name in names {
@@ -106,28 +105,24 @@ impl Manifests {
 
     /// Removes a manifest if it was last stored at least `age` ago, and returns whether it did. Blocks.
     pub fn remove_older(&self, name: ManifestName, age: Duration) -> Result<bool, Error> {
-        let (shelf, file) = self.dir_and_file_name(name);
+        let (subdir, file) = self.dir_and_file_name(name);
         let remove = || {
-            let naming = self.rename_lock.lock();
+            let guard = self.rename_lock.lock();
             if self.age(name)?.is_none_or(|found| found < age) {
                 return Ok(false);
             }
-            fs::remove_file(shelf.join(file))?;
-            drop(naming);
+            fs::remove_file(subdir.join(file))?;
+            drop(guard);
             // No sync is needed: if a crash undoes the removal, the file is removed again later.
             Ok(true)
         };
         remove().map_err(|error| Error::disk("manifest", &error))
     }
 
-    fn list_subdirectory(&self, shelf: u8) -> io::Result<Vec<ManifestName>> {
-        let entries = match fs::read_dir(self.dir.join(format!("{shelf:02x}"))) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
+    fn list_subdirectory(&self, prefix: u8) -> io::Result<Vec<ManifestName>> {
+        let entries = if_exists(fs::read_dir(self.dir.join(format!("{prefix:02x}"))))?;
         let mut names = Vec::new();
-        for entry in entries {
+        for entry in entries.into_iter().flatten() {
             let name = entry?.file_name();
             let name = name.to_str().and_then(|name| {
                 let lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
@@ -135,39 +130,34 @@ impl Manifests {
             });
             names.extend(name.map(|hash| ManifestName(*hash.as_bytes())));
         }
-        names.retain(|name| name.0[0] == shelf);
+        names.retain(|name| name.0[0] == prefix);
         Ok(names)
     }
 
     /// Returns the time since the manifest was last stored, or `None` if it is not stored.
     fn age(&self, name: ManifestName) -> io::Result<Option<Duration>> {
-        let (shelf, file) = self.dir_and_file_name(name);
-        match fs::metadata(shelf.join(file)).and_then(|found| found.modified()) {
-            Ok(put) => Ok(Some(
-                SystemTime::now().duration_since(put).unwrap_or_default(),
-            )),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let (subdir, file) = self.dir_and_file_name(name);
+        let modified = fs::metadata(subdir.join(file)).and_then(|found| found.modified());
+        Ok(if_exists(modified)?.map(|time| time.elapsed().unwrap_or_default()))
     }
 
     fn write(&self, name: ManifestName, body: &[u8]) -> io::Result<()> {
-        let (shelf, file) = self.dir_and_file_name(name);
+        let (subdir, file) = self.dir_and_file_name(name);
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("{TEMP_PREFIX}{number}"));
         let write = || {
             let mut out = File::create(&temporary)?;
             out.write_all(body)?;
             out.sync_all()?;
-            match fs::create_dir(&shelf) {
+            match fs::create_dir(&subdir) {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
-            let naming = self.rename_lock.lock();
-            fs::rename(&temporary, shelf.join(file))?;
-            drop(naming);
-            sync_dir(&shelf)?;
+            let guard = self.rename_lock.lock();
+            fs::rename(&temporary, subdir.join(file))?;
+            drop(guard);
+            sync_dir(&subdir)?;
             // Sync the subdirectory's own entry too. A concurrent call may have created it without syncing yet.
             sync_dir(&self.dir)
         };
@@ -177,8 +167,8 @@ impl Manifests {
     /// Returns the subdirectory and file name of a manifest.
     fn dir_and_file_name(&self, name: ManifestName) -> (PathBuf, String) {
         let hex = format!("{name:?}");
-        let shelf = self.dir.join(hex.get(..2).unwrap_or_default());
-        (shelf, hex)
+        let subdir = self.dir.join(hex.get(..2).unwrap_or_default());
+        (subdir, hex)
     }
 }
 
@@ -188,6 +178,8 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
     use crate::ManifestBuilder;
 
@@ -220,8 +212,8 @@ mod tests {
             .map(|number| manifests.put(&manifest(&number.to_le_bytes())).unwrap())
             .collect();
         names.sort_unstable();
-        let shelf = dir.path().join(&format!("{:?}", names[0])[..2]);
-        fs::write(shelf.join("notes.txt"), "not ours").unwrap();
+        let subdir = dir.path().join(&format!("{:?}", names[0])[..2]);
+        fs::write(subdir.join("notes.txt"), "not ours").unwrap();
         let mut listed = Vec::new();
         loop {
             let page = manifests.list(listed.last().copied(), 16).unwrap();
@@ -236,8 +228,8 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let old = SystemTime::now() - hour;
         let again = manifest(&7_u32.to_le_bytes());
-        let (shelf, file) = manifests.dir_and_file_name(manifests.put(&again).unwrap());
-        let file = File::options().write(true).open(shelf.join(file)).unwrap();
+        let (subdir, file) = manifests.dir_and_file_name(manifests.put(&again).unwrap());
+        let file = File::options().write(true).open(subdir.join(file)).unwrap();
         file.set_modified(old).unwrap();
         let (name, _) = again.encode();
         let found = manifests.list(None, 1000).unwrap();
@@ -257,8 +249,8 @@ mod tests {
         let manifests = Manifests::open(dir.path().to_owned()).unwrap();
         let one = manifest(b"one");
         let name = manifests.put(&one).unwrap();
-        let (shelf, file) = manifests.dir_and_file_name(name);
-        let path = shelf.join(file);
+        let (subdir, file) = manifests.dir_and_file_name(name);
+        let path = subdir.join(file);
         let body = fs::read(&path).unwrap();
         for damaged in [&body[..body.len() - 1], b"", &[&body[..], b"x"].concat()] {
             fs::write(&path, damaged).unwrap();
@@ -270,8 +262,8 @@ mod tests {
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         assert_eq!(manifests.get(name), Err(Error::BadManifest));
-        fs::remove_dir_all(&shelf).unwrap();
-        fs::write(&shelf, "").unwrap();
+        fs::remove_dir_all(&subdir).unwrap();
+        fs::write(&subdir, "").unwrap();
         assert_eq!(manifests.get(name), Err(Error::BadManifest));
     }
 

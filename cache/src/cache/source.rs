@@ -1,7 +1,5 @@
 //! The interface through which the caller supplies chunks on a cache miss.
 
-use std::future::Future;
-
 use bytes::Bytes;
 
 /// The origin that a fill reads a chunk from.

@@ -28,12 +28,9 @@ impl Cache {
         keep: Keep,
     ) -> (ChunkRef, Option<Arc<Slot>>) {
         let chunk = ChunkRef::from_pieces(&pieces);
-        let ChunkRef::Data(name) = chunk else {
+        let Some(name) = chunk.name().filter(|name| self.count_held(&[*name]) == 0) else {
             return (chunk, None);
         };
-        if self.count_held(&[name]) > 0 {
-            return (chunk, None);
-        }
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         let Ok(filled) = self.admit(name, pieces, keep) else {
             return (chunk, None);

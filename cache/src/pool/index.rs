@@ -20,7 +20,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition}
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName},
-    errors::{Error, is_transient},
+    errors::{Error, if_exists, is_transient},
 };
 
 /// Maps a group number to [`SLOTS_PER_GROUP`] entries, each a digest and a length (u32, little-endian; 0 means an empty slot).
@@ -83,7 +83,7 @@ struct Changes {
 impl Index {
     /// Opens the index and reads all of it. Also returns the recorded contents of at most the first `slots` slots.
     pub(super) fn open(path: &Path, slots: u32) -> Result<(Self, Vec<Option<IndexEntry>>), Error> {
-        let (db, said, was_clean) = match open_and_load(path, slots) {
+        let (db, entries, was_clean) = match open_and_load(path, slots) {
             Ok(opened) => opened,
             Err(redb::Error::DatabaseAlreadyOpen) => return Err(Error::InUse),
             Err(error) if is_transient_shortage(&error) => {
@@ -91,13 +91,8 @@ impl Index {
             }
             Err(error) => {
                 tracing::warn!(%error, "the cache's index is unreadable; starting with an empty one");
-                match fs::remove_file(path) {
-                    Err(error) if error.kind() != ErrorKind::NotFound => {
-                        return Err(Error::disk("index", &error));
-                    }
-                    _ => open_and_load(path, slots)
-                        .map_err(|error| Error::Disk(error.to_string()))?,
-                }
+                if_exists(fs::remove_file(path)).map_err(|error| Error::disk("index", &error))?;
+                open_and_load(path, slots).map_err(|error| Error::Disk(error.to_string()))?
             }
         };
         let index = Self {
@@ -107,7 +102,7 @@ impl Index {
             was_clean,
             failed_writes: AtomicU64::new(0),
         };
-        Ok((index, said))
+        Ok((index, entries))
     }
 
     /// Returns true if the previous process shut down cleanly, in which case the index is up to date for every slot.
@@ -127,23 +122,26 @@ impl Index {
         }
     }
 
-    /// Writes the changed rows durably. `held` returns a slot's current contents.
-    pub(super) fn write(&self, held: impl Fn(u32) -> Option<SlotContents>) -> Result<(), Error> {
-        self.write_and_mark(held, None)
+    /// Writes the changed rows durably. `contents` returns a slot's current contents.
+    pub(super) fn write(
+        &self,
+        contents: impl Fn(u32) -> Option<SlotContents>,
+    ) -> Result<(), Error> {
+        self.write_and_mark(contents, None)
     }
 
-    /// Writes the changed rows like [`Index::write`]. The final write passes `worths`, which also stores the eviction
-    /// priorities and marks the shutdown as clean.
+    /// Writes the changed rows like [`Index::write`]. The final write passes `priorities`, which also stores them
+    /// and marks the shutdown as clean.
     fn write_and_mark(
         &self,
-        held: impl Fn(u32) -> Option<SlotContents>,
-        worths: Option<&[u8]>,
+        contents: impl Fn(u32) -> Option<SlotContents>,
+        priorities: Option<&[u8]>,
     ) -> Result<(), Error> {
         let groups = std::mem::take(&mut self.changes.lock().groups);
-        if groups.is_empty() && worths.is_none() {
+        if groups.is_empty() && priorities.is_none() {
             return Ok(());
         }
-        let written = self.write_groups(&groups, held, worths);
+        let written = self.write_groups(&groups, contents, priorities);
         if written.is_err() {
             self.failed_writes.fetch_add(1, Ordering::Relaxed);
             self.changes.lock().groups.extend(groups);
@@ -151,12 +149,12 @@ impl Index {
         written.map_err(|error| Error::Disk(error.to_string()))
     }
 
-    /// Writes changes in batches until [`Index::stop`] is called. `worths` returns the eviction priority of each slot's
-    /// chunk.
+    /// Writes changes in batches until [`Index::stop`] is called. `priorities` returns the eviction priority of each
+    /// slot's chunk.
     pub(super) fn run(
         &self,
-        held: impl Fn(u32) -> Option<SlotContents>,
-        worths: impl Fn() -> Vec<u8>,
+        contents: impl Fn(u32) -> Option<SlotContents>,
+        priorities: impl Fn() -> Vec<u8>,
     ) {
         loop {
             let mut changes = self.changes.lock();
@@ -166,8 +164,8 @@ impl Index {
                 .wait_while_for(&mut changes, |c| !c.stop, BATCH_DELAY);
             let stop = changes.stop;
             drop(changes);
-            let worths = stop.then(&worths);
-            if let Err(error) = self.write_and_mark(&held, worths.as_deref()) {
+            let priorities = stop.then(&priorities);
+            if let Err(error) = self.write_and_mark(&contents, priorities.as_deref()) {
                 tracing::warn!(%error, "the cache's index could not be written");
             }
             if stop {
@@ -185,17 +183,17 @@ impl Index {
     fn write_groups(
         &self,
         groups: &BTreeSet<u32>,
-        held: impl Fn(u32) -> Option<SlotContents>,
-        worths: Option<&[u8]>,
+        contents: impl Fn(u32) -> Option<SlotContents>,
+        priorities: Option<&[u8]>,
     ) -> Result<(), redb::Error> {
         let mut transaction = self.db.begin_write()?;
         transaction.set_quick_repair(true);
-        if let Some(worths) = worths {
+        if let Some(priorities) = priorities {
             let mut table = transaction.open_table(PRIORITIES)?;
-            let mut all = worths.to_vec();
-            // A pool that is still shrinking has slots beyond those in `worths`. Keep their values.
+            let mut all = priorities.to_vec();
+            // A pool that is still shrinking has slots beyond those in `priorities`. Keep their values.
             if let Some(before) = table.get(())? {
-                all.extend(before.value().iter().skip(worths.len()));
+                all.extend(before.value().iter().skip(priorities.len()));
             }
             table.insert((), all.as_slice())?;
             transaction.open_table(CLEAN_SHUTDOWN)?.insert((), true)?;
@@ -207,7 +205,7 @@ impl Index {
                 row.clear();
                 let first = group.saturating_mul(SLOTS_PER_GROUP);
                 for slot in first..first.saturating_add(SLOTS_PER_GROUP) {
-                    let SlotContents { name, len } = held(slot).unwrap_or(SlotContents {
+                    let SlotContents { name, len } = contents(slot).unwrap_or(SlotContents {
                         name: ChunkName([0; 32]),
                         len: 0,
                     });
@@ -229,7 +227,7 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
         // Report a corrupt file as an error here, instead of panicking later.
         .set_check_integrity_on_open(true)
         .create(path)?;
-    let (said, was_clean) = load(&db, slots)?;
+    let (entries, was_clean) = load(&db, slots)?;
     // After a crash the flag is already false, so startup need not wait for a disk write.
     if was_clean {
         let mut transaction = db.begin_write()?;
@@ -237,33 +235,30 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
         transaction.open_table(CLEAN_SHUTDOWN)?.insert((), false)?;
         transaction.commit()?;
     }
-    Ok((db, said, was_clean))
+    Ok((db, entries, was_clean))
 }
 
 fn load(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), redb::Error> {
     let transaction = db.begin_read()?;
-    let worths = match table_if_exists(transaction.open_table(PRIORITIES))? {
-        Some(table) => table.get(())?.map(|worths| worths.value().to_vec()),
+    let priorities = match table_if_exists(transaction.open_table(PRIORITIES))? {
+        Some(table) => table.get(())?.map(|priorities| priorities.value().to_vec()),
         None => None,
     };
-    let worths = worths.unwrap_or_default();
+    let priorities = priorities.unwrap_or_default();
     let slots = slots as usize;
-    let mut said = Vec::new();
+    let mut entries = Vec::new();
     if let Some(table) = table_if_exists(transaction.open_table(GROUPS))? {
         for row in table.iter()? {
             let (group, row) = row?;
             let first = group.value().saturating_mul(SLOTS_PER_GROUP) as usize;
             let end = first.saturating_add(SLOTS_PER_GROUP as usize).min(slots);
             // Rows are sorted by group number.
-            said.resize(end.max(said.len()), None);
-            let (entries, _) = row.value().as_chunks::<ENTRY_BYTES>();
-            let slots = said.iter_mut().enumerate().skip(first);
-            for ((number, slot), entry) in slots.zip(entries) {
-                let worth = worths.get(number).copied().unwrap_or(0);
-                *slot = read_entry(entry).map(|held| IndexEntry {
-                    contents: held,
-                    priority: worth,
-                });
+            entries.resize(end.max(entries.len()), None);
+            let (encoded, _) = row.value().as_chunks::<ENTRY_BYTES>();
+            let slots = entries.iter_mut().enumerate().skip(first);
+            for ((number, slot), entry) in slots.zip(encoded) {
+                let priority = priorities.get(number).copied().unwrap_or(0);
+                *slot = read_entry(entry).map(|contents| IndexEntry { contents, priority });
             }
         }
     }
@@ -271,7 +266,7 @@ fn load(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), re
         Some(table) => table.get(())?.is_some_and(|clean| clean.value()),
         None => false,
     };
-    Ok((said, was_clean))
+    Ok((entries, was_clean))
 }
 
 /// Maps a missing table, as in a new index, to `None`.

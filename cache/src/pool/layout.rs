@@ -3,7 +3,7 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, ErrorKind, Write as _},
+    io::{self, Write as _},
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -13,7 +13,10 @@ use super::{
     map::{SegmentContext, can_drop_pages},
     mappings::Mappings,
 };
-use crate::{chunk::CHUNK_SIZE, errors::Error};
+use crate::{
+    chunk::{CHUNK_SIZE, chunk_index, chunk_offset},
+    errors::{Error, if_exists},
+};
 
 /// The disk tier format version that this build writes, and the only one it reads.
 pub const POOL_FORMAT: u32 = 1;
@@ -69,7 +72,6 @@ impl Layout {
         if let Err(error) = remove_quarantined(&dir) {
             tracing::warn!(%error, "segments that were set aside cannot be removed");
         }
-        let slots = u32::try_from(size / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
         let mut shared = SegmentContext {
             _lock: Arc::new(lock),
             sendfile,
@@ -80,7 +82,7 @@ impl Layout {
         }
         Ok(Self {
             dir,
-            slots: slots.max(MIN_SLOTS),
+            slots: chunk_index(size).max(MIN_SLOTS),
             keep_free,
             shared,
         })
@@ -99,11 +101,7 @@ impl Layout {
 
     /// Returns the size of a segment's file, or `None` if it does not exist.
     pub(super) fn segment_file_size(&self, segment: u32) -> io::Result<Option<u64>> {
-        match fs::metadata(self.segment_path(segment)) {
-            Ok(found) => Ok(Some(found.len())),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(if_exists(fs::metadata(self.segment_path(segment)))?.map(|file| file.len()))
     }
 
     /// Returns how many slots the segment can have now, given that its file has `found` bytes. This is its full number,
@@ -111,7 +109,7 @@ impl Layout {
     pub(super) fn slots_that_fit(&self, segment: u32, found: Option<u64>) -> io::Result<u32> {
         let slots = self.segment_slots(segment);
         let found = found.unwrap_or(0);
-        let more = (u64::from(slots) * u64::from(CHUNK_SIZE)).saturating_sub(found);
+        let more = chunk_offset(slots).saturating_sub(found);
         if more == 0 {
             return Ok(slots);
         }
@@ -120,8 +118,7 @@ impl Layout {
         if free >= self.keep_free.saturating_add(more) {
             return Ok(slots);
         }
-        let has = u32::try_from(found / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
-        Ok(has.min(slots))
+        Ok(chunk_index(found).min(slots))
     }
 
     /// Returns the shared state needed to open a segment.
@@ -155,11 +152,9 @@ impl Layout {
     /// and all later ones up to the first missing file.
     pub(super) fn excess_segments(&self) -> io::Result<Range<u32>> {
         let mut first = self.slots / SEGMENT_SLOTS;
-        let may = u64::from(self.segment_slots(first)) * u64::from(CHUNK_SIZE);
-        if self
-            .segment_file_size(first)?
-            .is_some_and(|found| found <= may)
-        {
+        let allowed = chunk_offset(self.segment_slots(first));
+        let size = self.segment_file_size(first)?;
+        if size.is_some_and(|size| size <= allowed) {
             first += 1;
         }
         let mut end = first;
@@ -176,7 +171,7 @@ impl Layout {
             0 => fs::remove_file(path),
             slots => {
                 let file = OpenOptions::new().write(true).open(path)?;
-                file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))
+                file.set_len(chunk_offset(slots))
             }
         }
     }
@@ -185,10 +180,8 @@ impl Layout {
     pub(super) fn remove_segments_from(&self, first: u32) -> io::Result<()> {
         for entry in fs::read_dir(self.dir.join("segments"))? {
             let entry = entry?;
-            let number = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse::<u32>().ok());
+            let name = entry.file_name();
+            let number = name.to_str().and_then(|name| name.parse::<u32>().ok());
             if number.is_some_and(|number| number >= first) {
                 fs::remove_file(entry.path())?;
             }
@@ -229,35 +222,29 @@ enum DirContents {
 }
 
 fn inspect_dir(dir: &Path) -> io::Result<DirContents> {
-    let named = match fs::read(dir.join("FORMAT")) {
-        Ok(bytes) => Some(bytes),
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        Err(error) => return Err(error),
-    };
-    let version = named
+    let format = if_exists(fs::read(dir.join("FORMAT")))?;
+    let version = format
         .as_deref()
         .and_then(|bytes| std::str::from_utf8(bytes).ok()?.strip_prefix(FORMAT_LINE))
         .and_then(|number| number.trim_end().parse().ok());
     if let Some(version) = version {
         return Ok(DirContents::Version(version));
     }
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(DirContents::Empty),
-        Err(error) => return Err(error),
+    let Some(entries) = if_exists(fs::read_dir(dir))? else {
+        return Ok(DirContents::Empty);
     };
     // Without a `FORMAT` file, accept only what an interrupted first start can leave behind.
-    let damaged = named.is_some();
+    let damaged = format.is_some();
     for entry in entries {
         let entry = entry?;
-        let ours = match entry.file_name().to_str() {
+        let is_pool_file = match entry.file_name().to_str() {
             Some("LOCK" | "FORMAT.tmp" | "lost+found") => true,
             Some("FORMAT" | "index.redb") => damaged,
             Some("segments") => has_only_segments(&entry.path(), damaged)?,
             Some(name) if damaged => name.starts_with(QUARANTINE_PREFIX),
             _ => false,
         };
-        if !ours {
+        if !is_pool_file {
             return Ok(DirContents::Foreign);
         }
     }
@@ -288,21 +275,15 @@ fn clear(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir.join("segments"))? {
         fs::remove_file(entry?.path())?;
     }
-    match fs::remove_file(dir.join("index.redb")) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(dir.join("index.redb"))).map(drop)
 }
 
 /// Removes the files that an earlier start set aside, since they use space beyond the size limit.
 fn remove_quarantined(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let aside = entry
-            .file_name()
-            .to_string_lossy()
-            .starts_with(QUARANTINE_PREFIX);
-        if aside && entry.file_type()?.is_file() {
+        let name = entry.file_name();
+        if name.to_string_lossy().starts_with(QUARANTINE_PREFIX) && entry.file_type()?.is_file() {
             fs::remove_file(entry.path())?;
         }
     }

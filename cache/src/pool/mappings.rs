@@ -51,14 +51,12 @@ impl Mappings {
     pub(super) fn insert(&self, memory: *const [u8], file: Arc<File>, sendfile: bool) {
         let start = memory.cast::<u8>().addr();
         let len = memory.len();
-        self.0.write().insert(
-            start,
-            Mapping {
-                len,
-                file,
-                sendfile,
-            },
-        );
+        let mapping = Mapping {
+            len,
+            file,
+            sendfile,
+        };
+        self.0.write().insert(start, mapping);
     }
 
     /// Unregisters a mapping, if it is registered.

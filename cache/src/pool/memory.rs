@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Reach,
-    chunk::{CHUNK_SIZE, ChunkName},
+    chunk::{ChunkName, chunk_index},
 };
 
 /// The memory tier of one cache.
@@ -25,23 +25,19 @@ pub(crate) struct Memory {
 
 impl Memory {
     /// Creates a memory tier with as many slots as fit in `size` bytes, possibly none. Memory is allocated on demand.
-    pub(crate) fn open(size: u64, checks: VerifyIntervals) -> Self {
-        let slots = u32::try_from(size / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
-        let places = match slots {
+    pub(crate) fn open(size: u64, intervals: VerifyIntervals) -> Self {
+        let handles = match chunk_index(size) {
             0 => Ok(Vec::new()),
-            _ => open_memory(slots),
+            slots => open_memory(slots),
         };
-        let places = places.unwrap_or_else(|error| {
+        let handles = handles.unwrap_or_else(|error| {
             tracing::warn!(%error, "the cache has no memory tier (cache.memory)");
             Vec::new()
         });
-        let slots = u32::try_from(places.len()).unwrap_or(u32::MAX);
-        let places = places.into_iter().map(|place| (place, None)).collect();
-        let shelf = SlotTable::new(slots, checks, places);
-        Self {
-            slot_table: shelf,
-            slots,
-        }
+        let slots = u32::try_from(handles.len()).unwrap_or(u32::MAX);
+        let handles = handles.into_iter().map(|handle| (handle, None)).collect();
+        let slot_table = SlotTable::new(slots, intervals, handles);
+        Self { slot_table, slots }
     }
 
     /// Returns the slot that holds the chunk. Counts as a read for eviction.
@@ -52,21 +48,17 @@ impl Memory {
     /// Stores a copy of a verified chunk, and returns its slot and a slice that pins the slot. Returns `None` if every
     /// slot is pinned, there are no slots, or the write fails.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> Option<(Arc<Slot>, Bytes)> {
-        let mut place = self
-            .slot_table
-            .take_free(|| self.slot_table.evict().is_some())?;
-        if let Err(error) = place.write(pieces) {
+        let evict = || self.slot_table.evict().is_some();
+        let mut handle = self.slot_table.take_free(evict)?;
+        if let Err(error) = handle.write(pieces) {
             // Out of memory, for example. The caller falls back to the disk tier.
             tracing::warn!(%error, "a chunk could not be kept in memory");
-            self.slot_table.return_unused(place);
+            self.slot_table.return_unused(handle);
             return None;
         }
-        let slot = self.slot_table.insert(
-            place,
-            SlotContents::from_pieces(name, pieces),
-            checksum::compute_checksum(pieces),
-            true,
-        );
+        let contents = SlotContents::from_pieces(name, pieces);
+        let sum = checksum::compute_checksum(pieces);
+        let slot = self.slot_table.insert(handle, contents, sum, true);
         let bytes = slot.pin();
         Some((slot, bytes))
     }

@@ -33,7 +33,7 @@ use bytes::Bytes;
 
 use self::{
     index::{Index, SlotContents},
-    layout::Layout,
+    layout::{Layout, SEGMENT_SLOTS},
     map::{SlotHandle, open_segment},
     shrink::Surplus,
     slot_table::SlotTable,
@@ -104,13 +104,13 @@ impl Pool {
             size,
             keep_free,
             sendfile,
-            intervals: checks,
+            intervals,
         } = settings;
         let layout = Layout::open(dir, size, keep_free, sendfile)?;
         let slots = layout.slots();
         let unreadable = |error| Error::disk("segments", &error);
-        let above = layout.excess_segments().map_err(unreadable)?;
-        let all_slots = slots.max(above.end.saturating_mul(layout::SEGMENT_SLOTS));
+        let excess = layout.excess_segments().map_err(unreadable)?;
+        let all_slots = slots.max(excess.end.saturating_mul(SEGMENT_SLOTS));
         // Open the index and the segments in parallel, since both are slow for a large pool.
         let (index, segments) = thread::scope(|scope| {
             let segments = scope.spawn(|| {
@@ -118,47 +118,40 @@ impl Pool {
                     open_numbered_segment(&layout, number, new, slots)
                 })
             });
-            (
-                Index::open(&layout.index_path(), all_slots),
-                segments.join(),
-            )
+            let index = Index::open(&layout.index_path(), all_slots);
+            (index, segments.join())
         });
-        let (index, said) = index?;
+        let (index, entries) = index?;
         let segments = segments.unwrap_or_else(|panic| resume_unwind(panic));
         let segments = segments.map_err(unreadable)?;
         let next_segment = u32::try_from(segments.len()).unwrap_or(u32::MAX);
         let mut all = Vec::new();
-        for OpenedSegment {
-            handles: places,
-            was_recreated: lost,
-        } in segments
-        {
-            let said = |place: SlotHandle| {
-                let said = said.get(place.number() as usize).copied().flatten();
-                (place, said.filter(|_| !lost))
-            };
-            all.extend(places.into_iter().map(said));
+        for segment in segments {
+            all.extend(segment.handles.into_iter().map(|handle| {
+                let entry = entries.get(handle.number() as usize).copied().flatten();
+                (handle, entry.filter(|_| !segment.was_recreated))
+            }));
         }
-        let shelf = SlotTable::new(slots, checks, all);
+        let slot_table = SlotTable::new(slots, intervals, all);
         // Compute this again, because segments that followed a gap have just been removed.
-        let above = layout.excess_segments().map_err(unreadable)?;
-        let surplus = Surplus::new(above, slots, &said);
-        let pool = Self::from_parts(Some(Disk { layout, index }), shelf, next_segment);
+        let excess = layout.excess_segments().map_err(unreadable)?;
+        let surplus = Surplus::new(excess, slots, &entries);
+        let pool = Self::from_parts(Some(Disk { layout, index }), slot_table, next_segment);
         *pool.surplus.lock() = surplus;
         Ok(pool)
     }
 
     /// Creates a pool without slots, for use when the disk is unusable.
-    pub(crate) fn without_disk(checks: VerifyIntervals) -> Self {
-        Self::from_parts(None, SlotTable::new(0, checks, Vec::new()), 0)
+    pub(crate) fn without_disk(intervals: VerifyIntervals) -> Self {
+        Self::from_parts(None, SlotTable::new(0, intervals, Vec::new()), 0)
     }
 
-    fn from_parts(disk: Option<Disk>, shelf: SlotTable, next_segment: u32) -> Self {
+    fn from_parts(disk: Option<Disk>, slot_table: SlotTable, next_segment: u32) -> Self {
         let mappings = disk.as_ref().map(|disk| &disk.layout.shared().mappings);
         Self {
             mappings: mappings.cloned().unwrap_or_default(),
             disk,
-            slot_table: shelf,
+            slot_table,
             growth: Mutex::new(Growth {
                 next_segment,
                 failed_at: None,
@@ -190,21 +183,16 @@ impl Pool {
 
     /// Stores a verified chunk in a slot. Returns `Ok(None)` if every slot is pinned or still being sent from. Blocks.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> io::Result<Option<Arc<Slot>>> {
-        self.fill(
-            SlotContents::from_pieces(name, pieces),
-            checksum::compute_checksum(pieces),
-            |place| {
-                place.write(pieces)?;
-                Ok(true)
-            },
-        )
+        let contents = SlotContents::from_pieces(name, pieces);
+        let sum = checksum::compute_checksum(pieces);
+        self.fill(contents, sum, |handle| handle.write(pieces).map(|()| true))
     }
 
     /// Copies a chunk from the memory tier into a slot, bypassing the page cache if the disk supports that. In that
     /// case the copy is only on disk, and is verified again when it is read back.
     pub(crate) fn store_copy(&self, slot: &Slot) -> io::Result<Option<Arc<Slot>>> {
-        self.fill(slot.contents(), slot.checksum(), |place| {
-            slot.copy_to(place)
+        self.fill(slot.contents(), slot.checksum(), |handle| {
+            slot.copy_to(handle)
         })
     }
 
@@ -212,25 +200,25 @@ impl Pool {
     /// afterwards.
     fn fill(
         &self,
-        held: SlotContents,
+        contents: SlotContents,
         sum: u64,
         write: impl FnOnce(&mut SlotHandle) -> io::Result<bool>,
     ) -> io::Result<Option<Arc<Slot>>> {
         let failed = |_: &io::Error| {
             self.failed_writes.fetch_add(1, Ordering::Relaxed);
         };
-        let Some(mut place) = self.take_writable_slot().inspect_err(failed)? else {
+        let Some(mut handle) = self.take_writable_slot().inspect_err(failed)? else {
             return Ok(None);
         };
-        let in_memory = match write(&mut place).inspect_err(failed) {
+        let in_memory = match write(&mut handle).inspect_err(failed) {
             Ok(in_memory) => in_memory,
             Err(error) => {
-                self.slot_table.return_unused(place);
+                self.slot_table.return_unused(handle);
                 return Err(error);
             }
         };
-        let number = place.number();
-        let slot = self.slot_table.insert(place, held, sum, in_memory);
+        let number = handle.number();
+        let slot = self.slot_table.insert(handle, contents, sum, in_memory);
         self.mark_dirty(number);
         Ok(Some(slot))
     }
@@ -303,15 +291,15 @@ impl Pool {
     }
 
     /// Replaces the set of pinned chunks. See [`SlotTable::set_pinned`].
-    pub(crate) fn set_pinned(&self, kept: HashSet<u64>) {
-        self.slot_table.set_pinned(kept);
+    pub(crate) fn set_pinned(&self, pinned: HashSet<u64>) {
+        self.slot_table.set_pinned(pinned);
     }
 
     /// Returns what the index should record for a slot.
     fn slot_contents(&self, number: u32) -> Option<SlotContents> {
         // A slot beyond the size limit may share its index row with slots within the limit.
-        let above = || self.surplus.lock().slot_contents(number);
-        self.slot_table.slot_contents(number).or_else(above)
+        let excess = || self.surplus.lock().slot_contents(number);
+        self.slot_table.slot_contents(number).or_else(excess)
     }
 
     /// Writes the index durably. Blocks.
@@ -325,8 +313,8 @@ impl Pool {
     /// Runs the index writer until [`Pool::stop_indexing`] is called. Blocks, so it needs a background thread.
     pub(crate) fn run_index_writer(&self) {
         if let Some(disk) = &self.disk {
-            let held = |number| self.slot_contents(number);
-            disk.index.run(held, || self.slot_table.priorities());
+            let contents = |number| self.slot_contents(number);
+            disk.index.run(contents, || self.slot_table.priorities());
         }
     }
 
@@ -359,10 +347,8 @@ impl Pool {
 
     /// Returns the number of failed writes of chunks and of the index.
     pub(crate) fn failed_writes(&self) -> u64 {
-        let index = self
-            .disk
-            .as_ref()
-            .map_or(0, |disk| disk.index.failed_writes());
+        let disk = self.disk.as_ref();
+        let index = disk.map_or(0, |disk| disk.index.failed_writes());
         self.failed_writes.load(Ordering::Relaxed) + index
     }
 
@@ -374,10 +360,8 @@ impl Pool {
     /// Returns true if a mismatch in this slot could be a stale index entry rather than corruption. That is the case if
     /// the previous process did not shut down cleanly and the slot has not been verified since.
     pub(crate) fn may_be_stale(&self, slot: &Slot) -> bool {
-        let was_clean = self
-            .disk
-            .as_ref()
-            .is_some_and(|disk| disk.index.was_clean());
+        let disk = self.disk.as_ref();
+        let was_clean = disk.is_some_and(|disk| disk.index.was_clean());
         !was_clean && !slot.has_checksum()
     }
 
@@ -394,24 +378,21 @@ impl Pool {
     /// Returns a slot's segment number and its index in that segment, for log messages.
     pub(crate) fn locate_slot(slot: &Slot) -> (u32, u32) {
         let number = slot.number();
-        (
-            number / layout::SEGMENT_SLOTS,
-            number % layout::SEGMENT_SLOTS,
-        )
+        (number / SEGMENT_SLOTS, number % SEGMENT_SLOTS)
     }
 
     /// Takes a slot that can be overwritten, skipping slots that the kernel is still sending from.
     fn take_writable_slot(&self) -> io::Result<Option<SlotHandle>> {
         let mut busy = Vec::new();
         let found = loop {
-            let Some(place) = self.allocate_slot() else {
+            let Some(handle) = self.allocate_slot() else {
                 break Ok(None);
             };
-            match place.prepare_overwrite() {
-                Ok(true) => break Ok(Some(place)),
-                Ok(false) => busy.push(place),
+            match handle.prepare_overwrite() {
+                Ok(true) => break Ok(Some(handle)),
+                Ok(false) => busy.push(handle),
                 Err(error) => {
-                    busy.push(place);
+                    busy.push(handle);
                     break Err(error);
                 }
             }
@@ -421,7 +402,7 @@ impl Pool {
             }
         };
         busy.into_iter()
-            .for_each(|place| self.slot_table.return_unused(place));
+            .for_each(|handle| self.slot_table.return_unused(handle));
         found
     }
 
@@ -442,10 +423,10 @@ impl Pool {
             return true;
         }
         let segment = growth.next_segment;
-        let asked = growth
+        let in_backoff = growth
             .failed_at
             .is_some_and(|at| at.elapsed() < GROWTH_BACKOFF);
-        if asked || layout.segment_slots(segment) == 0 {
+        if in_backoff || layout.segment_slots(segment) == 0 {
             return false;
         }
         let make = || {
@@ -458,9 +439,9 @@ impl Pool {
             open_numbered_segment(layout, segment, found.is_none(), slots)
         };
         match make() {
-            Ok(places) => {
+            Ok(handles) => {
                 growth.next_segment += 1;
-                self.slot_table.add_free(places);
+                self.slot_table.add_free(handles);
                 true
             }
             Err(error) => {
@@ -502,7 +483,7 @@ fn open_segments(
         if slots == 0 {
             break;
         }
-        let mut lost = false;
+        let mut was_recreated = false;
         let opened = open(number, false, slots).or_else(|error| {
             if is_transient(&error) {
                 return Err(error);
@@ -512,14 +493,14 @@ fn open_segments(
                 %error,
                 "a segment of the cache cannot be opened; it is set aside, and what it held is lost"
             );
-            lost = true;
+            was_recreated = true;
             layout.quarantine(number)?;
             open(number, true, slots).inspect_err(|_| layout.undo_quarantine(number))
         });
-        let places = opened?;
+        let handles = opened?;
         segments.push(OpenedSegment {
-            handles: places,
-            was_recreated: lost,
+            handles,
+            was_recreated,
         });
         number += 1;
     }
@@ -537,7 +518,7 @@ fn open_numbered_segment(
     new: bool,
     slots: u32,
 ) -> io::Result<Vec<SlotHandle>> {
-    let first = number.saturating_mul(layout::SEGMENT_SLOTS);
+    let first = number.saturating_mul(SEGMENT_SLOTS);
     let path = layout.segment_path(number);
     open_segment(&path, new, first, slots, layout.shared())
 }

@@ -21,7 +21,7 @@ use super::{
     layout::SEGMENT_SLOTS,
     map::{SlotHandle, open_segment},
 };
-use crate::chunk::{CHUNK_SIZE, ChunkName};
+use crate::chunk::{ChunkName, chunk_index};
 
 /// The part of a pool that exceeds its size limit.
 #[derive(Default)]
@@ -35,31 +35,28 @@ pub(super) struct Surplus {
 
 impl Surplus {
     /// Chooses which chunks beyond the limit of `slots` to keep, given the oversized segments and all index entries.
-    pub(super) fn new(segments: Range<u32>, slots: u32, said: &[Option<IndexEntry>]) -> Self {
+    pub(super) fn new(segments: Range<u32>, slots: u32, entries: &[Option<IndexEntry>]) -> Self {
         if segments.is_empty() {
             return Self::default();
         }
-        let said = (0..).zip(said);
-        let said = said.filter_map(|(slot, said)| Some((slot, (*said)?)));
+        let entries = (0..).zip(entries);
+        let entries = entries.filter_map(|(slot, entry)| Some((slot, (*entry)?)));
         // A chunk that has already been moved has two index entries.
         let mut seen = HashSet::new();
-        let mut all: Vec<_> = said
-            .filter(|(_, said)| seen.insert(said.contents.name))
+        let mut all: Vec<_> = entries
+            .filter(|(_, entry)| seen.insert(entry.contents.name))
             .collect();
         // The sort is stable, so chunks within the limit win ties.
-        all.sort_by_key(|(_, said)| Reverse(said.priority));
+        all.sort_by_key(|(_, entry)| Reverse(entry.priority));
         all.truncate(slots as usize);
         all.retain(|(slot, _)| *slot >= slots);
-        let stay = all.into_iter().collect();
-        Self {
-            segments,
-            retained: stay,
-        }
+        let retained = all.into_iter().collect();
+        Self { segments, retained }
     }
 
     /// Returns the chunk in a slot beyond the limit, if that chunk is to be kept.
     pub(super) fn slot_contents(&self, slot: u32) -> Option<SlotContents> {
-        self.retained.get(&slot).map(|said| said.contents)
+        self.retained.get(&slot).map(|entry| entry.contents)
     }
 }
 
@@ -110,51 +107,45 @@ impl Pool {
     /// or written, and returns the first error.
     fn evacuate_segment(&self, disk: &Disk, segment: u32) -> io::Result<()> {
         let slots = segment_slot_range(segment);
-        let stay: BTreeMap<_, _> = {
+        let retained: BTreeMap<_, _> = {
             let surplus = self.surplus.lock();
-            let stay = surplus.retained.range(slots.clone());
-            stay.map(|(slot, said)| (*slot, *said)).collect()
+            let retained = surplus.retained.range(slots.clone());
+            retained.map(|(slot, entry)| (*slot, *entry)).collect()
         };
-        if stay.is_empty() {
+        if retained.is_empty() {
             return Ok(());
         }
         let bytes = disk.layout.segment_file_size(segment)?.unwrap_or(0);
-        let found = u32::try_from(bytes / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
+        let found = chunk_index(bytes);
         let path = disk.layout.segment_path(segment);
         let mut moved = Ok(());
-        for place in open_segment(&path, false, slots.start, found, disk.layout.shared())? {
+        for handle in open_segment(&path, false, slots.start, found, disk.layout.shared())? {
             if self.stops_shrinking() {
                 break;
             }
-            if let Some(said) = stay.get(&place.number()) {
-                moved = moved.and(self.move_chunk(&place, *said));
+            if let Some(entry) = retained.get(&handle.number()) {
+                moved = moved.and(self.move_chunk(&handle, *entry));
             }
         }
         moved
     }
 
-    fn move_chunk(
-        &self,
-        from: &SlotHandle,
-        IndexEntry {
-            contents: held,
-            priority: worth,
-        }: IndexEntry,
-    ) -> io::Result<()> {
+    fn move_chunk(&self, from: &SlotHandle, entry: IndexEntry) -> io::Result<()> {
+        let IndexEntry { contents, priority } = entry;
         // A reader may already have filled the chunk again.
-        if self.slot_table.missing(&[held.name]).is_empty() {
+        if self.slot_table.missing(&[contents.name]).is_empty() {
             return Ok(());
         }
-        from.populate(held.len)?;
-        let bytes = from.bytes(held.len);
+        from.populate(contents.len)?;
+        let bytes = from.bytes(contents.len);
         let sum = checksum::compute_checksum(&[bytes]);
-        if ChunkName::of([bytes]) != held.name {
+        if ChunkName::of([bytes]) != contents.name {
             return Ok(());
         }
         // Record the chunk as seen, so that it enters the main eviction queue.
-        self.slot_table.insert_ghost_if_new(held.name);
-        if let Some(slot) = self.fill(held, sum, |to| to.copy_from(from, held.len))? {
-            slot.uses().set(worth);
+        self.slot_table.insert_ghost_if_new(contents.name);
+        if let Some(slot) = self.fill(contents, sum, |to| to.copy_from(from, contents.len))? {
+            slot.uses().set(priority);
         }
         Ok(())
     }

@@ -53,36 +53,42 @@ impl SlotTable {
     /// recorded for them.
     pub(super) fn new(
         slots: u32,
-        checks: VerifyIntervals,
-        places: Vec<(SlotHandle, Option<IndexEntry>)>,
+        intervals: VerifyIntervals,
+        handles: Vec<(SlotHandle, Option<IndexEntry>)>,
     ) -> Self {
-        let numbers = places.iter().map(|(place, _)| place.number() as usize + 1);
+        let numbers = handles
+            .iter()
+            .map(|(handle, _)| handle.number() as usize + 1);
         let numbers = numbers.max().unwrap_or(0);
-        let said = places.iter().filter_map(|(_, said)| said.as_ref());
-        let kept = said.clone().filter(|said| said.priority == PINNED_PRIORITY);
+        let entries = handles.iter().filter_map(|(_, entry)| entry.as_ref());
+        let pinned = entries
+            .clone()
+            .filter(|entry| entry.priority == PINNED_PRIORITY);
         let mut state = State {
-            by_name: HashMap::with_capacity(said.clone().count()),
+            by_name: HashMap::with_capacity(entries.clone().count()),
             by_number: Vec::new(),
             eviction: Eviction::new(slots),
-            pinned: kept.map(|said| said.contents.name.short_digest()).collect(),
+            pinned: pinned
+                .map(|entry| entry.contents.name.short_digest())
+                .collect(),
             last_generation: RESTORED_GENERATION,
         };
         state.by_number.resize_with(numbers, Option::default);
         let free = Arc::new(FreeList::new(slots));
-        for (place, said) in places {
-            let left = match said {
-                Some(said) => state.restore(place, said, &free),
-                None => Some(place),
+        for (handle, entry) in handles {
+            let left = match entry {
+                Some(entry) => state.restore(handle, entry, &free),
+                None => Some(handle),
             };
-            if let Some(place) = left {
-                free.lock().push_front(place);
+            if let Some(handle) = left {
+                free.lock().push_front(handle);
             }
         }
         Self {
             free,
             state: RwLock::new(state),
             evictions: AtomicU64::new(0),
-            intervals: checks,
+            intervals,
         }
     }
 
@@ -148,25 +154,25 @@ impl SlotTable {
     }
 
     /// Registers a newly written slot as holding a chunk with checksum `sum`. `in_memory` means that the verified bytes
-    /// are resident and need not be read from disk. If another slot already holds the chunk, frees `place` and returns
+    /// are resident and need not be read from disk. If another slot already holds the chunk, frees `handle` and returns
     /// that slot.
     pub(super) fn insert(
         &self,
-        place: SlotHandle,
-        held: SlotContents,
+        handle: SlotHandle,
+        contents: SlotContents,
         sum: u64,
         in_memory: bool,
     ) -> Arc<Slot> {
         let slot = {
             let mut state = self.state.write();
-            let other = state.by_name.get(&held.name).copied();
+            let other = state.by_name.get(&contents.name).copied();
             if let Some(slot) = other.and_then(|number| state.slot_at(number)) {
                 let slot = Arc::clone(slot);
                 drop(state);
-                self.free.lock().push_back(place);
+                self.free.lock().push_back(handle);
                 return slot;
             }
-            state.insert(place, held, &self.free)
+            state.insert(handle, contents, &self.free)
         };
         slot.set_checksum(sum);
         if in_memory {
@@ -207,14 +213,14 @@ impl SlotTable {
             let State {
                 eviction,
                 by_number,
-                pinned: kept,
+                pinned,
                 ..
             } = &mut *state;
-            let chosen = eviction.choose_victim(|ticket| {
-                let candidate = eviction_candidate(by_number, ticket)?;
-                let kept = kept.contains(&candidate.key);
+            let chosen = eviction.choose_victim(|entry| {
+                let candidate = eviction_candidate(by_number, entry)?;
+                let is_pinned = pinned.contains(&candidate.key);
                 Some(Candidate {
-                    is_pinned: kept,
+                    is_pinned,
                     ..candidate
                 })
             });
@@ -226,8 +232,8 @@ impl SlotTable {
 
     /// Replaces the set of pinned chunks, which are never evicted. The chunks are given by their short digests
     /// ([`ChunkName::short_digest`]).
-    pub(super) fn set_pinned(&self, kept: HashSet<u64>) {
-        self.state.write().pinned = kept;
+    pub(super) fn set_pinned(&self, pinned: HashSet<u64>) {
+        self.state.write().pinned = pinned;
     }
 
     /// Takes a free slot, calling `make_room` until there is one. Returns `None` if `make_room` gives up and no slot is
@@ -235,9 +241,9 @@ impl SlotTable {
     pub(super) fn take_free(&self, make_room: impl Fn() -> bool) -> Option<SlotHandle> {
         let free = || self.free.take();
         loop {
-            let place = free();
-            if place.is_some() {
-                return place;
+            let handle = free();
+            if handle.is_some() {
+                return handle;
             }
             if !make_room() {
                 // A reader may have released a slot in the meantime.
@@ -252,13 +258,13 @@ impl SlotTable {
     }
 
     /// Adds slots to the free list. They are used in the given order, before the slots already there.
-    pub(super) fn add_free(&self, places: Vec<SlotHandle>) {
-        self.free.lock().extend(places.into_iter().rev());
+    pub(super) fn add_free(&self, handles: Vec<SlotHandle>) {
+        self.free.lock().extend(handles.into_iter().rev());
     }
 
     /// Returns a slot that could not be used to the free list, where it is tried last.
-    pub(super) fn return_unused(&self, place: SlotHandle) {
-        self.free.lock().push_front(place);
+    pub(super) fn return_unused(&self, handle: SlotHandle) {
+        self.free.lock().push_front(handle);
     }
 
     /// Returns the digest and length of the chunk in the slot with this number.
@@ -270,21 +276,21 @@ impl SlotTable {
     /// Returns the eviction priority of each slot's chunk, as stored in [`IndexEntry`], indexed by slot number.
     pub(super) fn priorities(&self) -> Vec<u8> {
         let state = self.state.read();
-        let worth = |slot: &Arc<Slot>| match state.pinned.contains(&slot.name().short_digest()) {
+        let priority = |slot: &Arc<Slot>| match state.pinned.contains(&slot.name().short_digest()) {
             true => PINNED_PRIORITY,
             false => slot.uses().get(),
         };
         let slots = state.by_number.iter();
-        slots.map(|slot| slot.as_ref().map_or(0, worth)).collect()
+        slots
+            .map(|slot| slot.as_ref().map_or(0, priority))
+            .collect()
     }
 
     /// Returns the digests in `names` that are not in this tier, keeping duplicates.
     pub(super) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
         let state = self.state.read();
-        let missing = names
-            .iter()
-            .filter(|name| !state.by_name.contains_key(name));
-        missing.copied().collect()
+        let is_missing = |name: &ChunkName| !state.by_name.contains_key(name);
+        names.iter().copied().filter(is_missing).collect()
     }
 
     /// Returns the digests of all chunks in this tier.
@@ -294,10 +300,8 @@ impl SlotTable {
 
     /// Returns true if the chunk has not been seen recently, and records it as recently evicted.
     pub(super) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
-        self.state
-            .write()
-            .eviction
-            .insert_ghost_if_new(name.short_digest())
+        let mut state = self.state.write();
+        state.eviction.insert_ghost_if_new(name.short_digest())
     }
 
     /// Returns true if the chunk is recorded as recently evicted.
@@ -349,12 +353,9 @@ fn matches_digest(slot: &Slot) -> bool {
 }
 
 /// Returns the eviction candidate for a queue entry, or `None` if the entry is stale.
-fn eviction_candidate(
-    by_number: &[Option<Arc<Slot>>],
-    ticket: QueueEntry,
-) -> Option<Candidate<'_>> {
-    let slot = by_number.get(ticket.slot as usize)?.as_ref()?;
-    (slot.generation() == ticket.generation).then(|| Candidate {
+fn eviction_candidate(by_number: &[Option<Arc<Slot>>], entry: QueueEntry) -> Option<Candidate<'_>> {
+    let slot = by_number.get(entry.slot as usize)?.as_ref()?;
+    (slot.generation() == entry.generation).then(|| Candidate {
         uses: slot.uses(),
         // No other handle can be taken while we hold the lock.
         has_readers: Arc::strong_count(slot) > 1,
@@ -368,56 +369,54 @@ impl State {
         self.by_number.get(number as usize)?.as_ref()
     }
 
-    fn insert(&mut self, place: SlotHandle, held: SlotContents, free: &Arc<FreeList>) -> Arc<Slot> {
-        let number = place.number();
+    fn insert(
+        &mut self,
+        handle: SlotHandle,
+        contents: SlotContents,
+        free: &Arc<FreeList>,
+    ) -> Arc<Slot> {
+        let number = handle.number();
         self.last_generation = self.last_generation.wrapping_add(1);
-        let stay = self.last_generation;
-        let slot = Arc::new(Slot::new(place, Arc::clone(free), held, stay));
-        self.by_name.insert(held.name, number);
+        let generation = self.last_generation;
+        let slot = Arc::new(Slot::new(handle, Arc::clone(free), contents, generation));
+        self.by_name.insert(contents.name, number);
         let at = number as usize;
         if at >= self.by_number.len() {
             self.by_number.resize_with(at + 1, Option::default);
         }
         self.by_number[at] = Some(Arc::clone(&slot));
-        let ticket = QueueEntry {
+        let entry = QueueEntry {
             slot: number,
-            generation: stay,
+            generation,
         };
-        self.eviction.insert(ticket, held.name.short_digest());
+        self.eviction.insert(entry, contents.name.short_digest());
         // Chunks that were dropped rather than evicted leave stale queue entries behind.
         if self.eviction.len() > 2 * self.by_number.len() {
-            let Self {
-                eviction,
-                by_number,
-                ..
-            } = self;
-            eviction.remove_stale(|ticket| eviction_candidate(by_number, ticket).is_some());
+            let is_current = |entry| eviction_candidate(&self.by_number, entry).is_some();
+            self.eviction.remove_stale(is_current);
         }
         slot
     }
 
-    /// Restores a slot from its index entry. If another slot already holds the same chunk, returns `place` so that it
+    /// Restores a slot from its index entry. If another slot already holds the same chunk, returns `handle` so that it
     /// can be freed.
     fn restore(
         &mut self,
-        place: SlotHandle,
-        said: IndexEntry,
+        handle: SlotHandle,
+        entry: IndexEntry,
         free: &Arc<FreeList>,
     ) -> Option<SlotHandle> {
-        let IndexEntry {
-            contents: held,
-            priority: worth,
-        } = said;
-        let number = place.number();
+        let IndexEntry { contents, priority } = entry;
+        let number = handle.number();
         let Some(at) = self.by_number.get_mut(number as usize) else {
-            return Some(place);
+            return Some(handle);
         };
-        match self.by_name.entry(held.name) {
-            Entry::Occupied(_) => return Some(place),
+        match self.by_name.entry(contents.name) {
+            Entry::Occupied(_) => return Some(handle),
             Entry::Vacant(vacant) => vacant.insert(number),
         };
-        let slot = Slot::new(place, Arc::clone(free), held, RESTORED_GENERATION);
-        slot.uses().set(worth);
+        let slot = Slot::new(handle, Arc::clone(free), contents, RESTORED_GENERATION);
+        slot.uses().set(priority);
         *at = Some(Arc::new(slot));
         self.eviction.restore(QueueEntry {
             slot: number,
