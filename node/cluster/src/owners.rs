@@ -83,8 +83,8 @@ impl UnresponsivePeers {
 }
 
 impl Cluster {
-    /// Returns the peers that rank above this node for `key`, best first. An empty list means that this node
-    /// is the owner. Peers that are unresponsive or were recently slow are skipped.
+    /// Returns the peers that rank above this node for `key`, best first. An empty list means that this node is the
+    /// owner. Peers that are unresponsive or were recently slow are skipped.
     pub fn owners(self: &Arc<Self>, key: &[u8]) -> Vec<Peer> {
         let mut peers = self.others(None);
         let above = rendezvous::rank(key, self.members.own_id, &mut peers, |peer| peer.raft_id);

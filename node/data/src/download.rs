@@ -4,7 +4,6 @@
 //! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
 //! error, which aborts the connection so that the client sees a failed transfer.
 
-pub(crate) mod gather;
 pub mod locations;
 pub mod open;
 pub(crate) mod outages;
@@ -20,11 +19,10 @@ pub mod trusted;
 
 use std::{
     collections::VecDeque,
-    future::Future,
     ops::Range,
     pin::Pin,
     sync::{Arc, OnceLock},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Instant,
 };
 
@@ -98,7 +96,7 @@ impl ChunkBody {
     /// Creates a body for `range`, which must be within the image. Nothing is fetched yet.
     pub fn from_plane(
         plane: Arc<DataPlane>,
-        names: ChunkDigests,
+        digests: ChunkDigests,
         locations: Arc<Locations>,
         chunks: Arc<ChunkUse>,
         range: Range<u64>,
@@ -107,7 +105,7 @@ impl ChunkBody {
         let Range { start: next, end } = overlapping_chunks(&range);
         Self {
             plane,
-            digests: names,
+            digests,
             locations,
             chunks,
             range,
@@ -131,18 +129,16 @@ impl ChunkBody {
         if self.plane.config.cache.read_ahead > 0 && !self.locations.are_near() {
             let client = self.locations.reader().client;
             let trails = &self.plane.data.trails;
-            let (trail, goes_on) = trails.of(self.locations.image(), client, &self.range);
-            (self.sequential_stream, self.is_sequential) = (trail.into(), goes_on);
+            let (stream, is_sequential) = trails.of(self.locations.image(), client, &self.range);
+            (self.sequential_stream, self.is_sequential) = (stream.into(), is_sequential);
         }
         self
     }
 
     /// Continues with another range of the image. The previous range must have been sent completely.
     pub fn go_to(&mut self, range: Range<u64>) {
-        Range {
-            start: self.next,
-            end: self.end,
-        } = overlapping_chunks(&range);
+        let chunks = overlapping_chunks(&range);
+        (self.next, self.end) = (chunks.start, chunks.end);
         (self.range, self.is_sequential) = (range, false);
     }
 
@@ -150,8 +146,8 @@ impl ChunkBody {
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
             self.chunks.record_request();
-            if let Some(trail) = self.sequential_stream.get() {
-                trail.record_new_range();
+            if let Some(stream) = self.sequential_stream.get() {
+                stream.record_new_range();
             }
             std::future::poll_fn(|cx| self.poll_front(cx))
                 .await
@@ -197,7 +193,7 @@ impl ChunkBody {
         let ahead = self
             .sequential_stream
             .get()
-            .map_or(0, |trail| trail.window_size());
+            .map_or(0, |stream| stream.window_size());
         // Do not prefetch until the first chunk has arrived, so that the first bytes reach the client sooner.
         while self.response_started
             && !self.cache_full
@@ -253,7 +249,7 @@ impl ChunkBody {
             match known.manifest.chunk(index) {
                 ChunkRef::Zero => {
                     self.chunks.record_hit(index, None);
-                    return QueuedChunk::Ready(zeros(len));
+                    return QueuedChunk::Ready(Cache::zeros(len as usize));
                 }
                 // Fast path: a cache hit needs neither a source nor a future.
                 ChunkRef::Data(name) => {
@@ -266,19 +262,16 @@ impl ChunkBody {
         }
         self.chunks.record_miss();
         let offset = chunk_offset(index);
-        let (names, chunks) = (self.digests.clone(), Arc::clone(&self.chunks));
-        let locations = Arc::clone(&self.locations);
-        let (plane, trail) = (
-            Arc::clone(&self.plane),
-            Arc::clone(self.sequential_stream()),
-        );
+        let (digests, chunks) = (self.digests.clone(), Arc::clone(&self.chunks));
+        let (plane, locations) = (Arc::clone(&self.plane), Arc::clone(&self.locations));
+        let stream = Arc::clone(self.sequential_stream());
         let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
         let fetch = async move {
-            let chunk = names.chunk(index).await;
+            let chunk = digests.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
                 ChunkRef::Zero => {
                     let found = Found {
-                        bytes: zeros(len),
+                        bytes: Cache::zeros(len as usize),
                         cause: Cause::Hit,
                         pooled: true,
                     };
@@ -293,7 +286,7 @@ impl ChunkBody {
                 }
             };
             if found.cause > Cause::Shared {
-                trail.record_fetch_time(began.elapsed());
+                stream.record_fetch_time(began.elapsed());
             }
             chunks.record_miss_cause(index, found.cause, from);
             Ok(found)
@@ -327,11 +320,8 @@ impl ChunkBody {
             }
             ChunkRef::Data(_) | ChunkRef::Zero => false,
         };
-        let after = index + 1
-            ..self
-                .end
-                .min((index + 1).checked_next_multiple_of(runs::MAX_RUN_CHUNKS)?);
-        let last = after
+        let run_limit = (index + 1).checked_next_multiple_of(runs::MAX_RUN_CHUNKS)?;
+        let last = (index + 1..self.end.min(run_limit))
             .take(4 * self.sequential_stream().window_size().saturating_sub(1))
             .take_while(is_to_read)
             .last()?;
@@ -357,8 +347,8 @@ impl ChunkBody {
         }
         self.has_sent_bytes = true;
         self.range.start += part.len() as u64;
-        if let Some(trail) = self.sequential_stream.get() {
-            trail.record_sent(part.len());
+        if let Some(stream) = self.sequential_stream.get() {
+            stream.record_sent(part.len());
         }
         Ok(chunk.slice(part))
     }
@@ -368,13 +358,13 @@ impl ChunkBody {
         self.chunks.record_failure(error);
         self.queue.clear();
         let (image, offset) = (self.locations.image(), self.range.start);
-        let said = &self.plane.data.said;
+        let throttle = &self.plane.data.said;
         if self.response_started {
             self.plane.data.counters.downloads_broken.add(1);
-            if said.first(image, "broken off") {
+            if throttle.first(image, "broken off") {
                 tracing::error!(image.id = %image, offset, %error, "download broken off");
             }
-        } else if said.first(image, "not begun") {
+        } else if throttle.first(image, "not begun") {
             tracing::error!(
                 image.id = %image,
                 offset,
@@ -398,26 +388,25 @@ fn spawn_prefetch(
 }
 
 /// Polls a prefetch, and suspends further prefetching if it fails because the cache has no room.
-fn poll_prefetch(chunk: &mut QueuedChunk, cx: &mut Context<'_>, cramped: &mut bool) {
-    let mut outside = false;
-    if let Poll::Ready(Err(Error::NoRoom)) = poll_chunk(chunk, cx, &mut outside) {
-        *cramped = true;
+fn poll_prefetch(chunk: &mut QueuedChunk, cx: &mut Context<'_>, cache_full: &mut bool) {
+    if let Poll::Ready(Err(Error::NoRoom)) = poll_chunk(chunk, cx, &mut false) {
+        *cache_full = true;
     }
 }
 
-/// Polls a chunk's fetch. A failed chunk stays failed until it is replaced. When a fetch succeeds, `outside` is set to
-/// whether the cache had no slot for it.
+/// Polls a chunk's fetch. A failed chunk stays failed until it is replaced. When a fetch succeeds, `cache_full` is set
+/// to whether the cache had no slot for it.
 fn poll_chunk(
     chunk: &mut QueuedChunk,
     cx: &mut Context<'_>,
-    outside: &mut bool,
+    cache_full: &mut bool,
 ) -> Poll<Result<(), Error>> {
     let QueuedChunk::Fetching(fetch, _) = chunk else {
         return Poll::Ready(Ok(()));
     };
     fetch.as_mut().poll(cx).map(|result| match result {
         Ok(found) => {
-            *outside = !found.pooled;
+            *cache_full = !found.pooled;
             *chunk = QueuedChunk::Ready(found.bytes);
             Ok(())
         }
@@ -426,10 +415,6 @@ fn poll_chunk(
             Err(error)
         }
     })
-}
-
-fn zeros(len: u32) -> Bytes {
-    Cache::zeros(usize::try_from(len).unwrap_or(usize::MAX))
 }
 
 impl Body for ChunkBody {
@@ -448,20 +433,14 @@ impl Body for ChunkBody {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(trail) = this.sequential_stream.get() {
-            trail.record_demand();
+        if let Some(stream) = this.sequential_stream.get() {
+            stream.record_demand();
         }
-        let ready = match this.poll_front(cx) {
-            Poll::Ready(result) => result,
-            Poll::Pending => return Poll::Pending,
-        };
+        let ready = ready!(this.poll_front(cx));
         Poll::Ready(Some(match ready.and_then(|()| this.take_front()) {
             Ok(part) => {
-                this.plane
-                    .data
-                    .counters
-                    .download_bytes
-                    .add(part.len() as u64);
+                let counters = &this.plane.data.counters;
+                counters.download_bytes.add(part.len() as u64);
                 Ok(Frame::data(part))
             }
             Err(error) => {

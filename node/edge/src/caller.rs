@@ -8,6 +8,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+use serde_json::Value;
 
 use crate::headers::via_edges;
 
@@ -91,4 +92,13 @@ pub(crate) fn anonymous(method: Method, path: &str) -> Request<Body> {
     let agent = HeaderValue::from_static(concat!("glimpse-edge/", env!("CARGO_PKG_VERSION")));
     request.headers_mut().insert(header::USER_AGENT, agent);
     request
+}
+
+/// Gives a request a JSON body.
+pub(crate) fn with_json(mut request: Request<Body>, json: &Value) -> Request<Body> {
+    let media_type = HeaderValue::from_static("application/json");
+    request
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, media_type);
+    request.map(|_| json.to_string().into())
 }

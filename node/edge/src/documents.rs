@@ -66,12 +66,8 @@ impl Documents {
             return;
         }
         let document = String::from_utf8_lossy(document).into_owned();
-        if self
-            .by_path
-            .lock()
-            .insert(path.to_owned(), document.clone())
-            != Some(document)
-        {
+        let previous = self.by_path.lock().insert(path.into(), document.clone());
+        if previous != Some(document) {
             self.unsaved.store(true, Ordering::Relaxed);
         }
     }
@@ -83,11 +79,7 @@ impl Documents {
     }
 
     pub(crate) fn get(&self, path: &str) -> Result<Bytes, EdgeError> {
-        self.by_path
-            .lock()
-            .get(path)
-            .cloned()
-            .map(Bytes::from)
-            .ok_or(EdgeError::Offline)
+        let document = self.by_path.lock().get(path).cloned();
+        document.map(Bytes::from).ok_or(EdgeError::Offline)
     }
 }

@@ -35,27 +35,27 @@ use crate::{
 
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// Range sizes that determine priority. A range up to this size is treated as a disk read by a booting machine. A range
-/// up to the next size is treated as interactive.
+/// A range up to this size is treated as a disk read by a booting machine.
 const MAX_BOOT_READ_BYTES: u64 = 4 << 20;
+/// A larger range up to this size is treated as interactive.
 const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
 pub(crate) async fn file(
     plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
-    right: Authorization,
+    granted: Authorization,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
     let headers = &head.headers;
-    let mut reader = Reader::new(plane, caller, right.image, Priority::Bulk);
+    let mut reader = Reader::new(plane, caller, granted.image, Priority::Bulk);
     reader.image.touch();
     match head.method {
         Method::HEAD => reader.image.check()?,
         _ => reader.ready().await?,
     }
     let image = Arc::clone(&reader.image);
-    let (proof, etag) = image.verified_by().unzip();
+    let (verified_by, etag) = image.verified_by().unzip();
     let delivery = Delivery {
         length: image.size(),
         etag,
@@ -64,13 +64,13 @@ pub(crate) async fn file(
     let mut response = match delivery.requested_range(head) {
         Err(error) => return Ok(error.render(headers.get(header::ACCEPT))),
         Ok(None) => delivery.not_modified(),
-        Ok(Some(wanted)) if head.method == Method::HEAD => {
-            delivery.build_response(&wanted, Body::empty())
+        Ok(Some(range)) if head.method == Method::HEAD => {
+            delivery.build_response(&range, Body::empty())
         }
-        Ok(Some(wanted)) => {
-            let part = wanted.bytes(delivery.length);
+        Ok(Some(range)) => {
+            let part = range.bytes(delivery.length);
             reader.priority = match part.end - part.start {
-                _ if wanted == RequestedRange::Whole => Priority::Bulk,
+                _ if range == RequestedRange::Whole => Priority::Bulk,
                 length if length <= MAX_BOOT_READ_BYTES => Priority::Boot,
                 length if length <= MAX_INTERACTIVE_READ_BYTES => Priority::Interactive,
                 _ => Priority::Bulk,
@@ -84,22 +84,20 @@ pub(crate) async fn file(
                 Some(bytes) => (bytes.into(), "edge; hit"),
                 None => Box::pin(streaming_body(reader, part)).await?,
             };
-            let mut response = delivery.build_response(&wanted, body);
-            response
-                .headers_mut()
-                .insert(CACHE_STATUS, HeaderValue::from_static(status));
+            let mut response = delivery.build_response(&range, body);
+            let status = HeaderValue::from_static(status);
+            response.headers_mut().insert(CACHE_STATUS, status);
             response
         }
     };
     let out = response.headers_mut();
-    out.insert(VERIFIED, VerifiedBy::header_value(proof));
-    offline::add_offline_headers(plane, out, right.age, right.offline_seconds);
+    out.insert(VERIFIED, VerifiedBy::header_value(verified_by));
+    offline::add_offline_headers(plane, out, granted.age, granted.offline_seconds);
     if headers.contains_key(TICKET) {
-        out.insert(header::AGE, right.age.as_secs().into());
-        let ticket = right
-            .ticket
-            .and_then(|ticket| HeaderValue::from_str(&ticket).ok());
-        out.extend(ticket.map(|ticket| (TICKET, ticket)));
+        out.insert(header::AGE, granted.age.as_secs().into());
+        if let Some(Ok(ticket)) = granted.ticket.as_deref().map(HeaderValue::from_str) {
+            out.insert(TICKET, ticket);
+        }
     }
     Ok(response)
 }
@@ -128,21 +126,18 @@ fn range_if_ready(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
 
 impl Reader {
     /// Adds bytes sent to a client to the metrics.
-    pub(crate) fn count_served(&self, bytes: usize, was_held: bool) {
+    pub(crate) fn count_served(&self, bytes: usize, was_cached: bool) {
         let metrics = &self.plane.metrics;
         metrics.edge_served.inc_by(bytes as u64);
-        metrics
-            .edge_hit
-            .inc_by(if was_held { bytes as u64 } else { 0 });
+        if was_cached {
+            metrics.edge_hit.inc_by(bytes as u64);
+        }
     }
 
     /// Takes a download slot without waiting. Each client may use only a share of the slots.
     pub(crate) fn slot(&self) -> Result<Slot, EdgeError> {
-        let slot = self
-            .plane
-            .downloads
-            .take(Some(&hex::encode(&self.caller.key[..8])));
-        slot.map_err(|_| {
+        let client = hex::encode(&self.caller.key[..8]);
+        self.plane.downloads.take(Some(&client)).map_err(|_| {
             self.plane.metrics.refuse_download("slots");
             EdgeError::Busy
         })
@@ -164,39 +159,37 @@ async fn streaming_body(
         0 => "edge; fwd=miss",
         _ => "edge; fwd=partial",
     };
-    let proof = awaits_verification(&reader, &part)
+    let verifier = awaits_verification(&reader, &part)
         .then(|| DownloadVerifier::new(&reader))
         .transpose()?;
-    let (left, last) = (part.end - part.start, indexes.end - 1);
-    let run = ChunkStream::new(reader.clone(), indexes);
-    let state = (run, reader, part, proof, Duration::ZERO);
+    let (remaining, last) = (part.end - part.start, indexes.end - 1);
+    let chunks = ChunkStream::new(reader.clone(), indexes);
+    let state = (chunks, reader, part, verifier, Duration::ZERO);
     let pieces = stream::try_unfold(
         state,
-        move |(mut run, reader, part, mut proof, patience)| async move {
-            let Some(chunk) = run.next_within(patience).await? else {
+        move |(mut chunks, reader, part, mut verifier, patience)| async move {
+            let Some(chunk) = chunks.next_within(patience).await? else {
                 return Ok(None);
             };
-            if let Some(proof) = &proof {
-                proof.update(&chunk.bytes).await?;
+            if let Some(verifier) = &verifier {
+                verifier.update(&chunk.bytes).await?;
             }
-            if let Some(proof) = proof.take_if(|_| chunk.index == last) {
-                proof.finish(&reader).await?;
+            if let Some(verifier) = verifier.take_if(|_| chunk.index == last) {
+                verifier.finish(&reader).await?;
             }
             let piece = slice_chunk(&chunk.bytes, chunk.index, &part);
             reader.count_served(piece.len(), chunk.was_cached);
             let patience = reader.plane.config.edge.link.patience;
-            Ok(Some((piece, (run, reader, part, proof, patience))))
+            Ok(Some((piece, (chunks, reader, part, verifier, patience))))
         },
     );
     let pieces = await_first_item(pieces.boxed()).await?;
-    Ok((
-        Body::new(DownloadBody {
-            pieces,
-            remaining: left,
-            _slot: slot,
-        }),
-        status,
-    ))
+    let body = DownloadBody {
+        pieces,
+        remaining,
+        _slot: slot,
+    };
+    Ok((Body::new(body), status))
 }
 
 type DataStream = BoxStream<'static, Result<Bytes, EdgeError>>;
@@ -239,8 +232,8 @@ impl http_body::Body for DownloadBody {
 }
 
 /// Handles `GET .../glimpse/v1/manifest`.
-pub(crate) fn manifest(right: &Authorization) -> Result<Response, EdgeError> {
-    let known = right.image.verified_by().zip(right.image.manifest());
+pub(crate) fn manifest(granted: &Authorization) -> Result<Response, EdgeError> {
+    let known = granted.image.verified_by().zip(granted.image.manifest());
     let ((_, etag), body) = known.ok_or(EdgeError::Uncacheable("it has no manifest yet"))?;
     Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
 }
@@ -249,36 +242,33 @@ pub(crate) fn manifest(right: &Authorization) -> Result<Response, EdgeError> {
 pub(crate) async fn chunks(
     plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
-    right: Authorization,
+    granted: Authorization,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
-    let indexes = batch::indexes(head.uri.query(), right.image.chunk_count());
-    let indexes = indexes.filter(|_| right.image.verified_by().is_some());
+    let indexes = batch::indexes(head.uri.query(), granted.image.chunk_count());
+    let indexes = indexes.filter(|_| granted.image.verified_by().is_some());
     let indexes = indexes.ok_or(EdgeError::Uncacheable("it has no such chunks"))?;
-    let priority = if indexes.len() == 1 {
-        Priority::Boot
-    } else {
-        Priority::Bulk
+    let priority = match indexes.len() {
+        1 => Priority::Boot,
+        _ => Priority::Bulk,
     };
-    let reader = Reader::new(plane, caller, right.image, priority.lowered(&head.headers));
-    reader.image.touch();
-    let state = (
-        reader.slot()?,
-        ChunkStream::new(reader.clone(), indexes),
-        reader,
+    let reader = Reader::new(
+        plane,
+        caller,
+        granted.image,
+        priority.lowered(&head.headers),
     );
-    let frames = stream::try_unfold(state, |(slot, mut run, reader)| async move {
-        let Some(chunk) = run.next_within(Duration::ZERO).await? else {
+    reader.image.touch();
+    let chunks = ChunkStream::new(reader.clone(), indexes);
+    let state = (reader.slot()?, chunks, reader);
+    let frames = stream::try_unfold(state, |(slot, mut chunks, reader)| async move {
+        let Some(chunk) = chunks.next_within(Duration::ZERO).await? else {
             return Ok(None);
         };
         reader.count_served(chunk.bytes.len(), chunk.was_cached);
-        let frame = reader
-            .plane
-            .encoder
-            .frame(chunk.index, chunk.bytes)
-            .await
-            .or(Err(EdgeError::Busy))?;
-        Ok::<_, EdgeError>(Some((stream::iter(frame.map(Ok)), (slot, run, reader))))
+        let frame = reader.plane.encoder.frame(chunk.index, chunk.bytes).await;
+        let frame = frame.or(Err(EdgeError::Busy))?;
+        Ok::<_, EdgeError>(Some((stream::iter(frame.map(Ok)), (slot, chunks, reader))))
     });
     let frames = await_first_item(frames.try_flatten().boxed()).await?;
     Ok(([(header::CONTENT_TYPE, OCTETS)], Body::from_stream(frames)).into_response())

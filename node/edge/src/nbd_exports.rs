@@ -5,7 +5,6 @@ use std::{io, net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use glimpse_cache::ChunkRef;
 use glimpse_client::Login;
 use glimpse_config::NbdConfig;
 use glimpse_http::serve::{self, SocketFile};
@@ -32,11 +31,9 @@ pub(crate) async fn bind(
     edge: &Arc<Edge>,
     config: &NbdConfig,
 ) -> io::Result<impl Future<Output = ()> + use<>> {
+    let mode = edge.config.edge.socket_mode;
     let listener = match &config.socket {
-        Some(path) => Listener::Unix(Box::new(SocketFile::bind(
-            path,
-            edge.config.edge.socket_mode,
-        )?)),
+        Some(path) => Listener::Unix(Box::new(SocketFile::bind(path, mode)?)),
         None => Listener::Tcp(TcpListener::bind(&config.listen).await?),
     };
     let metrics = &edge.metrics;
@@ -86,14 +83,14 @@ impl Account {
         client: IpAddr,
         refused: Option<&Session>,
     ) -> Result<Session, DiskError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut latest = self.latest.lock().await;
-        let counts = |(at, headers): &(Instant, Result<_, _>)| match headers {
+        let is_usable = |(at, headers): &(Instant, Result<_, _>)| match headers {
             Ok(_) => refused.is_none_or(|refused| refused.logged_in != *at),
-            Err(_) => *at >= asked,
+            Err(_) => *at >= requested_at,
         };
         let (logged_in, headers) = match latest.clone() {
-            Some(login) if counts(&login) => login,
+            Some(login) if is_usable(&login) => login,
             before => {
                 if let Some((at, _)) = before {
                     sleep_until(at + self.edge.config.edge.nbd_limits.login_pause).await;
@@ -186,16 +183,17 @@ impl CachedDisk {
         let reader = &self.reader(caller).await?;
         reader.image.touch();
         reader.record_boot_read(range.clone());
+        let patience = reader.plane.config.edge.link.patience;
         let piece = |(index, within): (u32, Range<usize>)| async move {
-            let (chunk, was_held) = match reader.chunk_if_ready(index) {
+            let (chunk, was_cached) = match reader.chunk_if_ready(index) {
                 Some(chunk) => (chunk, true),
                 None => {
                     // The chunk may be cached and only need to be verified first.
-                    let was_held = reader.count_cached(index..index + 1) == 1;
-                    (Box::pin(reader.chunk(index)).await?, was_held)
+                    let was_cached = reader.is_cached(index);
+                    (Box::pin(reader.chunk(index, patience)).await?, was_cached)
                 }
             };
-            reader.count_served(within.len(), was_held);
+            reader.count_served(within.len(), was_cached);
             Ok::<_, EdgeError>(chunk.slice(within))
         };
         try_join_all(spans(range).map(piece)).await
@@ -208,12 +206,13 @@ impl Disk for CachedDisk {
     async fn open(account: &Arc<Account>, id: ImageId, client: IpAddr) -> Result<Self, DiskError> {
         let session = Mutex::new(account.session(client, None).await?);
         let authorizer = &account.edge.authorizer;
-        let ask = |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
-        let right = account.with_session(&session, ask).await?;
+        let authorize =
+            |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
+        let granted = account.with_session(&session, authorize).await?;
         Ok(Self {
             account: Arc::clone(account),
             session,
-            image: right.image,
+            image: granted.image,
         })
     }
 
@@ -222,15 +221,13 @@ impl Disk for CachedDisk {
     }
 
     async fn check(&self) -> Result<(), DiskError> {
-        let ask = |caller| self.reader(caller);
-        self.account
-            .with_session(&self.session, ask)
-            .await
-            .map(drop)
+        let authorize = |caller| self.reader(caller);
+        self.account.with_session(&self.session, authorize).await?;
+        Ok(())
     }
 
     fn is_zero(&self, index: u32) -> bool {
-        self.image.chunk(index) == Some(ChunkRef::Zero)
+        self.image.is_zero(index)
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {

@@ -5,12 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use glimpse_cache::ChunkRef;
 use glimpse_config::NameMatch;
 use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query;
 use glimpse_registry::{collation::names_equal, image::ImageId};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
+use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
 use crate::{
@@ -27,18 +26,18 @@ use crate::{
 const CACHED_PROPERTY: &str = "glimpse_held";
 
 /// Adds the `Age` and `Glimpse-Offline` headers if this edge or an upstream edge is offline. `age` is the age of the
-/// authorization, and `above` is the number of seconds for which the upstream edge has been offline.
+/// authorization, and `upstream_seconds` is the number of seconds that the upstream edge has been offline.
 pub(crate) fn add_offline_headers(
     plane: &DataPlane,
     headers: &mut HeaderMap,
     age: Duration,
-    above: Option<u64>,
+    upstream_seconds: Option<u64>,
 ) {
     let offline_since = plane.upstream.reachability().offline_since;
-    let here = offline_since.map(|since| since.elapsed().as_secs());
-    if let Some(away) = here.or(above) {
+    let own_seconds = offline_since.map(|since| since.elapsed().as_secs());
+    if let Some(seconds) = own_seconds.or(upstream_seconds) {
         headers.insert(header::AGE, age.as_secs().into());
-        headers.insert(OFFLINE, away.into());
+        headers.insert(OFFLINE, seconds.into());
     }
 }
 
@@ -55,24 +54,22 @@ pub(crate) async fn serve_offline(
     let (mut status, mut age) = (StatusCode::OK, Duration::ZERO);
     let body = match (path, path.strip_prefix("/v2/images/")) {
         ("/" | "/versions", _) => {
-            status = if path == "/" {
-                StatusCode::MULTIPLE_CHOICES
-            } else {
-                status
-            };
+            if path == "/" {
+                status = StatusCode::MULTIPLE_CHOICES;
+            }
             Links::new(edge, &head.headers).rewrite_versions(edge.documents.get("/")?)
         }
         ("/v2/images", _) => {
             let mut images = Vec::new();
-            for (right, record) in records(edge, caller).await? {
+            for (granted, record) in records(edge, caller).await? {
                 let record = serde_json::from_slice(&record).ok();
                 if let Some(Value::Object(mut record)) = record
                     .filter(|one| is_listed(one, head.uri.query(), edge.config.api.name_match))
-                    && let Some(held) = cache_coverage(edge, right.image).await
+                    && let Some(held) = cache_coverage(edge, granted.image).await
                 {
                     record.insert(CACHED_PROPERTY.to_owned(), held.into());
                     images.push(record);
-                    age = age.max(right.age);
+                    age = age.max(granted.age);
                 }
             }
             json!({"images": images, "first": "/v2/images", "schema": "/v2/schemas/images"})
@@ -84,8 +81,8 @@ pub(crate) async fn serve_offline(
             let Ok(id) = name.parse() else {
                 return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
             };
-            let (right, record) = edge.authorizer.authorize_offline(caller, id).await?;
-            age = right.age;
+            let (granted, record) = edge.authorizer.authorize_offline(caller, id).await?;
+            age = granted.age;
             record
         }
         _ => {
@@ -94,10 +91,7 @@ pub(crate) async fn serve_offline(
             document
         }
     };
-    let json = [(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/json"),
-    )];
+    let json = [(header::CONTENT_TYPE, "application/json")];
     let mut response = (status, json, body).into_response();
     add_offline_headers(edge, response.headers_mut(), age, None);
     Ok(response)
@@ -107,8 +101,7 @@ pub(crate) async fn serve_offline(
 async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     let cache = Arc::clone(&edge.cache);
     let count = tokio::task::spawn_blocking(move || {
-        let with_data =
-            (0..image.chunk_count()).filter(|index| image.chunk(*index) != Some(ChunkRef::Zero));
+        let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero(*index));
         let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
         let known: Vec<_> = names.iter().flatten().copied().collect();
         (cache.count_held(&known), names.len())
@@ -125,19 +118,17 @@ async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> 
 async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {
     // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
     // timeout.
-    let is_verified = match &edge.authorizer.offline {
-        Some(doorman) => doorman
+    let mut is_verified = false;
+    if let Some(offline) = &edge.authorizer.offline {
+        is_verified = offline
             .authenticate(caller, ImageId([0; 16]))
             .await
-            .is_some(),
-        None => false,
-    };
-    let mut records = Vec::new();
+            .is_some();
+    }
+    let (mut records, grants) = (Vec::new(), &edge.authorizations);
     for image in edge.images.all() {
-        if edge
-            .authorizations
-            .cached_grant(image.id, caller, edge.grace(), is_verified)
-            .is_some()
+        let grant = grants.cached_grant(image.id, caller, edge.grace(), is_verified);
+        if grant.is_some()
             && let Ok(known) = edge.authorizer.authorize_offline(caller, image.id).await
         {
             records.push(known);
@@ -170,10 +161,10 @@ fn is_listed(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool
             ("tag", _) => record["tags"]
                 .as_array()
                 .is_some_and(|tags| tags.contains(&value.into())),
-            (_, Value::String(has)) => {
+            (_, Value::String(actual)) => {
                 let is_collated = key == "name" && name_match == NameMatch::Mysql;
                 let fits =
-                    |wanted: &str| has == wanted || (is_collated && names_equal(has, wanted));
+                    |wanted: &str| actual == wanted || (is_collated && names_equal(actual, wanted));
                 match value.strip_prefix("in:") {
                     Some(list) => {
                         list_query::split(list).is_ok_and(|list| list.iter().any(|one| fits(one)))

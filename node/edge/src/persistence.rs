@@ -1,14 +1,13 @@
 //! Persists an edge's state other than its chunks, so that an edge that restarts while offline can keep serving.
 //!
 //! ```text
-//! edge/UPSTREAM      whose the rest is
+//! edge/UPSTREAM      the upstream from which the other files were learned
 //! edge/RIGHTS        salted hashes of callers, what they may download, and the records
 //! edge/DOCUMENTS     versions and schemas
-//! edge/images/{id}   the names of its chunks, and its boot set
+//! edge/images/{id}   the digests of its chunks, and its boot set
 //! ```
 //!
-//! `UPSTREAM` names the upstream from which the other files were learned. A lost or corrupt file only costs extra
-//! requests to the upstream.
+//! A lost or corrupt file only costs extra requests to the upstream.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,6 +16,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     data::DataPlane,
@@ -36,7 +37,7 @@ const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// deleted.
 pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
     let folder = data_dir.join("edge");
-    let made = || {
+    let create = || {
         if read::<String>(&folder, UPSTREAM).as_deref() == Some(upstream) {
             return Ok(());
         }
@@ -47,7 +48,7 @@ pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
         }
         write(&folder, UPSTREAM, &upstream)
     };
-    if let Err(cause) = made() {
+    if let Err(cause) = create() {
         tracing::error!(cause, "what this edge learns will not outlive its process");
     }
     folder
@@ -71,38 +72,34 @@ impl StateSaver {
     /// Saves the state periodically, for as long as the edge runs.
     pub(crate) async fn run(self: Arc<Self>, plane: Arc<DataPlane>) {
         loop {
-            drop(
-                tokio::time::timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await,
-            );
-            let (keeper, plane) = (Arc::clone(&self), Arc::clone(&plane));
-            drop(tokio::task::spawn_blocking(move || keeper.save(&plane)).await);
-            tokio::time::sleep(MIN_SAVE_INTERVAL).await;
+            drop(timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await);
+            let (saver, plane) = (Arc::clone(&self), Arc::clone(&plane));
+            drop(tokio::task::spawn_blocking(move || saver.save(&plane)).await);
+            sleep(MIN_SAVE_INTERVAL).await;
         }
     }
 
     /// Writes whatever has changed. Blocks on disk I/O.
     pub(crate) fn save(&self, plane: &DataPlane) {
         let mut failing = self.failing.lock();
-        let rights = plane
-            .authorizations
-            .to_save(plane.grace())
-            .map_or(Ok(()), |rights| {
-                // If the write fails, for example on a full disk, delete the old file so that a revoked authorization
-                // cannot return after a restart.
-                write(&self.folder, AUTHORIZATIONS_FILE, &rights).inspect_err(|_| {
-                    drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)))
-                })
-            });
-        let documents = plane
-            .documents
-            .to_save()
-            .map_or(Ok(()), |all| write(&self.folder, DOCUMENTS, &all));
-        let saved = rights.and(documents).and(plane.images.save());
+        let authorizations = plane.authorizations.to_save(plane.grace());
+        let authorizations = self.write_if_changed(AUTHORIZATIONS_FILE, authorizations);
+        if authorizations.is_err() {
+            // Delete the old file, for example on a full disk, so that a revoked authorization cannot return after a
+            // restart.
+            drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)));
+        }
+        let documents = self.write_if_changed(DOCUMENTS, plane.documents.to_save());
+        let saved = authorizations.and(documents).and(plane.images.save());
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(
                 cause,
                 "what this edge knows cannot be saved: a restart would forget it"
             );
         }
+    }
+
+    fn write_if_changed(&self, name: &str, changed: Option<impl Serialize>) -> Result<(), String> {
+        changed.map_or(Ok(()), |value| write(&self.folder, name, &value))
     }
 }

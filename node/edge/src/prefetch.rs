@@ -38,17 +38,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) async fn serve_prefetch(
     plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
-    right: Authorization,
+    granted: Authorization,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
     let (mut only_set, mut rate) = (false, 0);
-    for pair in head
-        .uri
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .filter(|pair| !pair.is_empty())
-    {
+    let query = head.uri.query().unwrap_or_default();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match (pair, pair.strip_prefix("rate=").map(str::parse)) {
             ("only=bootset", _) => only_set = true,
             (_, Some(Ok(bytes))) => rate = bytes,
@@ -60,7 +55,7 @@ pub(crate) async fn serve_prefetch(
             }
         }
     }
-    let reader = Reader::new(plane, caller, right.image, Priority::Prefetch);
+    let reader = Reader::new(plane, caller, granted.image, Priority::Prefetch);
     let slot = reader.slot()?;
     reader.image.touch();
     let indexes = match only_set {
@@ -107,11 +102,8 @@ pub(crate) async fn serve_prefetch(
             Some((Ok::<_, Infallible>(format!("{line}\n")), work))
         }
     });
-    Ok((
-        [(header::CONTENT_TYPE, "application/jsonl")],
-        Body::from_stream(lines),
-    )
-        .into_response())
+    let headers = [(header::CONTENT_TYPE, "application/jsonl")];
+    Ok((headers, Body::from_stream(lines)).into_response())
 }
 
 /// Fetches the chunks at `indexes`, at no more than `rate` bytes per second. A `rate` of 0 means as fast as the link
@@ -124,22 +116,23 @@ async fn fetch(
 ) -> Result<(), EdgeError> {
     let link = &reader.plane.config.edge.link;
     // Disable read-ahead under a rate limit, because it would exceed the rate.
-    let at_once = if rate > 0 { 1 } else { usize::MAX };
-    let mut free = Instant::now();
-    for some in indexes.chunks(at_once) {
-        let mut run = ChunkStream::new(reader.clone(), some.to_vec());
-        for _ in some {
+    let batch_size = if rate > 0 { 1 } else { usize::MAX };
+    let mut next_allowed = Instant::now();
+    for batch in indexes.chunks(batch_size) {
+        let mut chunks = ChunkStream::new(reader.clone(), batch.to_vec());
+        for _ in batch {
             while !link.prefetch_window.is_open(clock::now()) {
                 sleep(PROGRESS_INTERVAL).await;
             }
-            sleep_until(free).await;
+            sleep_until(next_allowed).await;
             let began = Instant::now();
-            let Some(chunk) = run.next().await? else {
+            let Some(chunk) = chunks.next().await? else {
                 break;
             };
             done.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
             if rate > 0 && !chunk.was_cached {
-                free = began + Duration::from_secs_f64(chunk.bytes.len() as f64 / rate as f64);
+                next_allowed =
+                    began + Duration::from_secs_f64(chunk.bytes.len() as f64 / rate as f64);
             }
         }
     }

@@ -4,6 +4,7 @@
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
+    time::Duration,
 };
 
 use axum::{body::Body, response::Response};
@@ -69,11 +70,8 @@ impl LocalRoute {
 }
 
 fn image_path(head: &Parts) -> Option<(ImageId, &str)> {
-    let (id, rest) = head
-        .uri
-        .path()
-        .strip_prefix("/v2/images/")?
-        .split_once('/')?;
+    let path = head.uri.path().strip_prefix("/v2/images/")?;
+    let (id, rest) = path.split_once('/')?;
     Some((id.parse().ok()?, rest))
 }
 
@@ -91,8 +89,8 @@ impl Service for Api {
         let method = request.method().clone();
         let mut line = AccessLogEntry::new(telemetry::access_log(), method.clone(), id.clone());
         line.client = request.extensions().get::<Client>().cloned();
-        let answered = handle_request(edge, request, &mut line).await;
-        let mut response = answered.unwrap_or_else(|error| {
+        let result = handle_request(edge, request, &mut line).await;
+        let mut response = result.unwrap_or_else(|error| {
             tracing::debug!(
                 http.route = line.route,
                 error.message,
@@ -100,22 +98,14 @@ impl Service for Api {
                 "not answered"
             );
             let mut response = error.render(accept.as_ref());
-            offline::add_offline_headers(
-                edge,
-                response.headers_mut(),
-                std::time::Duration::ZERO,
-                None,
-            );
+            offline::add_offline_headers(edge, response.headers_mut(), Duration::ZERO, None);
             response
         });
         edge.metrics
             .request(line.route, &method, response.status(), line.elapsed());
         // Prefer the upstream's request id, because that is the one in the upstream's log.
-        line.id = response
-            .headers_mut()
-            .entry(REQUEST_ID)
-            .or_insert(id)
-            .clone();
+        let headers = response.headers_mut();
+        line.id = headers.entry(REQUEST_ID).or_insert(id).clone();
         line.record_response(response)
     }
 }
@@ -135,19 +125,15 @@ async fn handle_request(
         ));
     }
     fields::remove_hop_by_hop(&mut head.headers);
-    fields::remove_proxy_only_headers(
-        &mut head.headers,
-        edge.config.auth.mode == AuthMode::TrustedHeaders,
-    );
+    let passes_identity = edge.config.auth.mode == AuthMode::TrustedHeaders;
+    fields::remove_proxy_only_headers(&mut head.headers, passes_identity);
     if let Err(refusal) = cors::check_origin(&edge.config.api, &head.method, &head.headers)
         && !Box::pin(upstream_allows_origin(edge, &head)).await
     {
         return Err(refusal);
     }
-    let address = line
-        .client
-        .as_ref()
-        .map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
+    let client = line.client.as_ref();
+    let address = client.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
     let local = LocalRoute::from_request(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
@@ -200,10 +186,7 @@ fn apply_unverified_policy(
     head: &Parts,
     mut response: Response,
 ) -> Result<Response, ApiError> {
-    let has_data = matches!(
-        response.status(),
-        StatusCode::OK | StatusCode::PARTIAL_CONTENT
-    );
+    let has_data = [StatusCode::OK, StatusCode::PARTIAL_CONTENT].contains(&response.status());
     let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
     if head.method != Method::GET || !has_data || !with_path_segments(head, is_file) {
         return Ok(response);
@@ -222,10 +205,10 @@ fn apply_unverified_policy(
 /// server interprets it.
 fn check_target(head: &Parts) -> Result<(), ApiError> {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
-    let climbs = path
+    let escapes = path
         .split(['/', '\\'])
         .any(|part| part.split(';').next() == Some(".."));
-    match head.method == Method::CONNECT || !path.starts_with('/') || climbs {
+    match head.method == Method::CONNECT || !path.starts_with('/') || escapes {
         true => Err(ApiError::bad_request(
             "The request's target is no path of the Image API.",
         )),
@@ -240,13 +223,13 @@ async fn serve(
     id: ImageId,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
-    let (plane, right) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
+    let (plane, granted) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
     match local {
-        LocalRoute::File => download::file(plane, caller, right, head).await,
-        LocalRoute::Manifest => download::manifest(&right),
-        LocalRoute::Chunks => Box::pin(download::chunks(plane, caller, right, head)).await,
+        LocalRoute::File => download::file(plane, caller, granted, head).await,
+        LocalRoute::Manifest => download::manifest(&granted),
+        LocalRoute::Chunks => Box::pin(download::chunks(plane, caller, granted, head)).await,
         LocalRoute::Prefetch => {
-            Box::pin(prefetch::serve_prefetch(plane, caller, right, head)).await
+            Box::pin(prefetch::serve_prefetch(plane, caller, granted, head)).await
         }
     }
 }
@@ -265,7 +248,7 @@ async fn forward(
     let tee = upload.and_then(|_| Tee::new(&edge.plane));
     let response = match proxy::proxy_request(edge, head, body, tee.as_ref()).await {
         Err(EdgeError::Offline) => return offline::serve_offline(edge, &caller(), head).await,
-        passed => passed?,
+        result => result?,
     };
     if head.method.is_safe() || !response.status().is_success() {
         return Ok(response);
@@ -291,10 +274,10 @@ fn changed_image(head: &Parts) -> Option<ImageId> {
     })
 }
 
-/// Calls `look` with the path segments after the API version, percent-decoded and without empty segments.
-fn with_path_segments<T>(head: &Parts, look: impl FnOnce(&[&str]) -> T) -> T {
+/// Calls `inspect` with the path segments after the API version, percent-decoded and without empty segments.
+fn with_path_segments<T>(head: &Parts, inspect: impl FnOnce(&[&str]) -> T) -> T {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
     let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));
-    look(&parts[usize::from(has_version)..])
+    inspect(&parts[usize::from(has_version)..])
 }

@@ -57,12 +57,12 @@ impl ManifestPass {
             plane,
             image,
             reference,
-            progress: reading,
+            progress,
         } = self;
         let locations = Locations::of(image, &plane.stores, &[]);
         if reference.is_none()
             && !locations.are_near()
-            && let Some(known) = peers::digest_stream::follow_owner(plane, image, reading).await
+            && let Some(known) = peers::digest_stream::follow_owner(plane, image, progress).await
         {
             save_manifest(plane, image, &known.manifest).await;
             return Ok(known);
@@ -83,7 +83,7 @@ impl ManifestPass {
             drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
         }
-        let length = reading.length();
+        let length = progress.length();
         match reference {
             Some(_) => tracing::warn!(
                 image.id = %image.id,
@@ -99,16 +99,16 @@ impl ManifestPass {
         let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
         // Stays true only if every location was read in full and rejected.
         let mut differs = !locations.is_empty();
-        let mut away = false;
-        for place in locations.iter() {
-            let url = place.url.as_str();
-            let read = match place.store.stat(url).await {
+        let mut unavailable = false;
+        for location in locations.iter() {
+            let url = location.url.as_str();
+            let read = match location.store.stat(url).await {
                 Ok(stat) if stat.size == length => {
-                    self.read(&locations, place, &stat, algorithm).await
+                    self.read(&locations, location, &stat, algorithm).await
                 }
                 Ok(Stat { size, .. }) => Err(format!("{size} bytes instead of {length}")),
                 Err(error) => {
-                    away |= matches!(error, StoreError::Unavailable(_));
+                    unavailable |= matches!(error, StoreError::Unavailable(_));
                     Err(error.to_string())
                 }
             };
@@ -134,13 +134,13 @@ impl ManifestPass {
             };
             tracing::error!(
                 image.id = %image.id,
-                store = place.name,
+                store = location.name,
                 location = redact_url(url),
                 failure,
                 "no manifest from this location"
             );
         }
-        Err(match (differs, away) {
+        Err(match (differs, unavailable) {
             (true, _) => ManifestError::Differs,
             (false, true) => ManifestError::Away,
             (false, false) => ManifestError::Lost,
@@ -151,22 +151,22 @@ impl ManifestPass {
     async fn read(
         &self,
         locations: &Locations,
-        place: &ReadLocation,
+        location: &ReadLocation,
         stat: &Stat,
         algorithm: Algorithm,
     ) -> Result<Option<Digests>, String> {
         let length = self.progress.length();
         if let Some(data) = &stat.parts {
-            let parts = ranges::read(locations, place, length, data);
-            let failure = match self.consume(place, parts, algorithm).await {
+            let parts = ranges::read(locations, location, length, data);
+            let failure = match self.consume(location, parts, algorithm).await {
                 Err(failure) if self.is_needed() => failure,
                 read => return read,
             };
             // The object may have changed meanwhile, or the server may not allow enough concurrent requests.
             tracing::info!(
                 image.id = %self.image.id,
-                store = place.name,
-                location = redact_url(&place.url),
+                store = location.name,
+                location = redact_url(&location.url),
                 failure,
                 "reading the data by several ranges at once failed; all is read again in one stream"
             );
@@ -174,67 +174,69 @@ impl ManifestPass {
         let whole = match length {
             0 => stream::empty().boxed(),
             _ => {
-                let stream = place.store.get(&place.url, 0..length).await;
+                let stream = location.store.get(&location.url, 0..length).await;
                 stream.map_err(|e| e.to_string())?
             }
         };
-        self.consume(place, whole, algorithm).await
+        self.consume(location, whole, algorithm).await
     }
 
     /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. Returns `None` if
     /// the data is unsafe.
     async fn consume(
         &self,
-        place: &ReadLocation,
+        location: &ReadLocation,
         mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
         algorithm: Algorithm,
     ) -> Result<Option<Digests>, String> {
         let image = &self.image;
         // Data that was added by URL has never been inspected.
-        let unknown = self.reference.is_none();
-        let mut judged = unknown.then(|| Inspector::new(safety_rules(image, &self.plane)));
+        let is_new = self.reference.is_none();
+        let mut inspector = is_new.then(|| Inspector::new(safety_rules(image, &self.plane)));
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
-        let wanted =
+        let needs_hashes =
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
-        let hashes = wanted.then(|| ImageHashers::start(algorithm)).transpose();
+        let hashes = needs_hashes
+            .then(|| ImageHashers::start(algorithm))
+            .transpose();
         let hashes = hashes.map_err(|e| e.to_string())?;
-        let (mut found, mut kept) = (Manifest::default(), FuturesOrdered::new());
+        let (mut manifest, mut writes) = (Manifest::default(), FuturesOrdered::new());
         let (mut buffer, mut ended) = (ChunkBuffer::default(), false);
-        let mut said = Instant::now();
+        let mut last_log = Instant::now();
         loop {
             tokio::select! {
-                Some(chunk) = kept.next() => {
+                Some(chunk) = writes.next() => {
                     let (chunk, len) = chunk?;
-                    self.progress.publish_chunk(found.chunk_count(), chunk, len);
-                    found.append(chunk, len).ok_or("more chunks than can be counted")?;
+                    self.progress.publish_chunk(manifest.chunk_count(), chunk, len);
+                    manifest.append(chunk, len).ok_or("more chunks than can be counted")?;
                 }
-                piece = stream.next(), if !ended && kept.len() < MAX_CONCURRENT_WRITES => {
+                piece = stream.next(), if !ended && writes.len() < MAX_CONCURRENT_WRITES => {
                     let Some(piece) = piece else {
                         ended = true;
                         if !buffer.is_empty() {
-                            kept.push_back(self.cache_chunk(mem::take(&mut buffer), place.keep));
+                            writes.push_back(self.cache_chunk(mem::take(&mut buffer), location.keep));
                         }
                         continue;
                     };
                     let mut piece = piece.map_err(|e| e.to_string())?;
-                    if judged.as_mut().is_some_and(|j| j.update(&piece).is_err()) {
+                    if inspector.as_mut().is_some_and(|inspector| inspector.update(&piece).is_err()) {
                         return Ok(None);
                     }
                     if let Some(hashes) = &hashes {
                         hashes.update(&piece).await.map_err(|e| e.to_string())?;
                     }
                     while buffer.fill_from(&mut piece, CHUNK_SIZE) {
-                        kept.push_back(self.cache_chunk(mem::take(&mut buffer), place.keep));
+                        writes.push_back(self.cache_chunk(mem::take(&mut buffer), location.keep));
                     }
-                    if said.elapsed() >= PROGRESS_LOG_INTERVAL {
-                        self.log_progress(found.length())?;
-                        said = Instant::now();
+                    if last_log.elapsed() >= PROGRESS_LOG_INTERVAL {
+                        self.log_progress(manifest.length())?;
+                        last_log = Instant::now();
                     }
                 }
                 else => break,
             }
         }
-        if judged.is_some_and(|judged| judged.finish().is_err()) {
+        if inspector.is_some_and(|inspector| inspector.finish().is_err()) {
             return Ok(None);
         }
         let (md5, hash) = match hashes {
@@ -245,7 +247,7 @@ impl ManifestPass {
             md5: hex::encode(md5),
             hash: hex::encode(hash),
             signed: Vec::new(),
-            manifest: found,
+            manifest,
         }))
     }
 
@@ -256,8 +258,8 @@ impl ManifestPass {
         keep: Keep,
     ) -> impl Future<Output = Result<(ChunkRef, u32), String>> + use<> {
         let len = chunk.len() as u32;
-        let kept = self.plane.cache.keep(chunk.into_pieces(), keep);
-        async move { Ok((kept.await.map_err(|error| error.to_string())?, len)) }
+        let write = self.plane.cache.keep(chunk.into_pieces(), keep);
+        async move { Ok((write.await.map_err(|error| error.to_string())?, len)) }
     }
 
     /// Logs progress. Fails if the image no longer needs a manifest.
@@ -299,17 +301,13 @@ pub(crate) fn matches_record(
     digests: &Digests,
     algorithm: Algorithm,
 ) -> bool {
-    let same = |recorded: &Option<String>, found: &str| {
+    let same = |recorded: &Option<String>, actual: &str| {
         recorded
             .as_deref()
-            .is_none_or(|recorded| recorded.eq_ignore_ascii_case(found))
+            .is_none_or(|recorded| recorded.eq_ignore_ascii_case(actual))
     };
     let hash_known = image.os_hash_algo.as_deref() == Some(algorithm.as_str());
-    let named = reference.is_none_or(|reference| {
-        let (name, _) = digests.manifest.encode();
-        name.0 == reference.name
-    });
-    named
+    reference.is_none_or(|reference| digests.manifest.encode().0 == ManifestName(reference.name))
         && digests.manifest.length() == length
         && same(&image.checksum, &digests.md5)
         && (!hash_known || same(&image.os_hash_value, &digests.hash))
@@ -319,8 +317,8 @@ pub(crate) fn matches_record(
 /// from memory.
 pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
     let (bodies, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
-    let kept = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
-    let failure = match kept {
+    let saved = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
+    let failure = match saved {
         Ok(Ok(_)) => {
             tracing::info!(image.id = %image.id, "the manifest is there again");
             return;

@@ -8,10 +8,12 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
-use http::{HeaderValue, Method, StatusCode, header};
+use http::Method;
 use serde_json::json;
 
 use crate::{caller, data::DataPlane, error::EdgeError, grants::Ticket, upstream};
+
+const EVENTS_PATH: &str = "/v2/glimpse/v1/events";
 
 /// How long new invalidation tokens are collected before the subscription is renewed.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
@@ -46,18 +48,10 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
         .iter()
         .map(|(id, ticket)| (id.to_string(), ticket))
         .collect();
-    let body = json!({ "tickets": by_id }).to_string();
-    let make = || {
-        let mut request = caller::anonymous(Method::POST, "/v2/glimpse/v1/events");
-        let json = HeaderValue::from_static("application/json");
-        request.headers_mut().insert(header::CONTENT_TYPE, json);
-        request.map(|_| body.clone().into())
-    };
-    let (head, mut events) = plane.upstream.request(make).await?.into_parts();
-    if head.status != StatusCode::OK {
-        return Err(EdgeError::UpstreamStatus(head.status));
-    }
-    let (mut line, mut has_told) = (String::new(), false);
+    let body = json!({ "tickets": by_id });
+    let request = || caller::with_json(caller::anonymous(Method::POST, EVENTS_PATH), &body);
+    let mut events = plane.upstream.request_ok(request).await?.into_body();
+    let (mut line, mut has_reported) = (String::new(), false);
     let mut outdated = std::pin::pin!(wait_for_new_tickets(plane));
     loop {
         let piece = tokio::select! {
@@ -67,7 +61,7 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
         let piece = match piece {
             Some(piece) => piece,
             // The upstream ends the stream once it has reported every token.
-            None if has_told => return Ok(()),
+            None if has_reported => return Ok(()),
             None => return Err(EdgeError::InvalidResponse("its events have ended")),
         };
         for byte in piece {
@@ -75,14 +69,14 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
                 line.push(byte.into());
                 continue;
             }
-            let now = |id| plane.authorizations.table.lock().ticket(id);
-            if let (Ok(id), Some(told)) = (line.parse(), by_id.get(&line))
+            let current = |id| plane.authorizations.table.lock().ticket(id);
+            if let (Ok(id), Some(subscribed)) = (line.parse(), by_id.get(&line))
                 // Ignore the event if a later authorization has already brought a newer token.
-                && now(id).as_ref() == Some(*told)
+                && current(id).as_ref() == Some(*subscribed)
             {
                 plane.metrics.edge_invalidations.inc();
                 plane.authorizations.invalidate_image(id);
-                has_told = true;
+                has_reported = true;
             }
             line.clear();
         }

@@ -5,7 +5,6 @@
 
 mod events;
 mod offline_auth;
-
 mod upstream_check;
 
 use std::{sync::Arc, time::Duration};

@@ -30,17 +30,17 @@ impl OfflineAuthorizer {
     /// Authenticates a client for a download of this image. Returns `None` if authentication fails.
     pub(crate) async fn authenticate(&self, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
         let (path, headers) = (format!("/v2/images/{id}/file"), caller.headers());
-        let call = AuthRequest {
+        let request = AuthRequest {
             method: &Method::GET,
             path: &path,
             headers: &headers,
         };
-        self.auth.caller(&call, &self.policy).await.ok()
+        self.auth.caller(&request, &self.policy).await.ok()
     }
 
     /// Checks whether a client may download the image. If so, returns the record reduced to the fields that the client
     /// may see.
-    pub(crate) fn authorize(&self, who: &Context, id: ImageId, record: &[u8]) -> Option<Bytes> {
+    pub(crate) fn authorize(&self, user: &Context, id: ImageId, record: &[u8]) -> Option<Bytes> {
         let mut record: Map<String, Value> = serde_json::from_slice(record).ok()?;
         let text = |key| record.get(key).and_then(Value::as_str);
         let target = Target {
@@ -49,23 +49,17 @@ impl OfflineAuthorizer {
             id: Some(id),
             ..Target::default()
         };
-        let is_own = target.owner.is_some() && target.owner == who.project_id.as_deref();
+        let is_own = target.owner.is_some() && target.owner == user.project_id.as_deref();
         let is_open = is_own || matches!(target.visibility, Some("public" | "community"));
-        let allows = |rule| self.policy.allows(rule, who, &target);
-        if !(is_open
-            && text("status") == Some("active")
-            && !who.foreign_scope
-            && allows("get_image")
-            && allows("download_image"))
-        {
+        let allows = |rule| self.policy.allows(rule, user, &target);
+        let is_available = is_open && text("status") == Some("active") && !user.foreign_scope;
+        if !(is_available && allows("get_image") && allows("download_image")) {
             return None;
         }
         record.retain(|key, _| {
-            let is_of_boot = VISIBLE_PREFIXES
-                .iter()
-                .any(|prefix| key.starts_with(prefix));
-            (is_of_boot && !key.starts_with("os_glance"))
-                || VISIBLE_FIELDS.split(' ').any(|shown| shown == key)
+            let has_prefix = |prefix| key.starts_with(prefix);
+            (VISIBLE_PREFIXES.into_iter().any(has_prefix) && !key.starts_with("os_glance"))
+                || VISIBLE_FIELDS.split(' ').any(|field| field == key)
         });
         Some(Value::Object(record).to_string().into())
     }

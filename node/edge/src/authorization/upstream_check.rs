@@ -33,17 +33,17 @@ pub(super) async fn check_and_cache(
 ) -> Result<Authorization, EdgeError> {
     let plane = &authorizer.plane;
     plane.metrics.edge_right_questions.inc();
-    let answer = request_authorization(&authorizer, &caller, id).await;
+    let result = request_authorization(&authorizer, &caller, id).await;
     let mut table = plane.authorizations.table.lock();
-    match answer {
-        Ok((right, grant)) => {
+    match result {
+        Ok((authorization, grant)) => {
             if table.changes(id) == changes
-                && table.put(id, caller.key, grant, right.ticket.clone())
+                && table.put(id, caller.key, grant, authorization.ticket.clone())
             {
                 plane.authorizations.tickets_changed.notify_one();
                 plane.authorizations.revoked.notify_one();
             }
-            Ok(right)
+            Ok(authorization)
         }
         Err(failure) => {
             // Also cache that an image is uncacheable. That does not change, and finding it out may cost the start of
@@ -66,27 +66,24 @@ async fn request_authorization(
     let (plane, began) = (&authorizer.plane, Instant::now());
     // With local token verification, other clients are authorized from the record, so the record must be refetched
     // with every authorization.
-    let before = plane
-        .authorizations
-        .table
-        .lock()
-        .grant(id, &caller.key)
-        .cloned();
-    let before = before.filter(|grant| !grant.invalidated && authorizer.offline.is_none());
-    let before = before.and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
-    let (offer, record, image) = match before {
+    let table = &plane.authorizations.table;
+    let previous = table.lock().grant(id, &caller.key).cloned();
+    let previous = previous
+        .filter(|grant| !grant.invalidated && authorizer.offline.is_none())
+        .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
+    let (download, record, image) = match previous {
         Some((image, grant)) => match probe(plane, caller, id, image.fetch_method()).await? {
-            offer if data_fingerprint(&offer.headers) == grant.fingerprint => {
-                (offer, grant.record, Some(image))
+            download if data_fingerprint(&download.headers) == grant.fingerprint => {
+                (download, grant.record, Some(image))
             }
-            offer => (offer, fetch_record(plane, caller, id).await?, None),
+            download => (download, fetch_record(plane, caller, id).await?, None),
         },
         None if plane.images.fetch_method(id) == Some(FetchMethod::Chunks) => {
-            let (offer, record) = tokio::join!(
+            let (download, record) = tokio::join!(
                 probe(plane, caller, id, FetchMethod::Chunks),
                 fetch_record(plane, caller, id)
             );
-            (offer?, record?, None)
+            (download?, record?, None)
         }
         None => {
             // Fetch the record first, because Glance fails on a range request for an image that has no size.
@@ -96,97 +93,83 @@ async fn request_authorization(
             {
                 return Err(EdgeError::UpstreamStatus(StatusCode::NO_CONTENT));
             }
-            (
-                probe(plane, caller, id, FetchMethod::Ranges).await?,
-                record,
-                None,
-            )
+            let download = probe(plane, caller, id, FetchMethod::Ranges).await?;
+            (download, record, None)
         }
     };
     let image = match image {
         Some(image) => image,
-        None => data::get_or_add_image(plane, caller, id, &record, &offer).await?,
+        None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
     };
     // One response that ignored a range must not disable ranges permanently.
-    if offer.has_ranges && image.fetch_method() == FetchMethod::Whole {
+    if download.has_ranges && image.fetch_method() == FetchMethod::Whole {
         image.set_fetch_method(FetchMethod::Ranges);
     }
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
-    let told = header_text(&offer.headers, "age").and_then(|age| age.parse().ok());
-    let told = Duration::from_secs(told.unwrap_or(0));
-    let asked = began
-        .checked_sub(told)
-        .filter(|_| told < plane.grace())
-        .ok_or(EdgeError::Offline)?;
+    let age = header_text(&download.headers, "age").and_then(|age| age.parse().ok());
+    let age = Duration::from_secs(age.unwrap_or(0));
+    let requested_at = began.checked_sub(age).filter(|_| age < plane.grace());
+    let requested_at = requested_at.ok_or(EdgeError::Offline)?;
     let grant = Grant {
-        requested_at: asked,
+        requested_at,
         tag: image.tag,
-        fingerprint: data_fingerprint(&offer.headers),
+        fingerprint: data_fingerprint(&download.headers),
         record,
         caller: Some(Arc::clone(caller)),
         invalidated: false,
         renewing: false,
     };
-    let ticket = header_text(&offer.headers, TICKET.as_str())
+    let ticket = header_text(&download.headers, TICKET.as_str())
         .filter(|ticket| ticket.len() <= MAX_TICKET_BYTES);
     let max_bytes = plane.config.limits.json_body_bytes;
     plane
         .documents
         .fetch_schemas(&plane.upstream, caller, max_bytes)
         .await;
-    Ok((
-        Authorization {
-            image,
-            age: asked.elapsed(),
-            offline_seconds: header_text(&offer.headers, OFFLINE)
-                .and_then(|away| away.parse().ok()),
-            ticket: ticket.map(Arc::from),
-        },
-        grant,
-    ))
+    let authorization = Authorization {
+        image,
+        age: requested_at.elapsed(),
+        offline_seconds: header_text(&download.headers, OFFLINE).and_then(|text| text.parse().ok()),
+        ticket: ticket.map(Arc::from),
+    };
+    Ok((authorization, grant))
 }
 
 /// Returns a hash of the response headers that identify the image's data.
 fn data_fingerprint(headers: &HeaderMap) -> [u8; 32] {
-    let said =
+    let values =
         ["etag", "content-md5", "last-modified", "glimpse-ticket"].map(|name| headers.get(name));
-    blake3::hash(format!("{said:?}").as_bytes()).into()
+    blake3::hash(format!("{values:?}").as_bytes()).into()
 }
 
 async fn fetch_record(plane: &DataPlane, caller: &Caller, id: ImageId) -> Result<Bytes, EdgeError> {
     let path = format!("/v2/images/{id}");
-    let most = plane.config.limits.page_bytes;
+    let request = || caller.request(Method::GET, &path);
     plane
         .upstream
-        .get(|| caller.request(Method::GET, &path), most)
+        .get(request, plane.config.limits.page_bytes)
         .await
 }
 
 /// Starts a download with the cheapest request that the upstream is likely to support: `HEAD`, a one-byte range, or a
-/// full `GET`. `came` is how the image was fetched before.
+/// full `GET`. `previous` is how the image was fetched before.
 async fn probe(
     plane: &DataPlane,
     caller: &Caller,
     id: ImageId,
-    came: FetchMethod,
+    previous: FetchMethod,
 ) -> Result<DownloadHeaders, EdgeError> {
-    let mut way = if came == FetchMethod::Chunks {
-        came
-    } else {
-        FetchMethod::Ranges
+    let (method, mut use_range) = match previous {
+        FetchMethod::Chunks => (Method::HEAD, false),
+        FetchMethod::Ranges | FetchMethod::Whole => (Method::GET, true),
     };
     let path = format!("/v2/images/{id}/file");
     loop {
         let make = || {
-            let method = if way == FetchMethod::Chunks {
-                Method::HEAD
-            } else {
-                Method::GET
-            };
-            let mut request = caller.request(method, &path);
+            let mut request = caller.request(method.clone(), &path);
             let headers = request.headers_mut();
             headers.insert(TICKET, HeaderValue::from_static("?1"));
-            if way == FetchMethod::Ranges {
+            if use_range {
                 headers.insert(header::RANGE, HeaderValue::from_static("bytes=0-0"));
             }
             request
@@ -199,21 +182,19 @@ async fn probe(
         }
         match head.status {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
+                let field = |name| header_text(&head.headers, name);
                 let length = match is_part {
-                    true => header_text(&head.headers, "content-range")
-                        .and_then(|range| range.rsplit('/').next()),
-                    false => header_text(&head.headers, "content-length"),
+                    true => field("content-range").and_then(|range| range.rsplit('/').next()),
+                    false => field("content-length"),
                 };
-                let length = length.and_then(|length| length.parse().ok());
                 return Ok(DownloadHeaders {
-                    length,
-                    has_ranges: is_part
-                        || header_text(&head.headers, "accept-ranges") == Some("bytes"),
+                    length: length.and_then(|length| length.parse().ok()),
+                    has_ranges: is_part || field("accept-ranges") == Some("bytes"),
                     headers: head.headers,
                 });
             }
             // Glance responds with 400 to a range request if the store does not support ranges.
-            StatusCode::BAD_REQUEST if way == FetchMethod::Ranges => way = FetchMethod::Whole,
+            StatusCode::BAD_REQUEST if use_range => use_range = false,
             other => return Err(EdgeError::UpstreamStatus(other)),
         }
     }

@@ -17,16 +17,19 @@ use std::{
     time::Duration,
 };
 
-use glimpse_cache::{CHUNK_SIZE, ChunkRef, overlapping_chunks};
+use glimpse_cache::{CHUNK_SIZE, overlapping_chunks};
 use glimpse_protocol::boot_set::{BootSet, MAX_BOOT_CHUNKS};
 use glimpse_registry::image::ImageId;
-use http::{HeaderValue, Method, header};
+use http::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{ChunkStream, DataPlane, FetchMethod, Reader};
-use crate::{caller::CallerKey, upstream::Priority};
+use crate::{
+    caller::{self, CallerKey},
+    upstream::Priority,
+};
 
 /// Minimum number of chunks in a boot. A client that reads fewer is only inspecting the image's header.
 const MIN_BOOT_CHUNKS: usize = 3;
@@ -66,15 +69,15 @@ impl BootRecording {
             return false;
         }
         let image = &self.reader.image;
-        let has_data = |index: &u32| image.chunk(*index) != Some(ChunkRef::Zero);
+        let has_data = |index: &u32| !image.is_zero(*index);
         let read = self.order.iter().copied().filter(has_data).count();
         let mut front = 0;
-        let goes_on = |index: &u32| {
+        let moves_forward = |index: &u32| {
             front = front.max(*index);
             front - index <= MAX_REORDER_CHUNKS
         };
         read * 10 >= (0..image.chunk_count()).filter(has_data).count() * 9
-            || self.order.iter().all(goes_on)
+            || self.order.iter().all(moves_forward)
     }
 }
 
@@ -90,13 +93,13 @@ impl Reader {
     /// the boot set.
     pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
-        let mut watched = self.plane.boots.recordings.lock();
-        let has_room = watched.len() < self.plane.config.edge.boot_sets.max_boots;
-        let boot = match watched.entry(key) {
+        let mut recordings = self.plane.boots.recordings.lock();
+        let has_room = recordings.len() < self.plane.config.edge.boot_sets.max_boots;
+        let boot = match recordings.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
-            Entry::Vacant(place) if bytes.start == 0 && has_room => {
+            Entry::Vacant(entry) if bytes.start == 0 && has_room => {
                 tokio::spawn(self.with_priority(Priority::Interactive).fetch_boot_set());
-                place.insert(BootRecording {
+                entry.insert(BootRecording {
                     started_at: Instant::now(),
                     reader: self.clone(),
                     order: Vec::new(),
@@ -133,8 +136,7 @@ impl Reader {
     /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
     pub(crate) async fn boot_set(&self) -> Vec<u32> {
         self.exchange(None).await;
-        let set = self.image.boot_set.lock();
-        set.chunks()
+        self.image.boot_set.lock().chunks()
     }
 
     /// Reports `boot`, if given, to the upstream, and adopts the upstream's boot set if it has one.
@@ -146,25 +148,14 @@ impl Reader {
         let make = || match &boot {
             None => self.caller.request(Method::GET, &path),
             Some(boot) => {
-                let mut request = self.caller.request(Method::POST, &path);
-                request.headers_mut().insert(
-                    header::CONTENT_TYPE,
-                    HeaderValue::from_static("application/json"),
-                );
-                request.map(|_| json!({ "chunks": boot }).to_string().into())
+                let request = self.caller.request(Method::POST, &path);
+                caller::with_json(request, &json!({ "chunks": boot }))
             }
         };
-        let told = self
-            .plane
-            .upstream
-            .get(make, MAX_BOOT_SET_BYTES)
-            .await
-            .unwrap_or_default();
+        let body = self.plane.upstream.get(make, MAX_BOOT_SET_BYTES).await;
+        let received = serde_json::from_slice::<BootSet>(&body.unwrap_or_default());
         let mut set = BootSet::default();
-        for boot in serde_json::from_slice::<BootSet>(&told)
-            .unwrap_or_default()
-            .boots
-        {
+        for boot in received.unwrap_or_default().boots {
             set.add(boot, self.image.chunk_count());
         }
         if !set.boots.is_empty()
@@ -189,24 +180,15 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
 pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
     let window = plane.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
-    let mut over: Vec<_> = plane
-        .boots
-        .recordings
-        .lock()
-        .extract_if(is_over)
-        .map(|(_, boot)| boot)
-        .collect();
-    over.retain(|boot| {
-        let image = &boot.reader.image;
-        let is_one = !window.is_zero() && boot.order.len() >= MIN_BOOT_CHUNKS && !boot.is_copy();
-        is_one
-            && image
-                .boot_set
-                .lock()
-                .add(boot.order.clone(), image.chunk_count())
+    let recordings = &plane.boots.recordings;
+    let mut ended: Vec<_> = recordings.lock().extract_if(is_over).collect();
+    ended.retain(|(_, boot)| {
+        let (image, count) = (&boot.reader.image, boot.reader.image.chunk_count());
+        let is_boot = !window.is_zero() && boot.order.len() >= MIN_BOOT_CHUNKS && !boot.is_copy();
+        is_boot && image.boot_set.lock().add(boot.order.clone(), count)
     });
-    let learned = over.len();
-    for BootRecording { reader, order, .. } in over {
+    let learned = ended.len();
+    for (_, BootRecording { reader, order, .. }) in ended {
         reader.image.mark_dirty();
         plane.boots.invalidate_pins();
         reader.exchange(Some(order)).await;
@@ -220,7 +202,7 @@ pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
 
 /// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
 fn pin(plane: &DataPlane) {
-    let most = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
+    let max_chunks = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
     // Hold the lock throughout, so that of two concurrent calls, the one that saw the later state wins.
     let (mut names, mut pinned) = (HashSet::new(), plane.boots.pinned.lock());
     pinned.clear();
@@ -231,7 +213,7 @@ fn pin(plane: &DataPlane) {
             .filter_map(|index| image.chunk_digest(*index))
             .filter(|name| !names.contains(name))
             .collect();
-        if !chunks.is_empty() && names.len() + more.len() <= most {
+        if !chunks.is_empty() && names.len() + more.len() <= max_chunks {
             names.extend(more);
             pinned.insert(image.id);
         }
@@ -245,15 +227,15 @@ pub(crate) fn list(plane: &DataPlane) -> Vec<(Value, bool)> {
     let listed = plane.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
         let chunks = set.chunks();
-        let held = plane.count_cached(&image, chunks.iter().copied());
+        let cached = plane.count_cached(&image, chunks.iter().copied());
         let row = json!({
             "image": image.id.to_string(),
             "boots": set.boots.len(),
             "chunks": chunks,
-            "held": held,
+            "held": cached,
             "pinned": pinned.contains(&image.id),
         });
-        Some((row, held == chunks.len()))
+        Some((row, cached == chunks.len()))
     });
     listed.collect()
 }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
 use glimpse_protocol::{boot_set::BootSet, hashes::Algorithm};
 use glimpse_registry::image::ImageId;
@@ -47,8 +48,8 @@ impl DataAttributes {
     }
 
     pub(super) fn tag(&self, id: ImageId) -> DataTag {
-        let said = serde_json::to_vec(&(id, self)).unwrap_or_default();
-        blake3::derive_key("glimpse 2026 edge image v1", &said)
+        let json = serde_json::to_vec(&(id, self)).unwrap_or_default();
+        blake3::derive_key("glimpse 2026 edge image v1", &json)
     }
 }
 
@@ -93,7 +94,7 @@ enum ChunkDigests {
         proof: VerifiedBy,
         etag: HeaderValue,
         /// The encoded manifest, as it is sent to clients.
-        body: bytes::Bytes,
+        body: Bytes,
     },
     /// The fetched chunks did not match the image's hash.
     Corrupt,
@@ -106,8 +107,9 @@ pub(crate) struct Image {
     pub(crate) attributes: DataAttributes,
     fetch_method: Mutex<FetchMethod>,
     digests: RwLock<ChunkDigests>,
-    /// How many times the image's data failed verification. The next field is the time until which none is fetched.
+    /// How many times the image's data failed verification.
     pub(super) mismatches: u32,
+    /// The time until which no data is fetched after a failed verification.
     pub(super) backoff_until: Option<Instant>,
     pub(super) verification: VerificationTask,
     pub(super) sweep: Sweep,
@@ -132,12 +134,12 @@ pub(super) struct SavedImage {
 }
 
 impl Image {
-    pub(super) fn new(id: ImageId, facts: DataAttributes, way: FetchMethod) -> Self {
+    pub(super) fn new(id: ImageId, attributes: DataAttributes, method: FetchMethod) -> Self {
         Self {
             id,
-            tag: facts.tag(id),
-            attributes: facts,
-            fetch_method: Mutex::new(way),
+            tag: attributes.tag(id),
+            attributes,
+            fetch_method: Mutex::new(method),
             digests: RwLock::new(ChunkDigests::Partial(HashMap::new())),
             mismatches: 0,
             backoff_until: None,
@@ -176,18 +178,20 @@ impl Image {
 
     /// Returns the digest of the chunk at `index`, or `None` if the chunk is unknown or all zeros.
     pub(crate) fn chunk_digest(&self, index: u32) -> Option<ChunkName> {
-        match self.chunk(index)? {
-            ChunkRef::Data(name) => Some(name),
-            ChunkRef::Zero => None,
-        }
+        self.chunk(index)?.name()
+    }
+
+    /// Returns true if the chunk at `index` is known to be all zeros.
+    pub(crate) fn is_zero(&self, index: u32) -> bool {
+        self.chunk(index) == Some(ChunkRef::Zero)
     }
 
     pub(crate) fn fetch_method(&self) -> FetchMethod {
         *self.fetch_method.lock()
     }
 
-    pub(crate) fn set_fetch_method(&self, way: FetchMethod) {
-        *self.fetch_method.lock() = way;
+    pub(crate) fn set_fetch_method(&self, method: FetchMethod) {
+        *self.fetch_method.lock() = method;
         self.mark_dirty();
     }
 
@@ -201,7 +205,7 @@ impl Image {
     }
 
     /// Returns the encoded manifest once the image is verified.
-    pub(crate) fn manifest(&self) -> Option<bytes::Bytes> {
+    pub(crate) fn manifest(&self) -> Option<Bytes> {
         match &*self.digests.read() {
             ChunkDigests::Verified { body, .. } => Some(body.clone()),
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
@@ -210,10 +214,8 @@ impl Image {
 
     /// Fails if the image's data has failed verification, or is still in backoff after such a failure.
     pub(crate) fn check(&self) -> Result<(), EdgeError> {
-        let left = self
-            .backoff_until
-            .map(|until| until - Instant::now())
-            .filter(|left| !left.is_zero());
+        let left = self.backoff_until.map(|until| until - Instant::now());
+        let left = left.filter(|left| !left.is_zero());
         match (&*self.digests.read(), left) {
             (ChunkDigests::Verified { .. }, _) | (ChunkDigests::Partial(_), None) => Ok(()),
             (ChunkDigests::Corrupt, _) | (ChunkDigests::Partial(_), Some(_)) => {
@@ -247,11 +249,9 @@ impl Image {
     /// verification or the manifest contradicts a chunk that was fetched earlier and may already have been served.
     pub(super) fn mark_verified(&self, manifest: Manifest, proof: VerifiedBy) -> bool {
         let mut names = self.digests.write();
+        let agrees = |(index, chunk): (&u32, &ChunkRef)| manifest.chunk(*index) == *chunk;
         match &*names {
-            ChunkDigests::Partial(known)
-                if known
-                    .iter()
-                    .all(|(index, chunk)| manifest.chunk(*index) == *chunk) => {}
+            ChunkDigests::Partial(known) if known.iter().all(agrees) => {}
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => return false,
             ChunkDigests::Verified { .. } => return true,
         }
@@ -274,9 +274,9 @@ impl Image {
         let ChunkDigests::Partial(known) = &*names else {
             return None;
         };
-        let had = known.values().copied().collect();
+        let fetched = known.values().copied().collect();
         *names = ChunkDigests::Corrupt;
-        Some(had)
+        Some(fetched)
     }
 
     pub(crate) fn last_used(&self) -> u64 {

@@ -11,11 +11,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName};
+use glimpse_cache::{ChunkRef, Manifest, ManifestName, chunk_offset};
+use glimpse_client::header_text;
 use glimpse_config::Config;
 use glimpse_host::single_flight::SingleFlight;
 use glimpse_registry::image::ImageId;
-use http::{HeaderMap, Method, header};
+use http::{HeaderMap, Method};
 use parking_lot::RwLock;
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -84,21 +85,18 @@ impl ImageTable {
                 drop(std::fs::remove_file(self.folder.join(gone)));
             }
         }
-        self.all()
-            .iter()
-            .try_for_each(|image| match image.to_save() {
-                Some(saved) => state_file::write(&self.folder, &image.id.to_string(), &saved)
-                    .inspect_err(|_| image.mark_dirty()),
-                None => Ok(()),
-            })
+        for image in self.all() {
+            if let Some(saved) = image.to_save() {
+                state_file::write(&self.folder, &image.id.to_string(), &saved)
+                    .inspect_err(|_| image.mark_dirty())?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn get(&self, id: ImageId, tag: &DataTag) -> Option<Arc<Image>> {
-        self.all
-            .read()
-            .get(&id)
-            .filter(|image| image.tag == *tag)
-            .cloned()
+        let all = self.all.read();
+        all.get(&id).filter(|image| image.tag == *tag).cloned()
     }
 
     /// Returns how the image with this id was last fetched from the upstream.
@@ -121,12 +119,10 @@ impl ImageTable {
             return Arc::clone(known);
         }
         if all.len() >= self.capacity
-            && let Some(oldest) = all
-                .values()
-                .min_by_key(|image| image.last_used())
-                .map(|image| image.id)
+            && let Some(oldest) = all.values().min_by_key(|image| image.last_used())
         {
-            all.remove(&oldest);
+            let id = oldest.id;
+            all.remove(&id);
             self.has_leftovers.store(true, Ordering::Relaxed);
         }
         let new = Arc::new(new);
@@ -140,61 +136,50 @@ fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
     files.filter_map(|file| file.file_name().into_string().ok())
 }
 
-/// Returns the edge's entry for the image that `record` describes, creating it if necessary. `offer` comes from a
+/// Returns the edge's entry for the image that `record` describes, creating it if necessary. `download` describes a
 /// download that the upstream has just started for this client.
 pub(crate) async fn get_or_add_image(
     plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
     id: ImageId,
     record: &[u8],
-    offer: &DownloadHeaders,
+    download: &DownloadHeaders,
 ) -> Result<Arc<Image>, EdgeError> {
-    let mut facts: DataAttributes = serde_json::from_slice(record)
+    let mut attributes: DataAttributes = serde_json::from_slice(record)
         .or(Err(EdgeError::Uncacheable("its record is unreadable")))?;
-    let etag = offer
-        .headers
-        .get(header::ETAG)
-        .and_then(|etag| etag.to_str().ok());
-    facts.etag = etag.filter(|_| facts.hash().is_none()).map(str::to_owned);
-    let most = plane
-        .config
-        .limits
-        .image_size_cap
-        .min(u64::from(u32::MAX) * u64::from(CHUNK_SIZE));
-    let size = facts.size.filter(|size| (1..=most).contains(size));
+    let etag = header_text(&download.headers, "etag");
+    attributes.etag = etag
+        .filter(|_| attributes.hash().is_none())
+        .map(str::to_owned);
+    let max_bytes = chunk_offset(u32::MAX).min(plane.config.limits.image_size_cap);
+    let size = attributes
+        .size
+        .filter(|size| (1..=max_bytes).contains(size));
     let size = size.ok_or(EdgeError::Uncacheable(
         "its size is unknown, 0, or above limits.image_size_cap",
     ))?;
-    if offer.length.is_some_and(|length| length != size) {
+    if download.length.is_some_and(|length| length != size) {
         return Err(EdgeError::InvalidResponse(
             "the data has another length than its record says",
         ));
     }
-    if let Some(known) = plane.images.get(id, &facts.tag(id)) {
+    if let Some(known) = plane.images.get(id, &attributes.tag(id)) {
         return Ok(known);
     }
-    let image = Image::new(
-        id,
-        facts,
-        if offer.has_ranges {
-            FetchMethod::Ranges
-        } else {
-            FetchMethod::Whole
-        },
-    );
+    let method = match download.has_ranges {
+        true => FetchMethod::Ranges,
+        false => FetchMethod::Whole,
+    };
+    let image = Image::new(id, attributes, method);
     if let Some(name) = etag.and_then(manifest_name)
         && let Some(manifest) = manifest(plane, caller, &image, name).await?
     {
-        let is_weak = offer.headers.get(VERIFIED)
-            == Some(&VerifiedBy::header_value(Some(VerifiedBy::Checksum)));
-        image.mark_verified(
-            Arc::unwrap_or_clone(manifest),
-            if is_weak {
-                VerifiedBy::Checksum
-            } else {
-                VerifiedBy::Chunks
-            },
-        );
+        let weak = VerifiedBy::header_value(Some(VerifiedBy::Checksum));
+        let verified_by = match download.headers.get(VERIFIED) == Some(&weak) {
+            true => VerifiedBy::Checksum,
+            false => VerifiedBy::Chunks,
+        };
+        image.mark_verified(Arc::unwrap_or_clone(manifest), verified_by);
         image.set_fetch_method(FetchMethod::Chunks);
     } else if image.attributes.hash().is_none() {
         return Err(EdgeError::Uncacheable(
@@ -222,31 +207,22 @@ async fn manifest(
 ) -> Result<Option<Arc<Manifest>>, EdgeError> {
     let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
     // The size limit allows for the worst case, in which each chunk is a separate run in the manifest.
-    let (most, size) = (64 + 37 * image.chunk_count() as usize, image.size());
+    let (max_bytes, size) = (64 + 37 * image.chunk_count() as usize, image.size());
     let fetch = || {
         let (plane, caller) = (Arc::clone(plane), Arc::clone(caller));
         async move {
-            let body = plane
-                .upstream
-                .get(|| caller.request(Method::GET, &path), most)
-                .await;
-            body.and_then(|body| {
-                let manifest = Manifest::decode(name, &body)
-                    .ok()
-                    .filter(|one| one.length() == size);
-                manifest.map(Arc::new).ok_or(EdgeError::InvalidResponse(
+            let request = || caller.request(Method::GET, &path);
+            let body = plane.upstream.get(request, max_bytes).await?;
+            match Manifest::decode(name, &body) {
+                Ok(manifest) if manifest.length() == size => Ok(Arc::new(manifest)),
+                Ok(_) | Err(_) => Err(EdgeError::InvalidResponse(
                     "the manifest is not that of the image",
-                ))
-            })
+                )),
+            }
         }
     };
-    match plane
-        .images
-        .manifests
-        .run(image.tag, || None, fetch)
-        .await
-        .or(Err(EdgeError::Busy))?
-    {
+    let flight = plane.images.manifests.run(image.tag, || None, fetch);
+    match flight.await.or(Err(EdgeError::Busy))? {
         Ok(manifest) => Ok(Some(manifest)),
         Err(EdgeError::UpstreamStatus(status)) if !status.is_server_error() => Ok(None),
         Err(failure) => Err(failure),
@@ -259,7 +235,7 @@ impl DataPlane {
     pub(super) fn discard(&self, image: &Image) -> EdgeError {
         let pause =
             self.config.edge.mismatch_pause * (1 << image.mismatches.min(MAX_BACKOFF_DOUBLINGS));
-        let Some(had) = image.mark_corrupt() else {
+        let Some(fetched) = image.mark_corrupt() else {
             return EdgeError::Mismatch(pause);
         };
         self.metrics.edge_mismatches.inc();
@@ -269,35 +245,25 @@ impl DataPlane {
             pause_s = pause.as_secs(),
             "the upstream's data is not that of its hash: all of it is thrown away"
         );
-        let mut anew = Image::new(image.id, image.attributes.clone(), image.fetch_method());
-        (anew.mismatches, anew.backoff_until) =
+        let mut replacement = Image::new(image.id, image.attributes.clone(), image.fetch_method());
+        (replacement.mismatches, replacement.backoff_until) =
             (image.mismatches + 1, Some(Instant::now() + pause));
-        if let Some(known) = self
-            .images
-            .all
-            .write()
-            .get_mut(&image.id)
-            .filter(|known| known.tag == image.tag)
+        if let Some(known) = self.images.all.write().get_mut(&image.id)
+            && known.tag == image.tag
         {
-            *known = Arc::new(anew);
+            *known = Arc::new(replacement);
         }
         let (cache, others) = (Arc::clone(&self.cache), self.images.all());
         tokio::task::spawn_blocking(move || {
             // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
             // other images' chunks.
-            let mut had: HashSet<_> = had
-                .into_iter()
-                .filter_map(|chunk| match chunk {
-                    ChunkRef::Data(name) => Some(name),
-                    ChunkRef::Zero => None,
-                })
-                .collect();
+            let mut fetched: HashSet<_> = fetched.into_iter().filter_map(ChunkRef::name).collect();
             for other in others {
                 for name in (0..other.chunk_count()).filter_map(|index| other.chunk_digest(index)) {
-                    had.remove(&name);
+                    fetched.remove(&name);
                 }
             }
-            cache.forget(had);
+            cache.forget(fetched);
         });
         EdgeError::Mismatch(pause)
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use glimpse_cache::chunk_offset;
 use glimpse_http::range::content_range;
 use glimpse_protocol::batch;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
 use super::{FetchMethod, Reader, sweep};
@@ -19,31 +19,31 @@ use crate::{
 pub(super) async fn fetch(
     reader: &Reader,
     index: u32,
-    mut turn: Option<LinkPermit>,
+    mut permit: Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
     let (image, upstream) = (&reader.image, &reader.plane.upstream);
     if upstream.is_offline() {
         return Err(EdgeError::Offline);
     }
     if image.fetch_method() != FetchMethod::Whole {
-        if turn.is_none() {
-            turn = Some(upstream.link.acquire(reader.priority).await);
+        if permit.is_none() {
+            permit = Some(upstream.link.acquire(reader.priority).await);
         }
         let began = Instant::now();
         if image.fetch_method() == FetchMethod::Chunks {
-            match fetch_by_index(reader, index, &mut turn).await {
+            match fetch_by_index(reader, index, &mut permit).await {
                 // Either the chunk API has been disabled or the image has been deleted. The range request shows which.
                 Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}
-                came => return came.inspect(|_| upstream.link.record_fetch(began.elapsed())),
+                result => return result.inspect(|_| upstream.link.record_fetch(began.elapsed())),
             }
         }
-        if let Some(bytes) = fetch_by_range(reader, index, &mut turn).await? {
+        if let Some(bytes) = fetch_by_range(reader, index, &mut permit).await? {
             upstream.link.record_fetch(began.elapsed());
             return Ok(bytes);
         }
         image.set_fetch_method(FetchMethod::Whole);
     }
-    drop(turn);
+    drop(permit);
     sweep::wait_for(reader, index).await
 }
 
@@ -52,69 +52,54 @@ pub(super) async fn fetch(
 async fn send_upstream(
     reader: &Reader,
     make: impl Fn() -> Request<Body>,
-    turn: &mut Option<LinkPermit>,
+    permit: &mut Option<LinkPermit>,
 ) -> Result<Response<UpstreamBody>, EdgeError> {
-    let mut asking = std::pin::pin!(reader.plane.upstream.request(make));
-    if let Ok(answered) = timeout(reader.plane.config.edge.health_timeout, &mut asking).await {
-        return answered;
+    let mut sending = std::pin::pin!(reader.plane.upstream.request(make));
+    if let Ok(result) = timeout(reader.plane.config.edge.health_timeout, &mut sending).await {
+        return result;
     }
-    *turn = None;
-    asking.await
+    *permit = None;
+    sending.await
 }
 
 async fn fetch_by_index(
     reader: &Reader,
     index: u32,
-    turn: &mut Option<LinkPermit>,
+    permit: &mut Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
-    let path = format!(
-        "/v2/images/{}/glimpse/v1/chunks?at={index}",
-        reader.image.id
-    );
-    let make = || {
-        let mut request = reader.caller.request(Method::GET, &path);
-        request
-            .headers_mut()
-            .insert("priority", reader.priority.header_value());
-        request
-    };
+    let id = reader.image.id;
+    let path = format!("/v2/images/{id}/glimpse/v1/chunks?at={index}");
+    let make = || reader.request(&path);
     let len = reader.image.chunk_len(index);
-    let (head, body) = send_upstream(reader, make, turn).await?.into_parts();
+    let (head, body) = send_upstream(reader, make, permit).await?.into_parts();
     if head.status != StatusCode::OK {
         return Err(EdgeError::UpstreamStatus(head.status));
     }
     let frame = body.read_all(batch::HEADER_BYTES + len as usize).await?;
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
-    decoded
-        .await
-        .or(Err(EdgeError::Busy))?
-        .or(Err(EdgeError::InvalidResponse(
-            "it is not the chunk that was asked for",
-        )))
+    let invalid = EdgeError::InvalidResponse("it is not the chunk that was asked for");
+    decoded.await.or(Err(EdgeError::Busy))?.or(Err(invalid))
 }
 
 /// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
 async fn fetch_by_range(
     reader: &Reader,
     index: u32,
-    turn: &mut Option<LinkPermit>,
+    permit: &mut Option<LinkPermit>,
 ) -> Result<Option<Bytes>, EdgeError> {
     let (image, start) = (&reader.image, chunk_offset(index));
     let len = image.chunk_len(index);
     let part = start..start + u64::from(len);
     let path = format!("/v2/images/{}/file", image.id);
     let make = || {
-        let mut request = reader.caller.request(Method::GET, &path);
+        let mut request = reader.request(&path);
         let range = HeaderValue::try_from(format!("bytes={start}-{}", part.end - 1));
         request
             .headers_mut()
             .extend(range.map(|range| (header::RANGE, range)));
         request
-            .headers_mut()
-            .insert("priority", reader.priority.header_value());
-        request
     };
-    let (head, body) = send_upstream(reader, make, turn).await?.into_parts();
+    let (head, body) = send_upstream(reader, make, permit).await?.into_parts();
     match head.status {
         StatusCode::PARTIAL_CONTENT => {}
         StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),
@@ -135,17 +120,13 @@ async fn fetch_by_range(
 
 /// Fails if the response headers show a content coding, or a checksum other than the image's. The image's id may have
 /// been reused for another image.
-pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(), EdgeError> {
-    let said = headers.get("content-md5").filter(|md5| md5.len() == 32);
-    let checksum = reader.image.attributes.checksum.as_deref();
-    if said
-        .zip(checksum)
-        .is_some_and(|(said, known)| !said.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
+pub(super) fn check_data(reader: &Reader, headers: &HeaderMap) -> Result<(), EdgeError> {
+    let (plane, image) = (&reader.plane, &reader.image);
+    if let Some(md5) = headers.get("content-md5").filter(|md5| md5.len() == 32)
+        && let Some(checksum) = &image.attributes.checksum
+        && !md5.as_bytes().eq_ignore_ascii_case(checksum.as_bytes())
     {
-        reader
-            .plane
-            .authorizations
-            .invalidate_image(reader.image.id);
+        plane.authorizations.invalidate_image(image.id);
         return Err(EdgeError::InvalidResponse(
             "it has other data than the record says",
         ));

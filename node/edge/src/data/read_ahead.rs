@@ -49,7 +49,7 @@ impl ChunkStream {
         &mut self,
         patience: Duration,
     ) -> Result<Option<Chunk>, EdgeError> {
-        let (index, was_held) = match self.upcoming.pop_front() {
+        let (index, was_cached) = match self.upcoming.pop_front() {
             Some(next) => next,
             None => {
                 let Some(index) = self.rest.next() else {
@@ -62,16 +62,17 @@ impl ChunkStream {
                         was_cached: true,
                     }));
                 }
-                (index, self.reader.count_cached(index..index + 1) == 1)
+                (index, self.reader.is_cached(index))
             }
         };
         let reader = self.reader.clone();
         // Poll the needed chunk first, so that it is ahead of the prefetches in the link's queue.
-        let (bytes, ()) = tokio::join!(biased; reader.chunk_within(index, patience), async { self.start_read_ahead() });
+        let (bytes, ()) =
+            tokio::join!(biased; reader.chunk(index, patience), async { self.start_read_ahead() });
         Ok(Some(Chunk {
             index,
             bytes: bytes?,
-            was_cached: was_held,
+            was_cached,
         }))
     }
 
@@ -79,22 +80,14 @@ impl ChunkStream {
         while self.prefetches.try_join_next().is_some() {}
         let config = &self.reader.plane.config;
         // Limit the depth by the cache size, so that prefetched chunks are not evicted before they are needed.
-        let depth = config
-            .edge
-            .link
-            .max_parallel
-            .min((config.cache.size >> 23) as usize);
-        for index in self
-            .rest
-            .by_ref()
-            .take(depth.saturating_sub(self.upcoming.len()))
-        {
-            let is_at_hand = self.reader.chunk_if_ready(index).is_some();
-            self.upcoming.push_back((
-                index,
-                is_at_hand || self.reader.count_cached(index..index + 1) == 1,
-            ));
-            if !is_at_hand {
+        let cache_limit = (config.cache.size >> 23) as usize;
+        let depth = config.edge.link.max_parallel.min(cache_limit);
+        let missing = depth.saturating_sub(self.upcoming.len());
+        for index in self.rest.by_ref().take(missing) {
+            let is_ready = self.reader.chunk_if_ready(index).is_some();
+            let was_cached = is_ready || self.reader.is_cached(index);
+            self.upcoming.push_back((index, was_cached));
+            if !is_ready {
                 let reader = self.reader.clone();
                 // Drop the bytes, because a slow client would otherwise keep them pinned.
                 self.prefetches

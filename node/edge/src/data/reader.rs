@@ -9,11 +9,12 @@ use std::{
     time::Duration,
 };
 
+use axum::body::Body;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
-use futures_util::FutureExt as _;
-use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Work};
+use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Turn, Work};
 use glimpse_config::Unverified;
+use http::{Method, Request};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -35,6 +36,8 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(Duration::from_secs(1))
     .with_jitter()
     .without_max_times();
+
+const WRONG_CHUNK: EdgeError = EdgeError::InvalidResponse("a chunk is not that of its name");
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
@@ -71,6 +74,14 @@ impl Reader {
         }
     }
 
+    /// Builds a `GET` request with the client's credentials and this reader's priority.
+    pub(super) fn request(&self, path: &str) -> Request<Body> {
+        let mut request = self.caller.request(Method::GET, path);
+        let priority = self.priority.header_value();
+        request.headers_mut().insert("priority", priority);
+        request
+    }
+
     /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
     /// image first.
     pub(crate) async fn ready(&self) -> Result<(), EdgeError> {
@@ -86,6 +97,11 @@ impl Reader {
         self.plane.count_cached(&self.image, indexes)
     }
 
+    /// Returns true if the chunk at `index` is cached or all zeros.
+    pub(crate) fn is_cached(&self, index: u32) -> bool {
+        self.count_cached(index..index + 1) == 1
+    }
+
     /// Returns the chunk at `index` if it is available without waiting.
     pub(crate) fn chunk_if_ready(&self, index: u32) -> Option<Bytes> {
         let len = self.image.chunk_len(index) as usize;
@@ -99,18 +115,8 @@ impl Reader {
         }
     }
 
-    /// Returns the chunk at `index`. If the link fails, retries for up to `edge.link.patience`.
-    pub(crate) async fn chunk(&self, index: u32) -> Result<Bytes, EdgeError> {
-        self.chunk_within(index, self.plane.config.edge.link.patience)
-            .await
-    }
-
     /// Returns the chunk at `index`. If the link fails, retries for up to `patience`.
-    pub(crate) async fn chunk_within(
-        &self,
-        index: u32,
-        patience: Duration,
-    ) -> Result<Bytes, EdgeError> {
+    pub(crate) async fn chunk(&self, index: u32, patience: Duration) -> Result<Bytes, EdgeError> {
         let (mut deadline, mut tries, mut delays) = (None, 0, BACKOFF.build());
         loop {
             let failure = match self.try_chunk(index).await {
@@ -119,7 +125,7 @@ impl Reader {
             };
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + patience);
             tries += 1;
-            let goes_on = match &failure {
+            let should_retry = match &failure {
                 EdgeError::Mismatch(_) | EdgeError::Uncacheable(_) => false,
                 EdgeError::Offline => timeout_at(deadline, self.plane.upstream.wait_until_online())
                     .await
@@ -131,13 +137,12 @@ impl Reader {
                     tries < MIN_ATTEMPTS || Instant::now() < deadline
                 }
             };
-            if !goes_on {
+            if !should_retry {
+                let authorizations = &self.plane.authorizations;
                 if failure.is_denial() {
-                    self.plane
-                        .authorizations
-                        .invalidate_caller(self.image.id, &self.caller);
+                    authorizations.invalidate_caller(self.image.id, &self.caller);
                 } else if let EdgeError::InvalidResponse(_) = failure {
-                    self.plane.authorizations.invalidate_record(self.image.id);
+                    authorizations.invalidate_record(self.image.id);
                 }
                 return Err(failure);
             }
@@ -152,49 +157,44 @@ impl Reader {
         }
     }
 
-    /// Makes one attempt to get the chunk at `index`. `told` is the chunk's digest, if another edge supplied it.
+    /// Makes one attempt to get the chunk at `index`. `digest` is the chunk's digest, if another edge supplied it.
     pub(crate) async fn try_with_digest(
         &self,
         index: u32,
-        told: Option<ChunkName>,
+        digest: Option<ChunkName>,
     ) -> Result<Bytes, EdgeError> {
         self.image.check()?;
         if let Some(bytes) = self.refetch_at_higher_priority(index).await {
             return Ok(bytes);
         }
-        let known = || told.map(ChunkRef::Data).or_else(|| self.image.chunk(index));
+        let known = || {
+            digest
+                .map(ChunkRef::Data)
+                .or_else(|| self.image.chunk(index))
+        };
         // Take the link permit before starting a fill, so that a boot's read never joins a fill that waits at the back
         // of the queue.
         let needs_link = || {
             !self.is_cached_or_pending(index, known())
                 && self.image.fetch_method() != FetchMethod::Whole
         };
-        let is_ours = || {
-            self.for_peer
-                || self
-                    .plane
-                    .site
-                    .as_ref()
-                    .is_none_or(|site| site.owns_chunk(&self.image, index))
-        };
-        let turn = match needs_link() && is_ours() && !self.plane.upstream.is_offline() {
+        let site = self.plane.site.as_ref();
+        let is_owner =
+            || self.for_peer || site.is_none_or(|site| site.owns_chunk(&self.image, index));
+        let permit = match needs_link() && is_owner() && !self.plane.upstream.is_offline() {
             true => Some(self.plane.upstream.link.acquire(self.priority).await),
             false => None,
         };
-        let turn = turn.filter(|_| needs_link());
+        let permit = permit.filter(|_| needs_link());
         match known() {
             Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
-            Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, turn).await,
+            Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, permit).await,
             None => {
                 let (reader, key) = (self.clone(), self.key(index));
-                let landed = || self.chunk_if_ready(index).map(Ok);
-                let fill = || async move { reader.fetch_unknown_chunk(index, turn).await };
-                self.plane
-                    .images
-                    .fills
-                    .run(key, landed, fill)
-                    .await
-                    .or(Err(EdgeError::Busy))?
+                let cached = || self.chunk_if_ready(index).map(Ok);
+                let fill = || async move { reader.fetch_unknown_chunk(index, permit).await };
+                let flight = self.plane.images.fills.run(key, cached, fill);
+                flight.await.or(Err(EdgeError::Busy))?
             }
         }
     }
@@ -202,28 +202,25 @@ impl Reader {
     /// Requests a chunk from its owner again if the request in progress has a lower priority, and so may be far back in
     /// the owner's queue. Returns `None` if this does not apply or fails.
     async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
-        let asked_as = self.image.requested_from_peers.lock().get(&index).copied();
+        let pending = self.image.requested_from_peers.lock().get(&index).copied();
         // A request from another edge is never delegated again, which prevents cycles.
-        asked_as.filter(|theirs| self.priority < *theirs && !self.for_peer)?;
+        pending.filter(|pending| self.priority < *pending && !self.for_peer)?;
         let reader = self.clone();
         let fetch = || async move {
-            let came = reader.plane.site.as_ref()?.fetch(&reader, index).await?;
-            reader
-                .store_chunk(index, came.clone())
-                .await
-                .ok()
-                .map(|()| came)
+            let site = reader.plane.site.as_ref().ok_or(EdgeError::Busy)?;
+            let bytes = site.fetch(&reader, index).await.ok_or(EdgeError::Busy)?;
+            let stored = reader.store_chunk(index, bytes.clone()).await;
+            stored.map(|()| bytes).or(Err(EdgeError::Busy))
         };
         let key = blake3::keyed_hash(&self.key(index), &[self.priority as u8]);
-        let landed = || self.chunk_if_ready(index).map(Ok);
-        let fetch = || fetch().map(|came| came.ok_or(EdgeError::Busy));
-        let answer = self.plane.images.fills.run(key.into(), landed, fetch);
-        answer.await.ok()?.ok()
+        let cached = || self.chunk_if_ready(index).map(Ok);
+        let flight = self.plane.images.fills.run(key.into(), cached, fetch);
+        flight.await.ok()?.ok()
     }
 
     fn key(&self, index: u32) -> [u8; 32] {
-        let place = [index.to_le_bytes(), self.image.mismatches.to_le_bytes()];
-        blake3::keyed_hash(&self.image.tag, place.as_flattened()).into()
+        let position = [index.to_le_bytes(), self.image.mismatches.to_le_bytes()];
+        blake3::keyed_hash(&self.image.tag, position.as_flattened()).into()
     }
 
     /// Returns true if the chunk is all zeros, is cached, or is already being fetched.
@@ -240,46 +237,36 @@ impl Reader {
         &self,
         name: ChunkName,
         index: u32,
-        turn: Option<LinkPermit>,
+        permit: Option<LinkPermit>,
     ) -> Result<Bytes, EdgeError> {
         let fill = Arc::new(ChunkFill {
             reader: self.clone(),
             index,
-            permit: Mutex::new(turn),
+            permit: Mutex::new(permit),
             failure: Mutex::default(),
             // After a mismatch, skip the site, because another edge may still have the corrupt data.
             tries_peers: AtomicBool::new(self.image.mismatches == 0),
         });
-        let (len, now) = (self.image.chunk_len(index), glimpse_cache::Turn::Due);
-        let error = match self
-            .plane
-            .cache
-            .chunk(name, len, Arc::clone(&fill), now)
-            .await
-        {
-            Ok(found) => return Ok(found.bytes),
-            Err(error) => error,
-        };
-        let failure = fill.failure.lock().take();
-        Err(
-            match (
-                error == glimpse_cache::Error::Damaged,
-                self.image.verified_by(),
-            ) {
-                (true, None) if !self.for_peer => self.plane.discard(&self.image),
-                (true, _) => EdgeError::InvalidResponse("a chunk is not that of its name"),
-                (false, _) => failure.unwrap_or(EdgeError::Busy),
-            },
-        )
+        let (cache, len) = (&self.plane.cache, self.image.chunk_len(index));
+        match cache.chunk(name, len, Arc::clone(&fill), Turn::Due).await {
+            Ok(found) => Ok(found.bytes),
+            Err(glimpse_cache::Error::Damaged) => Err(match self.image.verified_by() {
+                None if !self.for_peer => self.plane.discard(&self.image),
+                None | Some(_) => WRONG_CHUNK,
+            }),
+            Err(_) => Err(fill.failure.lock().take().unwrap_or(EdgeError::Busy)),
+        }
     }
 
     /// Fetches a chunk whose digest is not known yet, and records its digest.
     async fn fetch_unknown_chunk(
         &self,
         index: u32,
-        turn: Option<LinkPermit>,
+        permit: Option<LinkPermit>,
     ) -> Result<Bytes, EdgeError> {
-        let bytes = self.fetch(index, turn, self.image.mismatches == 0).await?;
+        let bytes = self
+            .fetch(index, permit, self.image.mismatches == 0)
+            .await?;
         self.store_chunk(index, bytes.clone()).await?;
         Ok(bytes)
     }
@@ -287,48 +274,39 @@ impl Reader {
     /// Caches the bytes that were fetched for `index` and records their digest. Fails if a different digest is already
     /// recorded.
     pub(super) async fn store_chunk(&self, index: u32, bytes: Bytes) -> Result<(), EdgeError> {
-        let chunk = self
-            .plane
-            .cache
-            .keep(vec![bytes], Keep::Both)
-            .await
-            .or(Err(EdgeError::Busy))?;
+        let kept = self.plane.cache.keep(vec![bytes], Keep::Both);
+        let chunk = kept.await.or(Err(EdgeError::Busy))?;
         if self.image.record_chunk(index, chunk) {
             self.verify_in_background();
         }
-        match (
-            self.image.chunk(index) == Some(chunk),
-            self.image.verified_by(),
-        ) {
-            (true, _) => Ok(()),
-            (false, None) => Err(self.plane.discard(&self.image)),
-            (false, Some(_)) => Err(EdgeError::InvalidResponse(
-                "a chunk is not that of its name",
-            )),
+        if self.image.chunk(index) == Some(chunk) {
+            return Ok(());
         }
+        Err(match self.image.verified_by() {
+            None => self.plane.discard(&self.image),
+            Some(_) => WRONG_CHUNK,
+        })
     }
 
     async fn fetch(
         &self,
         index: u32,
-        turn: Option<LinkPermit>,
-        asks_site: bool,
+        permit: Option<LinkPermit>,
+        tries_peers: bool,
     ) -> Result<Bytes, EdgeError> {
-        if let Some(site) = self.plane.site.as_ref().filter(|_| asks_site) {
+        if let Some(site) = self.plane.site.as_ref().filter(|_| tries_peers) {
+            let requested = &self.image.requested_from_peers;
             // A reader with a link permit owns the chunk, so it does not wait in another edge's queue.
-            if turn.is_none() && self.image.fetch_method() != FetchMethod::Whole {
-                self.image
-                    .requested_from_peers
-                    .lock()
-                    .insert(index, self.priority);
+            if permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
+                requested.lock().insert(index, self.priority);
             }
-            let came = site.fetch(self, index).await;
-            self.image.requested_from_peers.lock().remove(&index);
-            if let Some(bytes) = came {
+            let fetched = site.fetch(self, index).await;
+            requested.lock().remove(&index);
+            if let Some(bytes) = fetched {
                 return Ok(bytes);
             }
         }
-        origin::fetch(self, index, turn).await
+        origin::fetch(self, index, permit).await
     }
 }
 
@@ -370,11 +348,9 @@ impl Source for ChunkFill {
     }
 
     async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
-        let turn = self.permit.lock().take();
-        let fetched = self
-            .reader
-            .fetch(self.index, turn, self.tries_peers.load(Ordering::Relaxed))
-            .await;
+        let permit = self.permit.lock().take();
+        let tries_peers = self.tries_peers.load(Ordering::Relaxed);
+        let fetched = self.reader.fetch(self.index, permit, tries_peers).await;
         fetched
             .map(|bytes| vec![bytes])
             .map_err(|failure| self.failure.lock().insert(failure).to_string())

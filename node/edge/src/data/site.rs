@@ -2,16 +2,20 @@
 //! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
 //! that needs it. `peer_service` describes the protocol.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use arc_swap::ArcSwap;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-
 use glimpse_protocol::rendezvous;
-use http::{HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
 use rustls::ClientConfig;
+use tokio::{net::lookup_host, time::timeout};
 
 use super::{DataPlane, FetchMethod, Image, Reader};
 use crate::{
@@ -38,9 +42,9 @@ pub(crate) struct Peer {
 }
 
 impl Site {
-    pub(crate) fn new(number: u64, tls: Arc<ClientConfig>) -> Self {
+    pub(crate) fn new(id: u64, tls: Arc<ClientConfig>) -> Self {
         Self {
-            id: number,
+            id,
             tls,
             peers: ArcSwap::default(),
         }
@@ -80,56 +84,46 @@ impl Site {
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
     pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
         let (peers, above) = self.rank_peers(&reader.image, index);
-        let (is_cut, mut came) = (reader.plane.upstream.is_offline(), None);
+        let (is_offline, mut fetched) = (reader.plane.upstream.is_offline(), None);
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
         for owner in peers[..above]
             .iter()
-            .filter(|_| !(reader.for_peer || is_cut))
+            .filter(|_| !(reader.for_peer || is_offline))
         {
-            came = get(&owner.endpoint, reader, index, false).await;
-            if came.is_some() {
+            fetched = get(&owner.endpoint, reader, index, false).await;
+            if fetched.is_some() {
                 break;
             }
         }
         // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
         // former owner.
-        if came.is_none()
+        if fetched.is_none()
             && let Some(holder) = find_holder(&peers, reader, index).await
         {
-            came = get(holder, reader, index, true).await;
+            fetched = get(holder, reader, index, true).await;
         }
-        came.inspect(|bytes| {
-            reader
-                .plane
-                .metrics
-                .edge_from_site
-                .inc_by(bytes.len() as u64);
-        })
+        let bytes = fetched?;
+        reader
+            .plane
+            .metrics
+            .edge_from_site
+            .inc_by(bytes.len() as u64);
+        Some(bytes)
     }
 }
 
-fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Request<Body> {
+fn request(method: Method, reader: &Reader, index: u32, only_cached: bool) -> Request<Body> {
     let image = &reader.image;
-    let name = image
-        .chunk_digest(index)
-        .map_or("-".to_owned(), |name| hex::encode(name.0));
-    let path = format!(
-        "/v1/chunks/{}/{}/{index}/{name}?{}",
-        image.id,
-        hex::encode(image.tag),
-        image.chunk_len(index)
-    );
-    let (mut request, field) = match only_held {
-        true => (
-            caller::anonymous(method, &path),
-            ("cache-control", HeaderValue::from_static(ONLY_IF_CACHED)),
-        ),
-        false => (
-            reader.caller.request(method, &path),
-            ("priority", reader.priority.header_value()),
-        ),
-    };
-    request.headers_mut().insert(field.0, field.1);
+    let (id, tag, len) = (image.id, hex::encode(image.tag), image.chunk_len(index));
+    let name = image.chunk_digest(index);
+    let name = name.map_or("-".to_owned(), |name| hex::encode(name.0));
+    let path = format!("/v1/chunks/{id}/{tag}/{index}/{name}?{len}");
+    if !only_cached {
+        return reader.request(&path);
+    }
+    let mut request = caller::anonymous(method, &path);
+    let directive = HeaderValue::from_static(ONLY_IF_CACHED);
+    request.headers_mut().insert(CACHE_CONTROL, directive);
     request
 }
 
@@ -139,39 +133,36 @@ async fn find_holder<'p>(
     reader: &Reader,
     index: u32,
 ) -> Option<&'p Arc<Endpoint>> {
-    let mut asked = FuturesUnordered::new();
+    let mut checks = FuturesUnordered::new();
     for Peer { endpoint, .. } in peers {
-        asked.push(async move {
-            let answer = endpoint
-                .send(request(Method::HEAD, reader, index, true), PoolKind::Own)
-                .await;
-            answer
-                .is_ok_and(|answer| answer.status() == StatusCode::OK)
-                .then_some(endpoint)
+        checks.push(async move {
+            let request = request(Method::HEAD, reader, index, true);
+            let response = endpoint.send(request, PoolKind::Own).await.ok()?;
+            (response.status() == StatusCode::OK).then_some(endpoint)
         });
     }
     let first = async {
         loop {
-            if let Some(holder) = asked.next().await? {
+            if let Some(holder) = checks.next().await? {
                 return Some(holder);
             }
         }
     };
-    tokio::time::timeout(reader.plane.config.cache.peer_timeout, first)
+    timeout(reader.plane.config.cache.peer_timeout, first)
         .await
         .ok()?
 }
 
-async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool) -> Option<Bytes> {
+async fn get(
+    peer: &Arc<Endpoint>,
+    reader: &Reader,
+    index: u32,
+    only_cached: bool,
+) -> Option<Bytes> {
     let len = reader.image.chunk_len(index) as usize;
-    let came = loop {
-        match peer
-            .send(
-                request(Method::GET, reader, index, only_held),
-                PoolKind::Own,
-            )
-            .await
-        {
+    let fetched = loop {
+        let request = request(Method::GET, reader, index, only_cached);
+        match peer.send(request, PoolKind::Own).await {
             Ok(response) if response.status() == StatusCode::OK => {
                 break response.into_body().read_all(len).await;
             }
@@ -184,10 +175,10 @@ async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool)
             Err(failed) => break Err(failed.cause),
         }
     };
-    if came.is_err() {
+    if fetched.is_err() {
         peer.check_health(None).await;
     }
-    came.ok().filter(|bytes| bytes.len() == len)
+    fetched.ok().filter(|bytes| bytes.len() == len)
 }
 
 /// Periodically resolves the site's addresses and checks the health of each peer, for as long as the edge runs.
@@ -199,39 +190,29 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
     loop {
         for name in &config.site.peers {
             // If a name cannot be resolved, as when the link is down, keep its last addresses.
-            let found =
-                tokio::time::timeout(config.health_timeout, tokio::net::lookup_host(name)).await;
-            if let Ok(Ok(found)) = found {
+            if let Ok(Ok(found)) = timeout(config.health_timeout, lookup_host(name)).await {
                 addresses.insert(name, found.collect());
             }
         }
-        let mut urls: Vec<_> = addresses
-            .values()
-            .flatten()
-            .map(|address| format!("https://{address}"))
-            .collect();
-        urls.sort();
-        urls.dedup();
+        let all = addresses.values().flatten();
+        let urls: BTreeSet<_> = all.map(|address| format!("https://{address}")).collect();
         let known = site.peers.load_full();
         let peers = urls.iter().filter_map(|url| {
-            match known.iter().find(|peer| peer.endpoint.url == *url) {
-                Some(peer) => Some(peer.clone()),
-                None => {
-                    let endpoint =
-                        Endpoint::peer(url, ClientConfig::clone(&site.tls), config).ok()?;
-                    Some(Peer { id: None, endpoint })
-                }
+            if let Some(peer) = known.iter().find(|peer| peer.endpoint.url == *url) {
+                return Some(peer.clone());
             }
+            let endpoint = Endpoint::peer(url, ClientConfig::clone(&site.tls), config).ok()?;
+            Some(Peer { id: None, endpoint })
         });
         site.peers.store(Arc::new(peers.collect()));
         let peers = site.peers.load_full();
         // Update each peer as soon as it responds, because a peer that is down takes a long time to fail.
         join_all(peers.iter().enumerate().map(|(at, peer)| async move {
-            let said = peer.endpoint.check_health(None).await;
-            let number = said.and_then(|said| std::str::from_utf8(said.body()).ok()?.parse().ok());
-            if number.is_some() && number != peer.id {
+            let probe = peer.endpoint.check_health(None).await;
+            let id = probe.and_then(|probe| str::from_utf8(probe.body()).ok()?.parse().ok());
+            if id.is_some() && id != peer.id {
                 let mut peers = Vec::clone(&site.peers.load());
-                peers[at].id = number;
+                peers[at].id = id;
                 site.peers.store(Arc::new(peers));
             }
         }))

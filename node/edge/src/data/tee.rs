@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, Keep, Manifest};
 use glimpse_protocol::hashes::{Algorithm, ImageHashers};
-
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -31,10 +30,10 @@ struct CapturedUpload {
 impl Tee {
     /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
     pub(crate) fn new(plane: &Arc<DataPlane>) -> Option<Self> {
-        let place = Arc::clone(&plane.images.tees).try_acquire_owned().ok()?;
+        let permit = Arc::clone(&plane.images.tees).try_acquire_owned().ok()?;
         let (plane, (input, pieces)) = (Arc::clone(plane), mpsc::channel(QUEUE_CAPACITY));
         let task = tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             capture_upload(&plane, pieces).await
         });
         Some(Self {
@@ -57,31 +56,29 @@ impl Tee {
         image: impl Future<Output = Option<Arc<Image>>>,
     ) {
         drop(self.input);
-        let taken = tokio::time::timeout(plane.config.edge.health_timeout, self.task);
-        let (Ok(Ok(Some(taken))), Some(image)) = tokio::join!(taken, image) else {
+        let upload = tokio::time::timeout(plane.config.edge.health_timeout, self.task);
+        let (Ok(Ok(Some(upload))), Some(image)) = tokio::join!(upload, image) else {
             return;
         };
-        let [md5, hash] = &taken.hashes;
-        let is_wanted = |(made, hash): &(Algorithm, Vec<u8>), wanted: Option<(Algorithm, &str)>| {
-            let is_so = |(algorithm, text)| {
-                algorithm == *made && hex::encode(hash).eq_ignore_ascii_case(text)
-            };
-            wanted.is_some_and(is_so) && taken.manifest.length() == image.size()
+        if upload.manifest.length() != image.size() {
+            return;
+        }
+        let matches = |algorithm: Algorithm, expected: &str| {
+            let mut hashes = upload.hashes.iter().filter(|(used, _)| *used == algorithm);
+            hashes.any(|(_, hash)| hex::encode(hash).eq_ignore_ascii_case(expected))
         };
-        if let Some((algorithm, _)) = [md5, hash]
-            .into_iter()
-            .find(|one| is_wanted(one, image.attributes.hash()))
+        if let Some((algorithm, expected)) = image.attributes.hash()
+            && matches(algorithm, expected)
         {
-            image.mark_verified(taken.manifest, VerifiedBy::from_algorithm(*algorithm));
-        } else if is_wanted(
-            md5,
-            Some(Algorithm::Md5).zip(image.attributes.checksum.as_deref()),
-        ) {
+            image.mark_verified(upload.manifest, VerifiedBy::from_algorithm(algorithm));
+        } else if let Some(checksum) = &image.attributes.checksum
+            && matches(Algorithm::Md5, checksum)
+        {
             // The upstream uses a different hash algorithm, so compute that hash from the cached chunks.
             for index in 0..image.chunk_count() {
-                image.record_chunk(index, taken.manifest.chunk(index));
+                image.record_chunk(index, upload.manifest.chunk(index));
             }
-            Reader::new(plane, caller, image, Priority::Bulk).verify_in_background();
+            Reader::new(plane, caller, Arc::clone(&image), Priority::Bulk).verify_in_background();
         }
     }
 }
@@ -93,8 +90,8 @@ async fn capture_upload(
     // Assume that the upstream uses this edge's algorithm. The actual one is known only after the upload.
     let algorithm = plane.config.api.hashing_algorithm;
     let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
-    let mut cutter = ChunkSplitter::new(pieces.map(Ok::<_, Infallible>));
-    let Ok(mut chunk) = cutter.next(CHUNK_SIZE).await;
+    let mut splitter = ChunkSplitter::new(pieces.map(Ok::<_, Infallible>));
+    let Ok(mut chunk) = splitter.next(CHUNK_SIZE).await;
     // Wait for the first chunk before starting the hashers, so that an upload rejected before its body starts no
     // threads.
     if chunk.is_empty() {
@@ -105,7 +102,7 @@ async fn capture_upload(
         let len = chunk.len() as u32;
         hashes.update(&chunk).await.ok()?;
         manifest.append(plane.cache.keep(vec![chunk], Keep::Both).await.ok()?, len)?;
-        Ok(chunk) = cutter.next(CHUNK_SIZE).await;
+        Ok(chunk) = splitter.next(CHUNK_SIZE).await;
     }
     let (md5, hash) = hashes.finish().await.ok()?;
     Some(CapturedUpload {

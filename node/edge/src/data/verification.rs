@@ -4,6 +4,8 @@
 //! Each image has at most one shared verification task, which is cancelled when no reader waits for it. Chunks that
 //! were fetched until then stay cached.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures_util::{
     FutureExt as _,
@@ -37,27 +39,21 @@ impl Reader {
     /// Starts verifying the image, or joins the verification in progress. The task runs while the returned future or a
     /// clone of it exists.
     pub(crate) fn verify(&self) -> Shared<VerificationFuture> {
-        let mut proving = self.image.verification.0.lock();
-        let running = proving.as_ref().filter(|(_, task)| !task.is_finished());
+        let mut current = self.image.verification.0.lock();
+        let running = current.as_ref().filter(|(_, task)| !task.is_finished());
         if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
             return running;
         }
-        let priority = if self.priority == Priority::Prefetch {
-            Priority::Prefetch
-        } else {
-            Priority::Bulk
-        };
-        let reader = Self {
-            for_peer: false,
-            ..self.with_priority(priority)
-        };
+        // Verification runs at bulk priority or lower.
+        let priority = self.priority.max(Priority::Bulk);
+        let reader = Self::new(&self.plane, &self.caller, Arc::clone(&self.image), priority);
         let task = AbortOnDropHandle::new(tokio::spawn(verify_image(reader)));
         let handle = task.abort_handle();
         let work = task
             .map(|ended| ended.unwrap_or(Err(EdgeError::Busy)))
             .boxed()
             .shared();
-        *proving = work.downgrade().zip(Some(handle));
+        *current = work.downgrade().zip(Some(handle));
         work
     }
 
@@ -74,12 +70,12 @@ async fn verify_image(reader: Reader) -> Result<(), EdgeError> {
     if reader.image.verified_by().is_some() {
         return Ok(());
     }
-    let hashing = ImageHasher::start(&reader)?;
+    let hasher = ImageHasher::start(&reader)?;
     let mut chunks = ChunkStream::new(reader.clone(), 0..reader.image.chunk_count());
     while let Some(chunk) = chunks.next().await? {
-        hashing.update(&chunk.bytes).await?;
+        hasher.update(&chunk.bytes).await?;
     }
-    hashing.finish(&reader).await
+    hasher.finish(&reader).await
 }
 
 /// Computes the hash of an image's chunks, together with a manifest of exactly the bytes that were hashed.
@@ -87,14 +83,10 @@ pub(crate) struct ImageHasher(Hashers);
 
 impl ImageHasher {
     fn start(reader: &Reader) -> Result<Self, EdgeError> {
-        let (algorithm, _) = reader
-            .image
-            .attributes
-            .hash()
-            .ok_or(EdgeError::Uncacheable("it has no hash"))?;
-        Hashers::start(None, Some(algorithm))
-            .map(Self)
-            .or(Err(EdgeError::Busy))
+        let hash = reader.image.attributes.hash();
+        let (algorithm, _) = hash.ok_or(EdgeError::Uncacheable("it has no hash"))?;
+        let hashers = Hashers::start(None, Some(algorithm));
+        hashers.map(Self).or(Err(EdgeError::Busy))
     }
 
     async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
@@ -102,24 +94,16 @@ impl ImageHasher {
     }
 
     async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
-        let (image, digests) = (
-            &reader.image,
-            self.0.finish().await.or(Err(EdgeError::Busy))?,
-        );
-        let made = hex::encode(digests.signed);
-        match image
-            .attributes
-            .hash()
-            .filter(|(_, wanted)| made.eq_ignore_ascii_case(wanted))
+        let image = &reader.image;
+        let digests = self.0.finish().await.or(Err(EdgeError::Busy))?;
+        if let Some((algorithm, expected)) = image.attributes.hash()
+            && hex::encode(digests.signed).eq_ignore_ascii_case(expected)
+            && image.mark_verified(digests.manifest, VerifiedBy::from_algorithm(algorithm))
         {
-            Some((algorithm, _))
-                if image.mark_verified(digests.manifest, VerifiedBy::from_algorithm(algorithm)) =>
-            {
-                tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "an image is verified");
-                Ok(())
-            }
-            Some(_) | None => Err(reader.plane.discard(image)),
+            tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "an image is verified");
+            return Ok(());
         }
+        Err(reader.plane.discard(image))
     }
 }
 
@@ -148,7 +132,7 @@ impl DownloadVerifier {
     pub(crate) async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
         match self {
             Self::Shared { .. } => Ok(()),
-            Self::Inline(hashing) => hashing.update(chunk).await,
+            Self::Inline(hasher) => hasher.update(chunk).await,
         }
     }
 
@@ -157,7 +141,7 @@ impl DownloadVerifier {
         match self {
             // This restarts the verification if the shared task failed because of another client's token.
             Self::Shared { _running } => reader.verify().await,
-            Self::Inline(hashing) => hashing.finish(reader).await,
+            Self::Inline(hasher) => hasher.finish(reader).await,
         }
     }
 }

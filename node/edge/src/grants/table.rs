@@ -1,6 +1,7 @@
 //! A size-limited table of the upstream's authorizations and denials, by image and client.
 
 use std::{
+    cmp::Reverse,
     collections::HashMap,
     hash::{BuildHasher as _, RandomState},
     sync::Arc,
@@ -42,6 +43,19 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
+    /// Creates an authorization as it is after a restart, without credentials or a fingerprint.
+    fn restored(requested_at: Instant, tag: [u8; 32], record: Bytes) -> Self {
+        Self {
+            requested_at,
+            tag,
+            fingerprint: [0; 32],
+            record,
+            caller: None,
+            invalidated: false,
+            renewing: false,
+        }
+    }
+
     pub(crate) fn is_valid(&self, within: Duration) -> bool {
         !self.invalidated && self.requested_at.elapsed() < within
     }
@@ -86,11 +100,11 @@ struct SavedGrant {
 }
 
 impl GrantTable {
-    pub(super) fn new(most: usize) -> Self {
+    pub(super) fn new(capacity: usize) -> Self {
         Self {
             images: HashMap::new(),
             count: 0,
-            capacity: most,
+            capacity,
             denials: HashMap::new(),
             changes: [0; CHANGE_COUNTERS],
             hasher: RandomState::new(),
@@ -119,11 +133,8 @@ impl GrantTable {
     }
 
     pub(super) fn latest(&self, id: ImageId) -> Option<&Grant> {
-        self.images
-            .get(&id)?
-            .grants
-            .values()
-            .max_by_key(|grant| grant.requested_at)
+        let grants = self.images.get(&id)?.grants.values();
+        grants.max_by_key(|grant| grant.requested_at)
     }
 
     pub(crate) fn denial(&self, id: ImageId, caller: &CallerKey) -> Option<(EdgeError, Instant)> {
@@ -134,17 +145,13 @@ impl GrantTable {
         self.images.get(&id)?.ticket.clone()
     }
 
-    /// Returns the invalidation tokens of up to `most` images, most recently authorized first.
-    pub(crate) fn tickets(&self, most: usize) -> Vec<(ImageId, Ticket)> {
-        let mut all: Vec<_> = self
-            .images
-            .iter()
-            .filter_map(|(id, of)| Some((*id, of.ticket.clone()?)))
-            .collect();
-        all.sort_by_cached_key(|(id, _)| {
-            std::cmp::Reverse(self.latest(*id).map(|grant| grant.requested_at))
-        });
-        all.truncate(most);
+    /// Returns the invalidation tokens of up to `limit` images, most recently authorized first.
+    pub(crate) fn tickets(&self, limit: usize) -> Vec<(ImageId, Ticket)> {
+        let images = self.images.iter();
+        let tickets = images.filter_map(|(id, entry)| Some((*id, entry.ticket.clone()?)));
+        let mut all: Vec<_> = tickets.collect();
+        all.sort_by_cached_key(|(id, _)| Reverse(self.latest(*id).map(|grant| grant.requested_at)));
+        all.truncate(limit);
         all
     }
 
@@ -160,31 +167,24 @@ impl GrantTable {
             self.drop_oldest();
         }
         self.clear_denial(id, &caller);
-        let of = self.images.entry(id).or_default();
-        let is_new = of.ticket != ticket;
-        for other in of
-            .grants
-            .values_mut()
-            .filter(|other| is_new || other.tag != grant.tag)
-        {
-            other.invalidated = true;
+        let entry = self.images.entry(id).or_default();
+        let is_new = entry.ticket != ticket;
+        for other in entry.grants.values_mut() {
+            other.invalidated |= is_new || other.tag != grant.tag;
+            // Share the buffer of an identical record.
+            if other.record == grant.record {
+                grant.record = other.record.clone();
+            }
         }
-        if let Some(same) = of
-            .grants
-            .values()
-            .find(|other| other.record == grant.record)
-        {
-            grant.record = same.record.clone();
-        }
-        of.ticket = ticket;
-        self.count += usize::from(of.grants.insert(caller, grant).is_none());
+        entry.ticket = ticket;
+        self.count += usize::from(entry.grants.insert(caller, grant).is_none());
         self.unsaved = true;
         is_new
     }
 
     /// Evicts the oldest eighth of the authorizations.
     fn drop_oldest(&mut self) {
-        let grants = self.images.values().flat_map(|of| of.grants.values());
+        let grants = self.images.values().flat_map(|entry| entry.grants.values());
         let mut times: Vec<_> = grants.map(|grant| grant.requested_at).collect();
         times.sort_unstable();
         let last = times.get(times.len() / 8).copied();
@@ -192,11 +192,11 @@ impl GrantTable {
     }
 
     fn retain(&mut self, keeps: impl Fn(&CallerKey, &Grant) -> bool) {
-        self.images.retain(|_, of| {
-            of.grants.retain(|caller, grant| keeps(caller, grant));
-            !of.grants.is_empty()
+        self.images.retain(|_, entry| {
+            entry.grants.retain(|caller, grant| keeps(caller, grant));
+            !entry.grants.is_empty()
         });
-        let left = self.images.values().map(|of| of.grants.len()).sum();
+        let left = self.images.values().map(|entry| entry.grants.len()).sum();
         self.unsaved |= std::mem::replace(&mut self.count, left) != left;
     }
 
@@ -209,23 +209,20 @@ impl GrantTable {
         caller: CallerKey,
         failure: EdgeError,
     ) -> bool {
-        let is_of_token = failure == EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED);
+        let is_token_invalid = failure == EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED);
         if self.denials.len() >= self.capacity {
             self.denials.retain(|_, _| rand::random());
         }
         self.denials.insert((id, caller), (failure, Instant::now()));
-        let Some(had) = self
-            .images
-            .get_mut(&id)
-            .and_then(|of| of.grants.remove(&caller))
-        else {
+        let entry = self.images.get_mut(&id);
+        let Some(revoked) = entry.and_then(|entry| entry.grants.remove(&caller)) else {
             return false;
         };
         self.count -= 1;
         self.unsaved = true;
-        if is_of_token {
+        if is_token_invalid {
             self.retain(|key, _| *key != caller);
-        } else if !had.invalidated {
+        } else if !revoked.invalidated {
             self.invalidate_image(id);
         }
         true
@@ -237,22 +234,21 @@ impl GrantTable {
 
     pub(super) fn invalidate_image(&mut self, id: ImageId) {
         self.changes[self.counter_index(id)] += 1;
-        if let Some(of) = self.images.get_mut(&id) {
-            of.ticket = None;
-            of.grants
-                .values_mut()
-                .for_each(|grant| grant.invalidated = true);
+        if let Some(entry) = self.images.get_mut(&id) {
+            entry.ticket = None;
+            for grant in entry.grants.values_mut() {
+                grant.invalidated = true;
+            }
             self.unsaved = true;
         }
     }
 
     pub(super) fn invalidate_record(&mut self, id: ImageId) {
-        let grants = self
-            .images
-            .get_mut(&id)
-            .into_iter()
-            .flat_map(|of| of.grants.values_mut());
-        grants.for_each(|grant| grant.fingerprint = [0; 32]);
+        if let Some(entry) = self.images.get_mut(&id) {
+            for grant in entry.grants.values_mut() {
+                grant.fingerprint = [0; 32];
+            }
+        }
     }
 
     pub(crate) fn invalidate_caller(&mut self, id: ImageId, caller: &CallerKey) {
@@ -265,24 +261,22 @@ impl GrantTable {
     /// Returns the images and clients whose authorizations need revalidation, most recent first.
     pub(crate) fn due_for_revalidation(
         &self,
-        returned: Option<Instant>,
+        recovered_at: Option<Instant>,
         grace: Duration,
     ) -> Vec<(ImageId, Arc<Caller>)> {
         let mut due = Vec::new();
-        for (id, of) in &self.images {
-            let grants = of
-                .grants
-                .values()
-                .filter(|grant| grant.invalidated || Some(grant.requested_at) < returned);
-            let grants = grants.filter(|grant| grant.requested_at.elapsed() < grace);
-            due.extend(
-                grants.filter_map(|grant| Some((grant.requested_at, *id, grant.caller.clone()?))),
-            );
+        for (id, entry) in &self.images {
+            for grant in entry.grants.values() {
+                if (grant.invalidated || Some(grant.requested_at) < recovered_at)
+                    && grant.requested_at.elapsed() < grace
+                    && let Some(caller) = &grant.caller
+                {
+                    due.push((grant.requested_at, (*id, Arc::clone(caller))));
+                }
+            }
         }
-        due.sort_by_key(|(asked, ..)| std::cmp::Reverse(*asked));
-        due.into_iter()
-            .map(|(_, id, caller)| (id, caller))
-            .collect()
+        due.sort_by_key(|(requested_at, _)| Reverse(*requested_at));
+        due.into_iter().map(|(_, entry)| entry).collect()
     }
 
     pub(super) fn save(&mut self, salt: [u8; 32], grace: Duration) -> Option<SavedGrants> {
@@ -290,10 +284,10 @@ impl GrantTable {
         if !std::mem::take(&mut self.unsaved) {
             return None;
         }
-        let (mut records, mut grants, mut places) = (Vec::new(), Vec::new(), HashMap::new());
-        for (image, of) in &self.images {
-            for (caller, grant) in of.grants.iter().filter(|(_, grant)| !grant.invalidated) {
-                let record = *places.entry(grant.record.as_ptr()).or_insert_with(|| {
+        let (mut records, mut grants, mut indexes) = (Vec::new(), Vec::new(), HashMap::new());
+        for (image, entry) in &self.images {
+            for (caller, grant) in entry.grants.iter().filter(|(_, grant)| !grant.invalidated) {
+                let record = *indexes.entry(grant.record.as_ptr()).or_insert_with(|| {
                     records.push(String::from_utf8_lossy(&grant.record).into_owned());
                     records.len() - 1
                 });
@@ -326,26 +320,14 @@ impl GrantTable {
         };
         let records: Vec<Bytes> = saved.records.into_iter().map(Bytes::from).collect();
         let tickets: HashMap<_, _> = saved.tickets.into_iter().collect();
-        for SavedGrant {
-            image,
-            caller,
-            age,
-            tag,
-            record,
-        } in saved.grants
-        {
-            let asked = Instant::now().checked_sub(age + Duration::from_micros(since));
-            if let (Some(asked), Some(record)) = (asked, records.get(record).cloned()) {
-                let grant = Grant {
-                    requested_at: asked,
-                    tag,
-                    fingerprint: [0; 32],
-                    record,
-                    caller: None,
-                    invalidated: false,
-                    renewing: false,
-                };
-                self.put(image, caller, grant, tickets.get(&image).cloned());
+        for stored in saved.grants {
+            let age = stored.age + Duration::from_micros(since);
+            if let Some(requested_at) = Instant::now().checked_sub(age)
+                && let Some(record) = records.get(stored.record)
+            {
+                let grant = Grant::restored(requested_at, stored.tag, record.clone());
+                let ticket = tickets.get(&stored.image).cloned();
+                self.put(stored.image, stored.caller, grant, ticket);
             }
         }
         saved.salt
@@ -360,16 +342,7 @@ mod tests {
     const IMAGE: ImageId = ImageId([1; 16]);
 
     fn grant() -> Grant {
-        let (asked, record) = (Instant::now(), Bytes::from_static(b"{}"));
-        Grant {
-            requested_at: asked,
-            tag: [0; 32],
-            fingerprint: [0; 32],
-            record,
-            caller: None,
-            invalidated: false,
-            renewing: false,
-        }
+        Grant::restored(Instant::now(), [0; 32], Bytes::from_static(b"{}"))
     }
 
     #[test]

@@ -56,9 +56,9 @@ const BLOCK_SIZES: [u32; 3] = [1, 4096, 4 << 20];
 
 const ALLOCATION: &[u8] = b"base:allocation";
 
-/// Maximum number of options per connection, and (below) the maximum size of one option. Both are several times what
-/// any client sends.
+/// Maximum number of options per connection. It is several times what any client sends.
 const MAX_OPTIONS: usize = 64;
+/// Maximum size of one option. It is several times what any client sends.
 const MAX_OPTION_BYTES: u32 = 16 << 10;
 
 /// The state of the option negotiation on one connection.
@@ -109,11 +109,11 @@ impl<'a, D: Disk> Handshake<'a, D> {
             if option == OPT_EXPORT_NAME {
                 // This option has no error reply, so a failure closes the connection.
                 let export = self.open(&data).await.map_err(io::Error::other)?;
-                let mut told = size_and_flags(&export);
+                let mut info = size_and_flags(&export);
                 if flags & u32::from(NO_ZEROES) == 0 {
-                    told.put_bytes(0, 124);
+                    info.put_bytes(0, 124);
                 }
-                stream.write_all(&told).await?;
+                stream.write_all(&info).await?;
                 return Ok(Some(export));
             }
             let chosen = self.handle_option(&data).await;
@@ -121,8 +121,8 @@ impl<'a, D: Disk> Handshake<'a, D> {
                 Ok(_) => self.reply(REP_ACK, &[]),
                 Err(OptionError::Unsupported) => self.reply(REP_ERR_UNSUP, &[]),
                 Err(OptionError::Invalid) => self.reply(REP_ERR_INVALID, &[]),
-                Err(OptionError::Export(why)) => {
-                    self.reply(REP_ERR_UNKNOWN, &[&protocol_string(&why.to_string())]);
+                Err(OptionError::Export(reason)) => {
+                    self.reply(REP_ERR_UNKNOWN, &[&protocol_string(&reason.to_string())]);
                 }
             }
             let written = stream.write_all(&std::mem::take(&mut self.replies)).await;
@@ -164,20 +164,15 @@ impl<'a, D: Disk> Handshake<'a, D> {
 
     async fn describe(&mut self, mut data: &[u8]) -> Result<Export<D>, OptionError> {
         let name = take_string(&mut data)?;
-        let asked = data.try_get_u16().map_err(|_| OptionError::Invalid)?;
-        if data.len() != usize::from(asked) * 2 {
+        let requests = data.try_get_u16().map_err(|_| OptionError::Invalid)?;
+        if data.len() != usize::from(requests) * 2 {
             return Err(OptionError::Invalid);
         }
         let export = self.open(name).await.map_err(OptionError::Export)?;
         let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
-        self.reply(
-            REP_INFO,
-            &[&INFO_EXPORT.to_be_bytes(), &size_and_flags(&export)],
-        );
-        self.reply(
-            REP_INFO,
-            &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes.as_flattened()],
-        );
+        let (info, sizes) = (size_and_flags(&export), sizes.as_flattened());
+        self.reply(REP_INFO, &[&INFO_EXPORT.to_be_bytes(), &info]);
+        self.reply(REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes]);
         Ok(export)
     }
 
@@ -188,16 +183,16 @@ impl<'a, D: Disk> Handshake<'a, D> {
         }
         let name = take_string(&mut data)?;
         let queries = data.try_get_u32().map_err(|_| OptionError::Invalid)?;
-        let mut meant = queries == 0 && !sets;
+        let mut is_selected = queries == 0 && !sets;
         for _ in 0..queries {
             let query = take_string(&mut data)?;
-            meant |= query == ALLOCATION || (query == b"base:" && !sets);
+            is_selected |= query == ALLOCATION || (query == b"base:" && !sets);
         }
         if !data.is_empty() || !self.structured {
             return Err(OptionError::Invalid);
         }
         let id = self.export_id(name).map_err(OptionError::Export)?;
-        if meant {
+        if is_selected {
             let number = if sets { ALLOCATION_ID } else { 0 };
             self.reply(REP_META_CONTEXT, &[&number.to_be_bytes(), ALLOCATION]);
             if sets {
@@ -209,13 +204,13 @@ impl<'a, D: Disk> Handshake<'a, D> {
 
     fn export_id(&self, name: &[u8]) -> Result<ImageId, DiskError> {
         let named = str::from_utf8(name).ok().and_then(|name| name.parse().ok());
-        let why = match (self.image, named) {
+        let reason = match (self.image, named) {
             (None, Some(id)) => return Ok(id),
             (Some(id), _) if name.is_empty() || named == Some(id) => return Ok(id),
             (None, None) => "the name of an export is the id of its image",
             (Some(_), _) => "another image is exported here",
         };
-        Err(DiskError::Denied(why.to_owned()))
+        Err(DiskError::Denied(reason.to_owned()))
     }
 
     async fn open(&self, name: &[u8]) -> Result<Export<D>, DiskError> {
@@ -259,9 +254,9 @@ fn take_string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], OptionError> {
 
 fn size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
     let unfragmented = if export.structured { SEND_DF } else { 0 };
-    let mut told = export.disk.size().to_be_bytes().to_vec();
-    told.put_u16(HAS_FLAGS | READ_ONLY | CAN_MULTI_CONN | SEND_CACHE | unfragmented);
-    told
+    let mut info = export.disk.size().to_be_bytes().to_vec();
+    info.put_u16(HAS_FLAGS | READ_ONLY | CAN_MULTI_CONN | SEND_CACHE | unfragmented);
+    info
 }
 
 /// Creates the error for a client that violates the protocol.

@@ -27,7 +27,7 @@ pub struct RemoteDisk {
 
 impl RemoteDisk {
     /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
-    pub async fn new(client: Client, id: ImageId, size: u64, patience: Duration) -> Self {
+    pub async fn new(client: Client, id: ImageId, size: u64, retry_timeout: Duration) -> Self {
         let endpoint = Endpoint(client);
         // Without a manifest, every chunk is reported as data.
         let manifest = endpoint.fetch_manifest(id).await.ok().flatten();
@@ -36,7 +36,7 @@ impl RemoteDisk {
             endpoint,
             path: format!("/v2/images/{id}/file"),
             size,
-            retry_timeout: patience,
+            retry_timeout,
         }
     }
 
@@ -55,24 +55,23 @@ impl RemoteDisk {
 
     async fn attempt(&self, range: &Range<u64>) -> Result<Bytes, DiskError> {
         let span = format!("{}-{}", range.start, range.end - 1);
-        let asked = self.endpoint.0.call(Method::GET, &self.path, |request| {
+        let call = self.endpoint.0.call(Method::GET, &self.path, |request| {
             request.header(header::RANGE, format!("bytes={span}"))
         });
-        let answer = asked.await.map_err(DiskError::Failed)?;
-        if !answer.status.is_success() {
-            return Err(
-                match TransferError::from_status(answer.status, &answer.body) {
-                    TransferError::Cut(cause) => DiskError::Failed(cause),
-                    TransferError::Refused(cause) => DiskError::Denied(cause),
-                },
-            );
+        let response = call.await.map_err(DiskError::Failed)?;
+        if !response.status.is_success() {
+            let error = TransferError::from_status(response.status, &response.body);
+            return Err(match error {
+                TransferError::Cut(cause) => DiskError::Failed(cause),
+                TransferError::Refused(cause) => DiskError::Denied(cause),
+            });
         }
-        let wanted = format!("bytes {span}/{}", self.size);
-        let is_it = answer.status == StatusCode::PARTIAL_CONTENT
-            && header_text(&answer.headers, "content-range") == Some(wanted.as_str())
-            && answer.body.len() as u64 == range.end - range.start;
-        match is_it {
-            true => Ok(answer.body.into()),
+        let expected = format!("bytes {span}/{}", self.size);
+        let is_expected = response.status == StatusCode::PARTIAL_CONTENT
+            && header_text(&response.headers, "content-range") == Some(expected.as_str())
+            && response.body.len() as u64 == range.end - range.start;
+        match is_expected {
+            true => Ok(response.body.into()),
             false => Err(DiskError::Denied(
                 "the server does not answer with the range that was asked for".to_owned(),
             )),

@@ -69,11 +69,8 @@ impl<D: Disk> Export<D> {
         match request.command {
             Command::Read => {
                 let flags = if self.structured { DONT_FRAGMENT } else { 0 };
-                let pieces = self
-                    .disk
-                    .read(self.range(request, flags, MAX_PAYLOAD)?)
-                    .await?;
-                Ok(self.data(request, pieces))
+                let range = self.range(request, flags, MAX_PAYLOAD)?;
+                Ok(self.data(request, self.disk.read(range).await?))
             }
             Command::Cache => {
                 self.disk.read(self.range(request, 0, MAX_PAYLOAD)?).await?;
@@ -110,12 +107,12 @@ impl<D: Disk> Export<D> {
     }
 
     /// Validates a request and returns its byte range. The request may use only the given `flags` and may be at most
-    /// `most` bytes long.
-    fn range(&self, request: Request, flags: u16, most: u32) -> Result<Range<u64>, NbdError> {
+    /// `max_len` bytes long.
+    fn range(&self, request: Request, flags: u16, max_len: u32) -> Result<Range<u64>, NbdError> {
         let end = request.offset.checked_add(request.length.into());
         match end.filter(|end| *end <= self.disk.size()) {
             _ if request.flags & !flags != 0 => Err(NbdError::Invalid("a flag was not agreed on")),
-            _ if request.length > most => Err(NbdError::Invalid("the request is too long")),
+            _ if request.length > max_len => Err(NbdError::Invalid("the request is too long")),
             _ if request.length == 0 => Err(NbdError::Invalid("the request is empty")),
             None => Err(NbdError::Invalid("the request goes past the end")),
             Some(end) => Ok(request.offset..end),

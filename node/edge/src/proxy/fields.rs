@@ -47,8 +47,12 @@ pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity
     });
 }
 
-fn remove(headers: &mut HeaderMap, goes: impl Fn(&HeaderName) -> bool) {
-    let names: Vec<_> = headers.keys().filter(|name| goes(name)).cloned().collect();
+fn remove(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
+    let names: Vec<_> = headers
+        .keys()
+        .filter(|name| matches(name))
+        .cloned()
+        .collect();
     for name in names {
         headers.remove(name);
     }
@@ -63,13 +67,13 @@ pub(super) fn for_upstream(
 ) -> HeaderMap {
     let mut headers = sent.clone();
     headers.remove(header::HOST);
-    let was_told = headers.remove(header::CONTENT_LENGTH).is_some();
+    let had_length = headers.remove(header::CONTENT_LENGTH).is_some();
     match length {
         None => headers.insert(
             header::TRANSFER_ENCODING,
             HeaderValue::from_static("chunked"),
         ),
-        Some(0) if !was_told => None,
+        Some(0) if !had_length => None,
         Some(length) => headers.insert(header::CONTENT_LENGTH, length.into()),
     };
     if let Some(address) = client.and_then(|client| HeaderValue::from_str(client.shown()).ok()) {
@@ -82,11 +86,10 @@ pub(super) fn for_upstream(
 pub(super) fn interim(status: StatusCode, headers: &HeaderMap) -> String {
     let reason = status.canonical_reason().unwrap_or("Interim");
     let mut head = format!("HTTP/1.1 {} {reason}\r\n", status.as_u16());
-    for (name, value) in headers
-        .iter()
-        .filter(|(name, _)| **name != header::CONTENT_LENGTH)
-    {
-        if let Ok(value) = value.to_str() {
+    for (name, value) in headers {
+        if *name != header::CONTENT_LENGTH
+            && let Ok(value) = value.to_str()
+        {
             let _ = write!(head, "{name}: {value}\r\n");
         }
     }

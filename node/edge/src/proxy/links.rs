@@ -2,6 +2,7 @@
 //! request, so that one client's `Host` header never appears in another client's links.
 
 use bytes::Bytes;
+use glimpse_client::header_text;
 use http::{HeaderMap, HeaderValue, header};
 use serde_json::Value;
 
@@ -24,16 +25,9 @@ impl<'a> Links<'a> {
         if !api.public_endpoint.is_empty() {
             return format!("{}{path}", api.public_endpoint.trim_end_matches('/'));
         }
-        let host = self
-            .request
-            .get(header::HOST)
-            .and_then(|host| host.to_str().ok());
+        let host = header_text(self.request, "host");
         let host = host.filter(|host| !host.is_empty()).unwrap_or(&api.listen);
-        let scheme = if api.tls.files().is_some() {
-            "https"
-        } else {
-            "http"
-        };
+        let scheme = api.tls.files().map_or("http", |_| "https");
         format!("{scheme}://{host}{path}")
     }
 
@@ -47,9 +41,8 @@ impl<'a> Links<'a> {
     /// Rewrites the `Location` and `Content-Location` headers so that they point at this edge.
     pub(super) fn rewrite_locations(&self, headers: &mut HeaderMap) {
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
-            let url = headers
-                .get(&name)
-                .and_then(|url| self.rewrite_api_link(url.to_str().ok()?));
+            let url =
+                header_text(headers, name.as_str()).and_then(|url| self.rewrite_api_link(url));
             if let Some(url) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
                 headers.insert(name, url);
             }
@@ -98,7 +91,7 @@ impl<'a> Links<'a> {
         };
         let links = versions
             .iter_mut()
-            .filter_map(|one| one.get_mut("links")?.as_array_mut());
+            .filter_map(|version| version.get_mut("links")?.as_array_mut());
         for href in links.flatten().filter_map(|link| link.get_mut("href")) {
             if let Some(url) = href.as_str().and_then(|url| self.rewrite_api_link(url)) {
                 *href = url.into();

@@ -8,12 +8,12 @@ use std::pin::pin;
 
 use axum::{body::Body, response::Response};
 use glimpse_http::serve::Client;
-use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http::{Method, Request, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use hyper::ext::on_informational;
 use tokio::sync::mpsc;
 
-use self::outgoing::OutgoingBody;
+use self::{links::Links, outgoing::OutgoingBody};
 use crate::{
     data::{DataPlane, Tee},
     documents::Documents,
@@ -38,13 +38,10 @@ pub(crate) async fn proxy_request(
     let outgoing = (!body.is_end_stream())
         .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &plane.config.limits));
     let is_document = head.method == Method::GET && Documents::is_cacheable(head.uri.path());
-    let (tell, mut interims) = mpsc::channel(MAX_QUEUED_INTERIMS);
+    let (sender, mut interims) = mpsc::channel(MAX_QUEUED_INTERIMS);
     let make = || {
-        let mut request = Request::new(
-            outgoing
-                .as_ref()
-                .map_or_else(Body::empty, OutgoingBody::body),
-        );
+        let body = outgoing.as_ref().map(OutgoingBody::body);
+        let mut request = Request::new(body.unwrap_or_default());
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
         *request.headers_mut() = fields::for_upstream(&head.headers, length, client);
@@ -52,9 +49,9 @@ pub(crate) async fn proxy_request(
             request.headers_mut().remove(header::ACCEPT_ENCODING);
         }
         if outgoing.is_some() {
-            let tell = tell.clone();
+            let sender = sender.clone();
             on_informational(&mut request, move |interim| {
-                drop(tell.try_send((interim.status(), interim.headers().clone())));
+                drop(sender.try_send((interim.status(), interim.headers().clone())));
             });
         }
         request
@@ -68,7 +65,7 @@ pub(crate) async fn proxy_request(
                     outgoing.iter().for_each(OutgoingBody::release);
                 } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
                     fields::remove_hop_by_hop(&mut headers);
-                    links::Links::new(plane, &head.headers).rewrite_locations(&mut headers);
+                    Links::new(plane, &head.headers).rewrite_locations(&mut headers);
                     client.interim(fields::interim(status, &headers)).await;
                 }
             }
@@ -76,7 +73,7 @@ pub(crate) async fn proxy_request(
         }
     };
     let unsent = outgoing.as_ref().and_then(OutgoingBody::on_final_response);
-    let response = response.map(|answer| answer.with_guard(unsent));
+    let response = response.map(|body| body.with_guard(unsent));
     relay(plane, head, response, is_document).await
 }
 
@@ -87,16 +84,16 @@ async fn relay(
     response: http::Response<UpstreamBody>,
     is_document: bool,
 ) -> Result<Response, EdgeError> {
-    let (mut head, answer) = response.into_parts();
+    let (mut head, body) = response.into_parts();
     if head.status.is_informational() {
         return Err(EdgeError::InvalidResponse("it switches protocols"));
     }
     head.version = http::Version::HTTP_11;
     fields::remove_hop_by_hop(&mut head.headers);
     head.headers.append(header::VIA, plane.upstream.via());
-    let links = links::Links::new(plane, &request.headers);
+    let links = Links::new(plane, &request.headers);
     if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
-        links.rewrite_redirect(&mut head.headers, answer.endpoint())?;
+        links.rewrite_redirect(&mut head.headers, body.endpoint())?;
     } else {
         links.rewrite_locations(&mut head.headers);
     }
@@ -104,14 +101,14 @@ async fn relay(
     let lists_versions =
         head.status == StatusCode::MULTIPLE_CHOICES && request.method != Method::HEAD;
     if !(lists_versions || (is_document && head.status == StatusCode::OK)) {
-        return Ok(Response::from_parts(head, Body::new(answer)));
+        return Ok(Response::from_parts(head, Body::new(body)));
     }
-    let document = answer.read_all(plane.config.limits.json_body_bytes).await?;
+    let document = body.read_all(plane.config.limits.json_body_bytes).await?;
     if is_document && head.status == StatusCode::OK {
         plane.documents.insert(request.uri.path(), &document);
     }
     let document = links.rewrite_versions(document);
     head.headers
-        .insert(header::CONTENT_LENGTH, HeaderValue::from(document.len()));
+        .insert(header::CONTENT_LENGTH, document.len().into());
     Ok(Response::from_parts(head, document.into()))
 }

@@ -57,11 +57,8 @@ impl OutgoingBody {
         progress: UploadProgress,
         limits: &Limits,
     ) -> Self {
-        let gate = Arc::new(watch::Sender::new(if expects {
-            Gate::Closed
-        } else {
-            Gate::Open
-        }));
+        let initial = if expects { Gate::Closed } else { Gate::Open };
+        let gate = Arc::new(watch::Sender::new(initial));
         let flow = GatedBody {
             body,
             gate: gate.subscribe(),

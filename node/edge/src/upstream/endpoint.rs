@@ -30,7 +30,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Link, UpstreamBody};
+use super::{Link, UpstreamBody, response_body::aborted_error};
 use crate::{caller, error::EdgeError};
 
 /// Maximum size in bytes of the response to `GET /` that is kept.
@@ -116,10 +116,9 @@ impl Connections {
                 .http2_initial_connection_window_size(u32::MAX >> 1)
                 .build(connector.clone())
         };
-        let given_up = CancellationToken::new();
         Arc::new(Self {
             clients: [client(), client(), client()],
-            aborted: given_up,
+            aborted: CancellationToken::new(),
         })
     }
 }
@@ -205,7 +204,7 @@ impl Endpoint {
     pub(crate) async fn send(
         self: &Arc<Self>,
         mut request: Request<Body>,
-        lane: PoolKind<'_>,
+        pool: PoolKind<'_>,
     ) -> Result<Response<UpstreamBody>, SendError> {
         let sent = |cause| SendError {
             cause,
@@ -216,18 +215,18 @@ impl Endpoint {
             .map_err(|error| sent(EdgeError::unreachable(&error)))?;
         let connections = self.connections.load_full();
         let [health, own, proxied] = &connections.clients;
-        let (client, progress) = match lane {
+        let (client, progress) = match pool {
             PoolKind::Health => (health, None),
             PoolKind::Own => (own, None),
             PoolKind::Proxied(progress) => (proxied, Some(progress)),
         };
         let silence = async {
-            let mut moved = Instant::now();
-            while moved.elapsed() < self.response_timeout {
+            let mut last_progress = Instant::now();
+            while last_progress.elapsed() < self.response_timeout {
                 sleep(self.response_timeout.min(self.health_timeout) / 4).await;
                 let bytes = progress.map_or(0, |progress| progress.0.swap(0, Ordering::Relaxed));
                 if bytes > 0 {
-                    moved = Instant::now();
+                    last_progress = Instant::now();
                 }
                 // Upload progress counts as a sign of life, because a server that is receiving an upload may have no
                 // time for anything else.
@@ -238,29 +237,27 @@ impl Endpoint {
         };
         let response = tokio::select! {
             biased;
-            answered = client.request(request) => answered.map_err(|error| SendError {
+            result = client.request(request) => result.map_err(|error| SendError {
                 cause: EdgeError::unreachable(&error),
                 unsent: error.is_connect(),
             })?,
-            () = connections.aborted.cancelled() => return Err(sent(super::response_body::aborted_error())),
+            () = connections.aborted.cancelled() => return Err(sent(aborted_error())),
             () = silence => return Err(sent(EdgeError::Timeout)),
         };
-        let (endpoint, given_up) = (Arc::clone(self), connections.aborted.clone());
-        let link = self
-            .link
-            .clone()
-            .filter(|_| !matches!(lane, PoolKind::Health));
-        Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, given_up)))
+        let (endpoint, aborted) = (Arc::clone(self), connections.aborted.clone());
+        let is_probe = matches!(pool, PoolKind::Health);
+        let link = self.link.clone().filter(|_| !is_probe);
+        Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, aborted)))
     }
 
     fn absolute_uri(&self, uri: &Uri) -> Result<Uri, http::Error> {
-        let there = Uri::builder()
+        let base = Uri::builder()
             .scheme(self.scheme.clone())
             .authority(self.authority.clone());
         match uri.path_and_query() {
-            Some(path) if self.prefix.is_empty() => there.path_and_query(path.clone()),
-            Some(path) => there.path_and_query(format!("{}{path}", self.prefix)),
-            None => there.path_and_query("/"),
+            Some(path) if self.prefix.is_empty() => base.path_and_query(path.clone()),
+            Some(path) => base.path_and_query(format!("{}{path}", self.prefix)),
+            None => base.path_and_query("/"),
         }
         .build()
     }
@@ -271,32 +268,29 @@ impl Endpoint {
         self: &Arc<Self>,
         via: Option<HeaderValue>,
     ) -> Option<Response<Bytes>> {
-        let wanted = Instant::now();
-        let mut looked = self.last_check.lock().await;
-        if looked.is_some_and(|ended| ended > wanted) {
+        let requested_at = Instant::now();
+        let mut last_check = self.last_check.lock().await;
+        if last_check.is_some_and(|ended| ended > requested_at) {
             return None;
         }
-        let greet = async {
+        let probe = async {
             // Retry once, because a pooled connection may just have been closed.
             match self.probe(via.clone()).await {
                 Err(EdgeError::Unreachable(_)) => self.probe(via).await,
-                said => said,
+                result => result,
             }
         };
-        let quiet = self
-            .last_response
-            .lock()
-            .elapsed()
-            .min(self.health_timeout / 2);
-        let said = timeout(self.health_timeout - quiet, greet)
+        let silence = self.last_response.lock().elapsed();
+        let time_left = self.health_timeout - silence.min(self.health_timeout / 2);
+        let result = timeout(time_left, probe)
             .await
             .unwrap_or(Err(EdgeError::Timeout));
-        *looked = Some(Instant::now());
-        if said.is_ok() {
+        *last_check = Some(Instant::now());
+        if result.is_ok() {
             self.record_response();
         }
         let is_silent = self.last_response.lock().elapsed() >= self.health_timeout;
-        match &said {
+        match &result {
             Ok(_) => self.set_down_reason(None),
             // The probe timed out, but other responses are arriving, so the link is only saturated.
             Err(EdgeError::Timeout) if !is_silent => {}
@@ -310,7 +304,7 @@ impl Endpoint {
             let new = Connections::new(&self.connector, self.http2_only);
             self.connections.swap(new).aborted.cancel();
         }
-        said.ok()
+        result.ok()
     }
 
     async fn probe(
@@ -326,11 +320,8 @@ impl Endpoint {
         if is_down_status(head.status) {
             return Err(EdgeError::UpstreamStatus(head.status));
         }
-        let body = body
-            .read_all(MAX_PROBE_RESPONSE_BYTES)
-            .await
-            .unwrap_or_default();
-        Ok(Response::from_parts(head, body))
+        let body = body.read_all(MAX_PROBE_RESPONSE_BYTES).await;
+        Ok(Response::from_parts(head, body.unwrap_or_default()))
     }
 
     fn set_down_reason(&self, cause: Option<String>) {

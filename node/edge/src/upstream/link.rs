@@ -231,7 +231,6 @@ mod tests {
     #[test]
     fn a_long_link_is_filled_and_a_queue_in_it_is_not() {
         let link = link();
-
         let after = |millis, chunks| {
             let (took, target_delay) = (Duration::from_millis(millis), link.config.target_delay);
             for _ in 0..chunks {

@@ -16,10 +16,9 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::error::EdgeError;
 
-pub(crate) use self::link::Priority;
 pub(crate) use self::{
     endpoint::{Endpoint, PoolKind, UploadProgress},
-    link::{Link, LinkPermit},
+    link::{Link, LinkPermit, Priority},
     response_body::UpstreamBody,
 };
 
@@ -76,12 +75,8 @@ impl Upstream {
 
     /// Waits until at least one upstream address is reachable.
     pub(crate) async fn wait_until_online(&self) {
-        drop(
-            self.reachability
-                .subscribe()
-                .wait_for(|now| now.offline_since.is_none())
-                .await,
-        );
+        let mut changes = self.reachability.subscribe();
+        drop(changes.wait_for(|now| now.offline_since.is_none()).await);
     }
 
     /// Sends a request that the edge makes itself, as opposed to a proxied one.
@@ -92,7 +87,7 @@ impl Upstream {
         let response = self.send(make, PoolKind::Own).await?;
         // The response may come from a load balancer whose backends are all down.
         if endpoint::is_down_status(response.status()) {
-            for endpoint in self.endpoints.iter().filter(|one| one.is_up()) {
+            for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.is_up()) {
                 self.check_health(endpoint).await;
             }
             if self.is_offline() {
@@ -102,18 +97,26 @@ impl Upstream {
         Ok(response)
     }
 
-    /// Sends a request and returns the body of a 200 response, which may be at most `most` bytes long. Any other status
-    /// is an error.
+    /// Sends a request of the edge's own, and fails unless the status is 200.
+    pub(crate) async fn request_ok(
+        &self,
+        make: impl Fn() -> Request<Body>,
+    ) -> Result<Response<UpstreamBody>, EdgeError> {
+        let response = self.request(make).await?;
+        match response.status() {
+            StatusCode::OK => Ok(response),
+            other => Err(EdgeError::UpstreamStatus(other)),
+        }
+    }
+
+    /// Sends a request and returns the body of a 200 response, which may be at most `max_bytes` long.
     pub(crate) async fn get(
         &self,
         make: impl Fn() -> Request<Body>,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<Bytes, EdgeError> {
-        let response = self.request(make).await?;
-        match response.status() {
-            StatusCode::OK => response.into_body().read_all(most).await,
-            other => Err(EdgeError::UpstreamStatus(other)),
-        }
+        let body = self.request_ok(make).await?.into_body();
+        body.read_all(max_bytes).await
     }
 
     /// Sends a request to the first reachable address. Retries, possibly at the next address, only if that cannot
@@ -121,7 +124,7 @@ impl Upstream {
     pub(crate) async fn send(
         &self,
         make: impl Fn() -> Request<Body>,
-        lane: PoolKind<'_>,
+        pool: PoolKind<'_>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
         let mut tries = 0..self.endpoints.len();
         loop {
@@ -134,16 +137,13 @@ impl Upstream {
             request.headers_mut().append(header::VIA, self.via());
             let is_harmless =
                 request.method().is_safe() && http_body::Body::is_end_stream(request.body());
-            let failed = match endpoint.send(request, lane).await {
+            let failed = match endpoint.send(request, pool).await {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
             self.check_health(endpoint).await;
             let may_repeat = failed.unsent || (is_harmless && failed.cause != EdgeError::Timeout);
-            if !may_repeat {
-                return Err(failed.cause);
-            }
-            if tries.next().is_none() && !self.is_offline() {
+            if !may_repeat || (tries.next().is_none() && !self.is_offline()) {
                 return Err(failed.cause);
             }
         }
@@ -152,15 +152,15 @@ impl Upstream {
     /// Checks the health of one address and updates the edge's offline state. Returns the probe's response if this call
     /// sent a probe and it succeeded.
     pub(crate) async fn check_health(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
-        let said = endpoint.check_health(Some(self.via())).await;
+        let response = endpoint.check_health(Some(self.via())).await;
         self.update_reachability();
-        said
+        response
     }
 
     fn update_reachability(&self) {
         self.reachability.send_if_modified(|reach| {
-            let is_cut = !self.endpoints.iter().any(|endpoint| endpoint.is_up());
-            match (reach.offline_since, is_cut) {
+            let is_offline = !self.endpoints.iter().any(|endpoint| endpoint.is_up());
+            match (reach.offline_since, is_offline) {
                 (None, true) => {
                     tracing::warn!("cut off from the upstream: only what is held is served");
                     reach.offline_since = Some(Instant::now());

@@ -24,7 +24,7 @@ pub(super) fn aborted_error() -> EdgeError {
 
 /// A response body from the upstream or from another edge. Trailers are dropped.
 pub(crate) struct UpstreamBody {
-    pub body: Incoming,
+    body: Incoming,
     endpoint: Arc<Endpoint>,
     /// The link whose byte counter and rate limit apply to this body.
     link: Option<Arc<Link>>,
@@ -41,13 +41,13 @@ impl UpstreamBody {
         body: Incoming,
         endpoint: Arc<Endpoint>,
         link: Option<Arc<Link>>,
-        given_up: CancellationToken,
+        aborted: CancellationToken,
     ) -> Self {
         Self {
             link,
             body,
             endpoint,
-            aborted: given_up,
+            aborted,
             throttle: None,
             timeout: None,
             _guard: None,
@@ -60,8 +60,8 @@ impl UpstreamBody {
     }
 
     /// Attaches a value that stays alive for as long as this body does.
-    pub(crate) fn with_guard(mut self, kept: impl Send + 'static) -> Self {
-        self._guard = Some(Box::new(kept));
+    pub(crate) fn with_guard(mut self, guard: impl Send + 'static) -> Self {
+        self._guard = Some(Box::new(guard));
         self
     }
 
@@ -74,19 +74,20 @@ impl UpstreamBody {
         Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
-    /// Reads the whole body. Fails if it is longer than `most` bytes or arrives too slowly.
-    pub(crate) async fn read_all(mut self, most: usize) -> Result<Bytes, EdgeError> {
-        let told = usize::try_from(self.size_hint().lower()).unwrap_or(most);
-        let mut all = BytesMut::with_capacity(told.min(most));
-        let patience = self.endpoint.response_timeout;
-        let mut pace = glimpse_host::min_rate::MinRateMeter::default();
+    /// Reads the whole body. Fails if it is longer than `max_bytes` or arrives too slowly.
+    pub(crate) async fn read_all(mut self, max_bytes: usize) -> Result<Bytes, EdgeError> {
+        let declared = usize::try_from(self.size_hint().lower()).unwrap_or(max_bytes);
+        let mut all = BytesMut::with_capacity(declared.min(max_bytes));
+        let grace = self.endpoint.response_timeout;
+        let mut meter = glimpse_host::min_rate::MinRateMeter::default();
         let mut last = Instant::now();
         while let Some(piece) = self.next_piece().await? {
-            if all.len() + piece.len() > most {
+            if all.len() + piece.len() > max_bytes {
                 return Err(EdgeError::InvalidResponse("it is too long"));
             }
             let waited = std::mem::replace(&mut last, Instant::now()).elapsed();
-            pace.add(waited, piece.len(), patience, MIN_RATE)
+            meter
+                .add(waited, piece.len(), grace, MIN_RATE)
                 .or(Err(EdgeError::Timeout))?;
             all.extend_from_slice(&piece);
         }
@@ -106,8 +107,8 @@ impl Body for UpstreamBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, EdgeError>>> {
         let this = self.get_mut();
-        if let Some(rest) = &mut this.throttle {
-            ready!(rest.poll_unpin(context));
+        if let Some(delay) = &mut this.throttle {
+            ready!(delay.poll_unpin(context));
             this.throttle = None;
         }
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context) else {
@@ -129,11 +130,9 @@ impl Body for UpstreamBody {
             return Poll::Ready(None);
         };
         this.endpoint.record_response();
-        let free = this
-            .link
-            .as_ref()
-            .and_then(|link| link.throttle(piece.len()));
-        this.throttle = free.map(|free| Box::pin(sleep_until(free)));
+        let link = this.link.as_ref();
+        let until = link.and_then(|link| link.throttle(piece.len()));
+        this.throttle = until.map(|until| Box::pin(sleep_until(until)));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
