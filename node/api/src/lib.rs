@@ -32,11 +32,6 @@ pub use service::Api as ImageApi;
 /// The result of a handler or of one of its steps.
 type ApiResult<T = axum::response::Response> = Result<T, glimpse_http::error::ApiError>;
 
-/// The former path of `responses`, which `transfer/chunks/batch.rs` still imports.
-mod common {
-    pub(crate) use crate::responses;
-}
-
 #[cfg(test)]
 mod operations;
 #[cfg(test)]

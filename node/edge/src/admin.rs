@@ -13,7 +13,10 @@ use http::{StatusCode, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Edge, boots};
+use crate::{
+    Edge,
+    data::{DataPlane, boots},
+};
 
 struct Admin {
     edge: Arc<Edge>,
@@ -40,12 +43,12 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     blocking(move || {
-        let Edge {
+        let DataPlane {
             metrics,
             config,
             upstream,
             ..
-        } = &*admin.edge;
+        } = &*admin.edge.plane;
         metrics.observe_cache(&admin.edge.cache);
         metrics.observe_process(&admin.edge.overload);
         metrics
@@ -76,7 +79,7 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
-    let learned = boots::learn(&admin.edge, true).await;
+    let learned = boots::learn(&admin.edge.plane, true).await;
     blocking_json_response(admin, move |_| json!({ "learned": learned })).await
 }
 
@@ -103,9 +106,9 @@ impl Admin {
     }
 
     fn status(&self) -> Value {
-        let Edge {
+        let DataPlane {
             metrics, upstream, ..
-        } = &*self.edge;
+        } = &*self.edge.plane;
         let addresses = upstream
             .endpoints
             .iter()

@@ -27,14 +27,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Edge, admin,
-    authorization::{self, AuthorizationCache, OfflineAuthorizer},
-    boots, clock,
-    data::ImageTable,
+    authorization::{self, Authorizer, OfflineAuthorizer},
+    clock,
+    data::{
+        DataPlane, ImageTable, boots,
+        site::{self, Site},
+    },
     documents::Documents,
-    nbd_exports,
+    grants::AuthorizationCache,
+    headers, nbd_exports,
+    peer_service::PeerService,
     persistence::{self, StateSaver},
     service::Api,
-    site::{self, PeerService, Site},
+    state_file,
     upstream::{self, Endpoint, Upstream},
 };
 
@@ -116,11 +121,11 @@ impl RunningEdge {
         for endpoint in &edge.upstream.endpoints {
             tasks.spawn(watch(Arc::clone(&edge), Arc::clone(endpoint)));
         }
-        tasks.spawn(site::watch(Arc::clone(&edge)));
-        tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge)));
-        tasks.spawn(authorization::listen(Arc::clone(&edge)));
-        tasks.spawn(boots::watch(Arc::clone(&edge)));
-        tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge)));
+        tasks.spawn(site::watch(Arc::clone(&edge.plane)));
+        tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)));
+        tasks.spawn(authorization::listen(Arc::clone(&edge.plane)));
+        tasks.spawn(boots::watch(Arc::clone(&edge.plane)));
+        tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
         tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
         tracing::info!(
             api = %api.address(),
@@ -185,34 +190,37 @@ fn build(
     site: Option<Site>,
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
-    let pseudonym = crate::proxy::fields::pseudonym();
+    let pseudonym = headers::pseudonym();
     let folder = persistence::open(data_dir.root(), &config.edge.upstream);
-    let doorman = match config.auth.mode {
+    let offline = match config.auth.mode {
         AuthMode::Keystone => Some(OfflineAuthorizer {
             auth: Auth::new(&config.auth, &metrics)?,
             policy: Policy::from_config(&config.auth, &metrics)?,
         }),
         AuthMode::None | AuthMode::TrustedHeaders => None,
     };
-    let edge = Edge {
+    let plane = Arc::new(DataPlane {
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
             .map_err(StartError::Settings)?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
         authorizations: AuthorizationCache::new(
             &config,
-            persistence::read(&folder, persistence::AUTHORIZATIONS_FILE),
+            state_file::read(&folder, persistence::AUTHORIZATIONS_FILE),
         ),
         images: ImageTable::open(&config, folder.join(persistence::IMAGES)),
-        documents: Documents::new(persistence::read(&folder, persistence::DOCUMENTS)),
+        documents: Documents::new(state_file::read(&folder, persistence::DOCUMENTS)),
         boots: boots::BootRecorder::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),
-        overload: OverloadDetector::default(),
-        pseudonym,
         site,
-        offline_authorizer: doorman,
         metrics,
         config,
+    });
+    let edge = Edge {
+        authorizer: Authorizer::new(Arc::clone(&plane), offline),
+        plane,
+        pseudonym,
+        overload: OverloadDetector::default(),
     };
     Ok((Arc::new(edge), StateSaver::new(folder)))
 }

@@ -200,7 +200,7 @@ impl ImportJob {
         };
         match failure {
             JobFailure::Failed(message) | JobFailure::Rejected(message) => {
-                tracing::info!(task.id = %self.id, image.id = %self.image, message, "a task failed");
+                tracing::info!(task.id = %self.id, image.id = %self.image, cause = message, "a task failed");
                 if let Some(job) = self.services.data.jobs.running.lock().get_mut(&self.id) {
                     job.is_rolling_back = true;
                 }

@@ -23,7 +23,7 @@ use http::{HeaderValue, header, request::Parts};
 use http_body_util::BodyExt as _;
 
 use super::{edges::EdgeApiState, find_downloadable};
-use crate::{common::responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
