@@ -30,6 +30,9 @@ pub struct Cloud {
     settings: BTreeMap<String, String>,
     /// The name that the user selected the cloud by, if any.
     pub name: Option<String>,
+    /// Whether any server certificate is accepted. It is derived from `insecure`, `verify` and `cacert` when the cloud
+    /// is loaded; setting those afterwards does not change it.
+    pub skips_verification: bool,
     /// Warnings about ignored settings, to be shown to the user.
     pub warnings: Vec<String>,
 }
@@ -64,8 +67,12 @@ fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
     value.filter(|value| !value.is_empty())
 }
 
-/// Loads the cloud `name` from the file at `path`, ignoring other files and the environment.
-pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
+/// Loads the cloud `name` from the file at `path`, ignoring other files and the environment. Without a file, the cloud
+/// has no settings.
+pub(crate) fn in_file(path: Option<&Path>, name: &str) -> Result<Cloud, String> {
+    let Some(path) = path else {
+        return Ok(Cloud::default());
+    };
     let file = files::read(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
     let none = || format!("{} has no cloud {name}", path.display());
     let entry = file["clouds"].get(name).ok_or_else(none)?;
@@ -226,10 +233,7 @@ fn read_clouds(
             warnings.push(format!("{path} is ignored: `clouds` is not a mapping"));
         }
         paths.push(path);
-        Ok(clouds
-            .as_object()
-            .cloned()
-            .map_or(Value::Null, Value::Object))
+        Ok(clouds.as_object().cloned().into())
     };
     let listed = read("clouds", "OS_CLIENT_CONFIG_FILE")?;
     let mut merged = listed.clone();
@@ -516,6 +520,7 @@ clouds:
         for (verify, is_off) in [("false", true), ("no", true), ("0", false), ("'no'", false)] {
             let cloud = find_entry(&format!("{{verify: {verify}, cacert: /ca.pem}}"), &[]).unwrap();
             assert_eq!(cloud.has_bool("verify", false), is_off, "{verify}");
+            assert_eq!(cloud.skips_verification, is_off, "{verify}");
         }
     }
 

@@ -10,7 +10,7 @@ use glimpse_host::values::Secret;
 use glimpse_sql::{Cipher, Dialect, Progress, Target};
 use parking_lot::Mutex;
 
-use crate::{Config, Problem, RegistryConfig};
+use crate::{Config, Problem, Problems, RegistryConfig};
 
 /// The maximum of `registry.page`. Each ID in a page takes one statement parameter, or up to three in SQLite.
 const MAX_PAGE_RECORDS: usize = 10_000;
@@ -97,18 +97,19 @@ impl RegistryConfig {
 }
 
 /// Wraps a progress callback so that it is called at most once every few seconds.
-pub fn throttled_progress(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
+pub fn throttled_progress(report: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
     let last = Mutex::new(Instant::now());
     Arc::new(move |what, count| {
         let mut last = last.lock();
         if last.elapsed() >= PROGRESS_INTERVAL {
             *last = Instant::now();
-            tell(what, count);
+            report(what, count);
         }
     })
 }
 
-fn read_secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
+/// Reads a secret from `file`, which the configuration key or flag `key` names, and strips trailing line ends.
+pub(crate) fn read_secret(key: &str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
     let read = |path: &PathBuf| match glimpse_text::read(path) {
         Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
         Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
@@ -122,34 +123,26 @@ impl Config {
         self.cluster.listen.is_empty() && !self.registry.is_database()
     }
 
-    pub(crate) fn check_database(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_database(&self, found: &mut Problems) {
         let registry = &self.registry;
-        found.extend(registry.database().err());
-        let (is_database, own_url) = (registry.is_database(), &registry.worker_self_reference_url);
-        let checks = [
-            (
-                !(1..=MAX_PAGE_RECORDS).contains(&registry.page),
-                "registry.page",
-                "must be from 1 to 10000",
-            ),
-            (
-                !own_url.is_empty() && !crate::validate::is_url(own_url),
-                "registry.worker_self_reference_url",
-                "must be a URL such as \"http://10.0.0.1:9292\", or empty",
-            ),
-            (registry.history == 0, "registry.history", "must not be 0"),
-            (
-                registry.poll_interval.is_zero(),
-                "registry.poll_interval",
-                "must not be 0",
-            ),
-            (
-                is_database && !self.cluster.bootstrap.is_empty(),
-                "cluster.bootstrap",
-                "must be empty: nodes on one database find each other there",
-            ),
-        ];
-        let failed = checks.into_iter().filter(|(is_wrong, ..)| *is_wrong);
-        found.extend(failed.map(|(_, key, message)| Problem::new(key, message)));
+        found.0.extend(registry.database().err());
+        if !(1..=MAX_PAGE_RECORDS).contains(&registry.page) {
+            found.add("registry.page", "must be from 1 to 10000");
+        }
+        found.require_url_or_empty(
+            "registry.worker_self_reference_url",
+            &registry.worker_self_reference_url,
+            "http://10.0.0.1:9292",
+        );
+        if registry.history == 0 {
+            found.add("registry.history", "must not be 0");
+        }
+        if registry.poll_interval.is_zero() {
+            found.add("registry.poll_interval", "must not be 0");
+        }
+        if registry.is_database() && !self.cluster.bootstrap.is_empty() {
+            let message = "must be empty: nodes on one database find each other there";
+            found.add("cluster.bootstrap", message);
+        }
     }
 }

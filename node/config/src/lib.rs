@@ -13,6 +13,7 @@ mod environment;
 mod live;
 pub(crate) mod network;
 pub mod peer_tls;
+mod problems;
 mod schedule;
 mod schema;
 pub mod sections;
@@ -30,34 +31,43 @@ use glimpse_host::telemetry::config::LogConfig;
 use glimpse_protocol::{image_format::ImageFormatConfig, properties::Properties};
 use serde::{Deserialize, Serialize};
 
+use self::problems::Problems;
 pub use self::{
+    environment::Override,
+    live::{LiveConfig, is_live},
     network::Network,
+    schedule::{Schedule, Window},
+    schema::{changed_keys, nearest_name},
     sections::{
-        api::apply_name_match, auth::RuleFormat, cache::cache_config, edge::upstream_tls_config,
-        limits::DEFAULT_UPLOAD_WINDOW, sites::load_site_cloud,
+        api::{ApiConfig, EventsConfig, NameMatch, apply_name_match},
+        auth::{AuthConfig, AuthMode, RuleFormat},
+        cache::{CacheConfig, cache_config},
+        cluster::{ClusterConfig, ClusterTls},
+        edge::{
+            BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified, upstream_tls_config,
+        },
+        import::{ConversionConfig, ImportConfig},
+        key_manager::KeyManagerConfig,
+        keystone::KeystoneConfig,
+        limits::{DEFAULT_UPLOAD_WINDOW, Limits},
+        limits_keystone::LimitsKeystoneConfig,
+        listener::{ApiTls, CorsConfig},
+        maintenance::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig},
+        nbd::{NbdConfig, NbdLimits},
+        node::{AdminConfig, NodeConfig},
+        outbound::{LocationsConfig, OutboundConfig},
+        placement::Placement,
+        registry::RegistryConfig,
+        remote::{RemoteConfig, RemoteContent},
+        sites::{SiteConfig, SiteReplicatorConfig, load_site_cloud},
+        store::{StoreCache, StoreConfig},
+        uri_filter::UriFilter,
+        workers::{
+            CleanerConfig, PrefetcherConfig, ReaperConfig, ReplicatorConfig, StoreAuditorConfig,
+            WorkersConfig,
+        },
     },
 };
-pub use environment::Override;
-pub use live::LiveConfig;
-pub use live::is_live;
-pub use schedule::{Schedule, Window};
-pub use schema::{changed_keys, nearest_name};
-pub use sections::import::{ConversionConfig, ImportConfig};
-pub use sections::key_manager::KeyManagerConfig;
-pub use sections::keystone::KeystoneConfig;
-pub use sections::limits_keystone::LimitsKeystoneConfig;
-pub use sections::listener::{ApiTls, CorsConfig};
-pub use sections::remote::{RemoteConfig, RemoteContent};
-pub use sections::uri_filter::UriFilter;
-pub use sections::{
-    AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
-    ClusterTls, Limits, LocationsConfig, NodeConfig, OutboundConfig, Placement, PrefetcherConfig,
-    ReaperConfig, RegistryConfig, ReplicatorConfig, SiteConfig, SiteReplicatorConfig,
-    StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
-};
-pub use sections::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
-pub use sections::{EventsConfig, PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
-pub use sections::{NameMatch, NbdConfig, NbdLimits};
 
 /// The whole configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -161,11 +171,11 @@ impl Problem {
     /// Adds the name of the environment variable that set the key, if any, so that the operator does not search the
     /// file for it.
     fn with_variable_name(mut self, overrides: &[Override]) -> Self {
-        let is_of = |set: &&Override| {
+        let sets_key = |set: &&Override| {
             let below = self.key.strip_prefix(&set.key);
             below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
         };
-        if let Some(Override { variable, .. }) = overrides.iter().find(is_of) {
+        if let Some(Override { variable, .. }) = overrides.iter().find(sets_key) {
             self.message.push_str(&format!(" (set by {variable})"));
         }
         self
@@ -220,24 +230,20 @@ impl Config {
         };
         let known = schema::default_table();
         let mut problems = schema::unknown_keys(&known, &table);
-        let (overrides, wrong) = environment::overlay(&known, &mut table, environment);
-        problems.extend(wrong);
+        let (overrides, invalid) = environment::overlay(&known, &mut table, environment);
+        problems.extend(invalid);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        match Self::from_table(table) {
-            Ok(config) => Ok(Self {
-                overrides,
-                file: file.map(Path::to_owned),
-                ..config
-            }),
-            Err(problems) => {
-                let told = problems
-                    .into_iter()
-                    .map(|problem| problem.with_variable_name(&overrides));
-                Err(ConfigError::Invalid(told.collect()))
-            }
-        }
+        let config = Self::from_table(table).map_err(|problems| {
+            let annotate = |problem: Problem| problem.with_variable_name(&overrides);
+            ConfigError::Invalid(problems.into_iter().map(annotate).collect())
+        })?;
+        Ok(Self {
+            overrides,
+            file: file.map(Path::to_owned),
+            ..config
+        })
     }
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
@@ -251,7 +257,7 @@ impl Config {
                 let key = error.path().to_string();
                 vec![Problem::new(key, error.into_inner().message())]
             })?;
-        let mut problems = config.read_secrets();
+        let Problems(mut problems) = config.read_secrets();
         problems.extend(config.read_properties().err());
         config.fill_derived_defaults();
         problems.extend(config.problems());

@@ -56,11 +56,11 @@ pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
     if !certificate_has_name(own, name) {
         return Some(format!("the certificate is not for {name:?} (node.name)"));
     }
-    let judge = client_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
+    let verifier = client_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
     let now = UnixTime::now();
     let soon =
         UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_WARNING_PERIOD);
-    let refused = |at| judge.verify_client_cert(own, others, at).err();
+    let refused = |at| verifier.verify_client_cert(own, others, at).err();
     if let Some(cause) = refused(now) {
         return Some(format!("other nodes refuse the certificate: {cause}"));
     }
@@ -106,12 +106,12 @@ pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
         cause,
     };
     let roots = Arc::new(load_ca_roots(files)?);
-    let judge = client_verifier(&roots).map_err(refused)?;
+    let verifier = client_verifier(&roots).map_err(refused)?;
     let provider = Arc::new(ring::default_provider());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .and_then(|config| {
-            let config = config.with_client_cert_verifier(judge);
+            let config = config.with_client_cert_verifier(verifier);
             config.with_single_cert(chain.clone(), key.clone_key())
         })
         .map_err(refused)?;
@@ -135,11 +135,9 @@ fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
         what: "certificate",
     };
     let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| not_pem())?;
-    let signers = CertificateDer::pem_slice_iter(&pem)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|_| not_pem())?;
     let mut roots = RootCertStore::empty();
-    for signer in signers {
+    for signer in CertificateDer::pem_slice_iter(&pem) {
+        let signer = signer.map_err(|_| not_pem())?;
         roots.add(signer).map_err(|_| not_pem())?;
     }
     match roots.is_empty() {
@@ -153,8 +151,8 @@ fn client_verifier(
     roots: &Arc<RootCertStore>,
 ) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
-    let judge = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
-    judge.map_err(|error| rustls::Error::General(error.to_string()))
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
+    verifier.map_err(|error| rustls::Error::General(error.to_string()))
 }
 
 /// Returns true if a certificate is issued for the node `name`.

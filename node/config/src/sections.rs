@@ -11,35 +11,14 @@ pub(crate) mod keystone;
 pub(crate) mod limits;
 pub(crate) mod limits_keystone;
 pub(crate) mod listener;
-mod maintenance;
-mod nbd;
-mod node;
-mod outbound;
-mod placement;
-mod registry;
+pub(crate) mod maintenance;
+pub(crate) mod nbd;
+pub(crate) mod node;
+pub(crate) mod outbound;
+pub(crate) mod placement;
+pub(crate) mod registry;
 pub(crate) mod remote;
 pub(crate) mod sites;
-mod store;
+pub(crate) mod store;
 pub(crate) mod uri_filter;
-mod workers;
-
-pub use api::{ApiConfig, EventsConfig, NameMatch};
-pub use auth::{AuthConfig, AuthMode};
-pub use cache::CacheConfig;
-pub use cluster::{ClusterConfig, ClusterTls};
-pub use edge::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
-
-pub use limits::Limits;
-
-pub use maintenance::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
-pub use nbd::{NbdConfig, NbdLimits};
-pub use node::{AdminConfig, NodeConfig};
-pub use outbound::{LocationsConfig, OutboundConfig};
-pub use placement::Placement;
-pub use registry::RegistryConfig;
-pub use sites::{SiteConfig, SiteReplicatorConfig};
-pub use store::{StoreCache, StoreConfig};
-pub use workers::{
-    CleanerConfig, PrefetcherConfig, ReaperConfig, ReplicatorConfig, StoreAuditorConfig,
-    WorkersConfig,
-};
+pub(crate) mod workers;

@@ -10,15 +10,14 @@ mod placement;
 mod sites;
 mod stores;
 
-use crate::{Config, Problem};
+use glimpse_host::telemetry::parse_level;
 
-/// The message for a feature that this version does not implement.
-const NOT_IMPLEMENTED: &str = "is not built yet in this version";
+use crate::{Config, Problem, Problems};
 
 impl Config {
     /// Returns all errors that would prevent the node from starting with this configuration.
     pub fn problems(&self) -> Vec<Problem> {
-        let mut found = Vec::new();
+        let mut found = Problems::default();
         self.check_node(&mut found);
         self.check_remote(&mut found);
         self.check_proxies(&mut found);
@@ -28,7 +27,10 @@ impl Config {
         self.check_key_manager(&mut found);
         self.check_maintenance(&mut found);
         self.check_pinned_sets(&mut found);
-        self.check_unimplemented(&mut found);
+        if !self.cache.enabled {
+            let message = "a node without a cache is not built yet in this version";
+            found.add("cache.enabled", message);
+        }
         self.check_database(&mut found);
         self.check_cluster(&mut found);
         self.check_edge(&mut found);
@@ -41,79 +43,44 @@ impl Config {
         self.check_cors_and_healthcheck(&mut found);
         self.check_plugins(&mut found);
         self.check_bounds(&mut found);
-        if let Err(cause) = glimpse_host::telemetry::parse_level(&self.log.level) {
-            found.push(Problem::new("log.level", cause));
-        }
-        found
+        found.require_ok("log.level", parse_level(&self.log.level));
+        found.0
     }
 
-    fn check_node(&self, found: &mut Vec<Problem>) {
+    fn check_node(&self, found: &mut Problems) {
         let name = &self.node.name;
         if name.is_empty()
             || name.len() > 255
             || name.contains(|c: char| c == '@' || c.is_whitespace() || c.is_control())
         {
-            found.push(Problem::new(
-                "node.name",
-                "must be 1 to 255 bytes without spaces and '@'",
-            ));
+            found.add("node.name", "must be 1 to 255 bytes without spaces and '@'");
         }
         if self.node.data_dir.as_os_str().is_empty() {
-            found.push(Problem::new("node.data_dir", "must not be empty"));
+            found.add("node.data_dir", "must not be empty");
         }
-        let endpoint = &self.api.public_endpoint;
-        if !endpoint.is_empty() && !is_url(endpoint) {
-            found.push(Problem::new(
-                "api.public_endpoint",
-                "must be a URL such as \"https://images.example.org\", or empty",
-            ));
-        }
-        if let Some(path) = &self.auth.policy_file
-            && let Err(cause) = std::fs::File::open(path)
-        {
-            found.push(Problem::new(
-                "auth.policy_file",
-                format!("{}: {cause}", path.display()),
-            ));
-        }
+        let example = "https://images.example.org";
+        found.require_url_or_empty("api.public_endpoint", &self.api.public_endpoint, example);
+        found.require_readable("auth.policy_file", self.auth.policy_file.as_deref());
     }
 
-    fn check_remote(&self, found: &mut Vec<Problem>) {
+    fn check_remote(&self, found: &mut Problems) {
         let remote = &self.auth.remote;
         if remote.ssl_client_crt_file.is_some() != remote.ssl_client_key_file.is_some() {
-            found.push(Problem::new(
-                "auth.remote.ssl_client_crt_file",
-                "must be set together with auth.remote.ssl_client_key_file",
-            ));
+            let message = "must be set together with auth.remote.ssl_client_key_file";
+            found.add("auth.remote.ssl_client_crt_file", message);
         }
     }
 
-    fn check_proxies(&self, found: &mut Vec<Problem>) {
+    fn check_proxies(&self, found: &mut Problems) {
         for (key, proxy) in [
             ("outbound.http_proxy", &self.outbound.http_proxy),
             ("outbound.https_proxy", &self.outbound.https_proxy),
         ] {
             if !(proxy.is_empty() || is_url(proxy.reveal())) {
                 let message = "must be a URL such as \"http://proxy.example.org:3128\"";
-                found.push(Problem::new(key, message));
+                found.add(key, message);
             }
         }
-    }
-
-    fn check_unimplemented(&self, found: &mut Vec<Problem>) {
-        if !self.cache.enabled {
-            found.push(Problem::new(
-                "cache.enabled",
-                format!("a node without a cache {NOT_IMPLEMENTED}"),
-            ));
-        }
-    }
-
-    /// Loads the Keystone secrets that are configured as files.
-    pub(crate) fn read_secrets(&mut self) -> Vec<Problem> {
-        let mut found = self.auth.keystone.read_secrets();
-        found.extend(self.limits.keystone.read_secrets());
-        found
     }
 }
 

@@ -8,8 +8,8 @@ use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
-    AuthMode, Config, KeystoneConfig, Placement, Problem, StoreCache,
-    peer_tls::certificate_warning as doubt_tls, sections::sites::load_site_cloud,
+    AuthMode, Config, KeystoneConfig, Placement, Problem, Problems, StoreCache, load_site_cloud,
+    peer_tls::certificate_warning,
 };
 
 /// The known log targets. Each one also covers its submodules.
@@ -49,44 +49,40 @@ impl Config {
     /// Returns the configuration warnings. `is_shared` tells, given a store's name, whether several nodes mount its
     /// directory.
     pub fn warnings_with_shared_stores(&self, is_shared: impl Fn(&str) -> bool) -> Vec<Problem> {
-        let mut found = Vec::new();
+        let mut found = Problems::default();
         match self.auth.mode {
-            _ if self.edge.is_on() => found.extend(self.edge_warnings()),
-            AuthMode::None => found.push(Problem::new(
+            _ if self.edge.is_on() => self.warn_edge(&mut found),
+            AuthMode::None => found.add(
                 "auth.mode",
                 format!(
                     "\"none\": whoever reaches {} is an admin, without a password",
                     self.api.listen
                 ),
-            )),
+            ),
             AuthMode::Keystone => self.warn_keystone(&mut found),
-            AuthMode::TrustedHeaders => found.push(Problem::new(
+            AuthMode::TrustedHeaders => found.add(
                 "auth.mode",
                 format!(
                     "\"trusted-headers\": whoever reaches {} without passing the authenticating \
                      proxy is whom it claims to be",
                     self.api.listen
                 ),
-            )),
+            ),
         }
         if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() {
-            found.push(Problem::new("api.listen", "plain HTTP beyond this host"));
+            found.add("api.listen", "plain HTTP beyond this host");
         }
         if !self.admin.listen.is_empty() && !is_loopback(&self.admin.listen) {
-            found.push(Problem::new(
-                "admin.listen",
-                "metrics and status are readable beyond this host, without a password",
-            ));
+            let message = "metrics and status are readable beyond this host, without a password";
+            found.add("admin.listen", message);
         }
         let tls = &self.cluster.tls;
         if !self.cluster.listen.is_empty() && tls.is_empty() {
-            found.push(Problem::new(
-                "cluster.tls",
-                "none: every process of this machine can be a node of the cluster, and end the membership of others",
-            ));
+            let message = "none: every process of this machine can be a node of the cluster, and end the membership of others";
+            found.add("cluster.tls", message);
         }
-        if let Some(cause) = doubt_tls(tls, &self.node.name) {
-            found.push(Problem::new("cluster.tls", cause));
+        if let Some(cause) = certificate_warning(tls, &self.node.name) {
+            found.add("cluster.tls", cause);
         }
         for (index, store) in self.stores.iter().enumerate() {
             if store.cache == StoreCache::Trust {
@@ -94,60 +90,56 @@ impl Config {
                 let message = format!(
                     "\"trust\": images of store {name:?} go out unverified, damaged ones too"
                 );
-                found.push(Problem::new(format!("stores[{index}].cache"), message));
+                found.add(format!("stores[{index}].cache"), message);
             }
         }
         if self.api.show_multiple_locations || self.api.show_image_direct_url {
-            found.push(Problem::new(
-                "api",
-                "show_multiple_locations and show_image_direct_url show users where data is stored",
-            ));
+            let message =
+                "show_multiple_locations and show_image_direct_url show users where data is stored";
+            found.add("api", message);
         }
         let origins = &self.api.cors.allowed_origin;
         for origin in origins.iter().filter(|origin| *origin != "*") {
             // Browsers send an origin as `scheme://host[:port]`, without a path (RFC 6454 6.2).
             let host = origin.split_once("://").map(|(_, host)| host);
             if !host.is_some_and(|host| !host.is_empty() && !host.contains('/')) {
-                found.push(Problem::new(
-                    "api.cors.allowed_origin",
-                    format!(
-                        "{origin:?} is no origin such as \"https://host:port\": no page matches"
-                    ),
-                ));
+                let message = format!(
+                    "{origin:?} is no origin such as \"https://host:port\": no page matches"
+                );
+                found.add("api.cors.allowed_origin", message);
             }
         }
         if self.api.cors.allow_credentials && origins.iter().any(|origin| origin == "*") {
-            found.push(Problem::new(
-                "api.cors.allow_credentials",
-                "has no effect on pages that only \"*\" allows: browsers refuse the two together",
-            ));
+            let message =
+                "has no effect on pages that only \"*\" allows: browsers refuse the two together";
+            found.add("api.cors.allow_credentials", message);
         }
-        found.extend(self.single_copy_warning(is_shared));
+        self.warn_single_copy(is_shared, &mut found);
         self.warn_limits_keystone(&mut found);
         self.warn_key_manager(&mut found);
         self.warn_no_effect(&mut found);
         self.warn_likely_mistakes(&mut found);
         self.warn_pinned_sets(&mut found);
         self.warn_credentials(&mut found);
-        found
+        found.0
     }
 
     /// Warns about ignored settings in the credentials files of sites and NBD listeners. Validation reports files that
     /// cannot be used.
-    fn warn_credentials(&self, found: &mut Vec<Problem>) {
+    fn warn_credentials(&self, found: &mut Problems) {
         let sites = self.sites.iter().enumerate();
         let sites = sites.map(|(index, site)| (format!("sites[{index}]"), load_site_cloud(site)));
         let listeners = self.edge.nbd.iter().enumerate();
         let listeners = listeners.map(|(index, nbd)| (format!("edge.nbd[{index}]"), nbd.cloud()));
         for (table, cloud) in sites.chain(listeners) {
             for warning in cloud.unwrap_or_default().warnings {
-                found.push(Problem::new(format!("{table}.credentials"), warning));
+                found.add(format!("{table}.credentials"), warning);
             }
         }
     }
 
     /// Warns if a cluster keeps some images on the disk of one node only.
-    fn single_copy_warning(&self, is_shared: impl Fn(&str) -> bool) -> Option<Problem> {
+    fn warn_single_copy(&self, is_shared: impl Fn(&str) -> bool, found: &mut Problems) {
         let stores = self.stores.iter();
         let local =
             Vec::from_iter(stores.filter(|store| store.kind == "file" && !is_shared(&store.name)));
@@ -167,27 +159,25 @@ impl Config {
                 || rules.clone().any(|other| is_apart(rule, other))
         };
         if self.cluster.listen.is_empty() || local.is_empty() || rules.clone().any(protects) {
-            return None;
+            return;
         }
         let names =
             Vec::from_iter(local.iter().map(|store| format!("{:?}", store.name))).join(", ");
-        Some(Problem::new(
-            "placement",
-            format!(
-                "images in store {names} have only one copy, which is lost with its node, unless all nodes mount the same \
+        let message = format!(
+            "images in store {names} have only one copy, which is lost with its node, unless all nodes mount the same \
                  directory: add a [[placement]] rule for all images with copies = 2 (docs/copies.md)"
-            ),
-        ))
+        );
+        found.add("placement", message);
     }
 
-    fn warn_no_effect(&self, found: &mut Vec<Problem>) {
+    fn warn_no_effect(&self, found: &mut Problems) {
         if self.cluster.listen.is_empty() && !self.cluster.bootstrap.is_empty() {
             let message = "has no effect: cluster.listen is empty";
-            found.push(Problem::new("cluster.bootstrap", message));
+            found.add("cluster.bootstrap", message);
         }
         if self.registry.password_file.is_some() && !self.registry.is_database() {
             let message = "has no effect: registry.type is \"replicated\"";
-            found.push(Problem::new("registry.password_file", message));
+            found.add("registry.password_file", message);
         }
         // These two keys are used for 401 responses in every auth mode.
         let keystone = KeystoneConfig {
@@ -196,19 +186,17 @@ impl Config {
             ..KeystoneConfig::default()
         };
         if self.auth.mode != AuthMode::Keystone && self.auth.keystone != keystone {
-            found.push(Problem::new(
-                "auth.keystone",
-                "has no effect but for auth_url and www_authenticate_uri: auth.mode is not \"keystone\"",
-            ));
+            let message = "has no effect but for auth_url and www_authenticate_uri: auth.mode is not \"keystone\"";
+            found.add("auth.keystone", message);
         }
         if self.auth.mode == AuthMode::None && self.auth.allow_anonymous {
             let message = "has no effect: with auth.mode = \"none\" every caller is an admin";
-            found.push(Problem::new("auth.allow_anonymous", message));
+            found.add("auth.allow_anonymous", message);
         }
     }
 
     /// Warns about values that are valid but probably unintended.
-    fn warn_likely_mistakes(&self, found: &mut Vec<Problem>) {
+    fn warn_likely_mistakes(&self, found: &mut Problems) {
         // Unknown formats are only a warning, because operators may define their own.
         let (formats, mut known) = (&self.image_format, ImageFormatConfig::default());
         known.disk_formats.extend(strings(&["gpt", "luks"]));
@@ -227,7 +215,7 @@ impl Config {
             for name in names.iter().filter(|name| !known.contains(name)) {
                 let known = known.join(", ");
                 let message = format!("{name:?} is none of those that are known: {known}");
-                found.push(Problem::new(key, message));
+                found.add(key, message);
             }
         }
         // An unparsable level is reported as an error elsewhere.
@@ -241,13 +229,11 @@ impl Config {
                 .iter()
                 .any(|known| known.starts_with(target) || below(known, target))
             {
-                found.push(Problem::new(
-                    "log.level",
-                    format!(
-                        "nothing logs as {target:?}: those that do are {} and what is below them",
-                        LOG_TARGETS.join(", ")
-                    ),
-                ));
+                let message = format!(
+                    "nothing logs as {target:?}: those that do are {} and what is below them",
+                    LOG_TARGETS.join(", ")
+                );
+                found.add("log.level", message);
             }
         }
         for (key, bytes) in [
@@ -255,10 +241,8 @@ impl Config {
             ("limits.user_storage_quota", self.limits.user_storage_quota),
         ] {
             if let Some(bytes) = bytes.filter(|bytes| *bytes < SUSPICIOUSLY_SMALL_BYTES) {
-                found.push(Problem::new(
-                    key,
-                    format!("is {bytes} bytes only: a number without a unit is bytes"),
-                ));
+                let message = format!("is {bytes} bytes only: a number without a unit is bytes");
+                found.add(key, message);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use glimpse_tls::Trust;
 use http::HeaderValue;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::cloud::Cloud;
 
@@ -15,15 +15,12 @@ pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
     Ok(token)
 }
 
-fn user(cloud: &Cloud, kind: &str) -> Option<Map<String, Value>> {
+fn user(cloud: &Cloud, kind: &str) -> Option<Value> {
     if let Some(id) = cloud.text(&["user_id"]) {
-        return Some(Map::from_iter([("id".to_owned(), Value::from(id))]));
+        return Some(json!({"id": id}));
     }
     let name = cloud.text(&["username", "user_name"])?;
-    Some(Map::from_iter([
-        ("name".to_owned(), Value::from(name)),
-        ("domain".to_owned(), domain_of("user", cloud, kind)),
-    ]))
+    Some(json!({"name": name, "domain": domain_of("user", cloud, kind)}))
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
@@ -128,9 +125,7 @@ impl Credentials {
             "none" | "None" => return Ok(Self::Token(None)),
             "admin_token" | "token_endpoint" => return Ok(Self::Token(given)),
             "token" | "v3token" => {
-                if token.is_none() {
-                    need("token")?;
-                }
+                let token = need("token")?;
                 if cloud.text(&["auth_url"]).is_none() {
                     return Ok(Self::Token(given));
                 }
@@ -139,20 +134,17 @@ impl Credentials {
             }
             "password" | "v3password" => {
                 let mut user = user(cloud, kind).ok_or("username is not set, nor user_id")?;
-                user.insert("password".to_owned(), need("password")?.into());
+                user["password"] = need("password")?.into();
                 Some(json!({"methods": ["password"], "password": {"user": user}}))
             }
             "v3applicationcredential" => {
-                let mut credential = Map::new();
-                let secret = need("application_credential_secret")?;
-                credential.insert("secret".to_owned(), secret.into());
+                let mut credential = json!({"secret": need("application_credential_secret")?});
                 if let Some(id) = cloud.text(&["application_credential_id"]) {
-                    credential.insert("id".to_owned(), id.into());
+                    credential["id"] = id.into();
                 } else {
-                    let name = need("application_credential_name")?;
-                    credential.insert("name".to_owned(), name.into());
-                    let user = user(cloud, kind).ok_or("user_id is not set, nor username")?;
-                    credential.insert("user".to_owned(), user.into());
+                    credential["name"] = need("application_credential_name")?.into();
+                    credential["user"] =
+                        user(cloud, kind).ok_or("user_id is not set, nor username")?;
                 }
                 let methods = ["application_credential"];
                 Some(json!({"methods": methods, "application_credential": credential}))
@@ -199,9 +191,8 @@ pub(crate) fn check(cloud: &Cloud) -> Result<(), String> {
 pub fn tls_config(cloud: &Cloud, url: &str) -> Result<rustls::ClientConfig, String> {
     let file = |key: &str| cloud.text(&[key]).map(expand_home);
     let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
-    let insecure = cloud.has_bool("insecure", true) || cloud.has_bool("verify", false);
     let trust = match url.starts_with("https://") {
-        true => Trust::new(ca_file.as_deref(), insecure),
+        true => Trust::new(ca_file.as_deref(), cloud.skips_verification),
         false => Trust::Nothing,
     };
     // If `key` is not set, the certificate file also contains the key.

@@ -116,18 +116,7 @@ pub(super) fn resolve(
     if !region.is_empty() {
         cloud.set("region_name", &region);
     }
-    // With a CA file, openstacksdk verifies unless `verify` is `false`: it takes `0` and `'no'` as non-empty strings.
-    let is_false = cloud
-        .text(&["verify"])
-        .is_some_and(|text| text.eq_ignore_ascii_case("false"));
-    if !is_false && cloud.has_bool("verify", false) && cloud.text(&["cacert"]).is_some() {
-        cloud.set("verify", "true");
-    }
-    // The Python `requests` library treats a `verify` that is not a boolean as the path of a CA file.
-    let is_switch = cloud.has_bool("verify", true) || cloud.has_bool("verify", false);
-    if !is_switch && let Some(path) = cloud.text(&["cacert", "verify"]).map(str::to_owned) {
-        cloud.set("cacert", &path);
-    }
+    decide_verification(&mut cloud);
     for name in TEMPLATES {
         if let Some(template) = cloud.text(&[name]) {
             let is_path = matches!(name, "cacert" | "cert" | "key");
@@ -138,6 +127,22 @@ pub(super) fn resolve(
     }
     cloud.warnings = warnings(&cloud, &top, &auth, wanted);
     Ok(cloud)
+}
+
+/// Decides from `insecure`, `verify` and `cacert` whether server certificates are verified, and against which CA file.
+fn decide_verification(cloud: &mut Cloud) {
+    let verify = cloud.text(&["verify"]).unwrap_or_default().to_owned();
+    let has_ca_file = cloud.text(&["cacert"]).is_some();
+    match boolean(&verify) {
+        // With a CA file, openstacksdk verifies unless `verify` is `false`: it takes `0` and `'no'` as non-empty strings.
+        Some(false) if has_ca_file && !verify.eq_ignore_ascii_case("false") => {
+            cloud.set("verify", "true")
+        }
+        // The Python `requests` library treats a `verify` that is not a boolean as the path of a CA file.
+        None if !has_ca_file && !verify.is_empty() => cloud.set("cacert", &verify),
+        Some(_) | None => {}
+    }
+    cloud.skips_verification = cloud.has_bool("insecure", true) || cloud.has_bool("verify", false);
 }
 
 /// Returns warnings about settings that have no effect. `top` and `auth` are the settings beside and inside `auth`.
@@ -169,9 +174,8 @@ fn warnings(
             ));
         }
     }
-    if cloud
-        .text(&["insecure"])
-        .is_some_and(|text| boolean(text).is_none())
+    if let Some(insecure) = cloud.text(&["insecure"])
+        && boolean(insecure).is_none()
     {
         found.push(
             "the cloud setting insecure is neither true nor false and has no effect".to_owned(),

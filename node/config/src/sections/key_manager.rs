@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
-use crate::{AuthMode, Config, Problem};
+use crate::{AuthMode, Config, Problems};
 
 /// `[key_manager]`
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,45 +60,33 @@ impl Default for KeyManagerConfig {
 }
 
 impl Config {
-    pub(crate) fn warn_key_manager(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_key_manager(&self, found: &mut Problems) {
         if self.key_manager.insecure {
             let message = "whoever is between this node and the key manager signs images";
-            found.push(Problem::new("key_manager.insecure", message));
+            found.add("key_manager.insecure", message);
         }
-        let asked = self.key_manager != KeyManagerConfig::default();
-        if asked && self.key_manager.endpoint.is_empty() && self.auth.mode != AuthMode::Keystone {
+        let is_set = self.key_manager != KeyManagerConfig::default();
+        if is_set && self.key_manager.endpoint.is_empty() && self.auth.mode != AuthMode::Keystone {
             let message = "has no effect without endpoint: there is no catalog";
-            found.push(Problem::new("key_manager", message));
+            found.add("key_manager", message);
         }
     }
 
-    pub(crate) fn check_key_manager(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_key_manager(&self, found: &mut Problems) {
         let manager = &self.key_manager;
-        if !(manager.endpoint.is_empty() || crate::validate::is_url(&manager.endpoint)) {
-            let message = "must be a URL such as \"https://keys.example.org:9311\", or empty";
-            found.push(Problem::new("key_manager.endpoint", message));
-        }
+        let example = "https://keys.example.org:9311";
+        found.require_url_or_empty("key_manager.endpoint", &manager.endpoint, example);
         if !matches!(&*manager.interface, "public" | "internal" | "admin") {
             let message = "must be public, internal or admin";
-            found.push(Problem::new("key_manager.interface", message));
+            found.add("key_manager.interface", message);
         }
-        if let Some(path) = &manager.cafile
-            && let Err(cause) = std::fs::File::open(path)
-        {
-            let message = format!("{}: {cause}", path.display());
-            found.push(Problem::new("key_manager.cafile", message));
-        }
+        found.require_readable("key_manager.cafile", manager.cafile.as_deref());
         if manager.use_service_account && self.auth.mode != AuthMode::Keystone {
             let key = "key_manager.use_service_account";
-            found.push(Problem::new(key, "needs auth.mode = \"keystone\""));
+            found.add(key, "needs auth.mode = \"keystone\"");
         }
-        if manager.concurrent_calls == 0 {
-            let key = "key_manager.concurrent_calls";
-            found.push(Problem::new(key, "must be at least 1"));
-        }
-        if manager.answer_size < 4 << 10 {
-            let key = "key_manager.answer_size";
-            found.push(Problem::new(key, "must be at least 4KiB"));
-        }
+        found.require_nonzero("key_manager.concurrent_calls", manager.concurrent_calls);
+        let answer_size = manager.answer_size as u64;
+        found.require_size("key_manager.answer_size", answer_size, 4 << 10);
     }
 }

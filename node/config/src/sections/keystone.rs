@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 use glimpse_host::values::{self, Secret, strings};
 use serde::{Deserialize, Serialize};
 
-use crate::{AuthMode, Config, Problem, validate::is_url};
+use crate::{AuthMode, Config, Problems, database::read_secret, validate::is_url};
 
 const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3\"";
 
@@ -174,43 +174,22 @@ impl KeystoneConfig {
         }
     }
 
-    /// Loads the password and the application credential secret from their files, if configured.
-    pub(crate) fn read_secrets(&mut self) -> Vec<Problem> {
-        read_secret_files(
-            "auth.keystone",
-            (&mut self.password, &self.password_file),
-            (
-                &mut self.application_credential_secret,
-                &self.application_credential_secret_file,
-            ),
-        )
-    }
-
     /// Checks the URL and the TLS files.
-    pub(crate) fn check_connection(&self, section: &str, found: &mut Vec<Problem>) {
+    pub(crate) fn check_connection(&self, section: &str, found: &mut Problems) {
         if !is_url(&self.auth_url) {
-            found.push(Problem::new(format!("{section}.auth_url"), NOT_A_URL));
+            found.add(format!("{section}.auth_url"), NOT_A_URL);
         }
-        for (key, path) in [
-            ("cafile", &self.cafile),
-            ("certfile", &self.certfile),
-            ("keyfile", &self.keyfile),
-        ] {
-            if let Some(path) = path
-                && let Err(cause) = std::fs::File::open(path)
-            {
-                let message = format!("{}: {cause}", path.display());
-                found.push(Problem::new(format!("{section}.{key}"), message));
-            }
-        }
+        found.require_readable(&format!("{section}.cafile"), self.cafile.as_deref());
+        found.require_readable(&format!("{section}.certfile"), self.certfile.as_deref());
+        found.require_readable(&format!("{section}.keyfile"), self.keyfile.as_deref());
         if self.certfile.is_some() != self.keyfile.is_some() {
             let key = format!("{section}.certfile");
-            found.push(Problem::new(key, "and keyfile go together"));
+            found.add(key, "and keyfile go together");
         }
     }
 
     /// Checks that the account has its password or secret. `reason` says why the account is needed.
-    pub(crate) fn check_secret(&self, section: &str, reason: &str, found: &mut Vec<Problem>) {
+    pub(crate) fn check_secret(&self, section: &str, reason: &str, found: &mut Problems) {
         let (key, secret) = match self.has_application_credential() {
             false => ("password", &self.password),
             true => (
@@ -220,74 +199,78 @@ impl KeystoneConfig {
         };
         if secret.is_empty() {
             let message = format!("must be set: {reason}");
-            found.push(Problem::new(format!("{section}.{key}"), message));
+            found.add(format!("{section}.{key}"), message);
         }
     }
 }
 
-/// Fills in an account's password and application credential secret from their files.
-pub(crate) fn read_secret_files(
-    section: &str,
-    password: (&mut Secret, &Option<PathBuf>),
-    credential: (&mut Secret, &Option<PathBuf>),
-) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let mut read = |name: &str, (secret, path): (&mut Secret, &Option<PathBuf>)| {
-        let Some(path) = path else { return };
-        let key = format!("{section}.{name}_file");
-        if !secret.is_empty() {
-            found.push(Problem::new(key, format!("is set together with {name}")));
-            return;
-        }
-        match glimpse_text::read(path) {
-            Ok(text) => *secret = Secret::new(text.trim_end_matches(['\r', '\n'])),
-            Err(cause) => found.push(Problem::new(key, format!("{}: {cause}", path.display()))),
-        }
-    };
-    read("password", password);
-    read("application_credential_secret", credential);
-    found
-}
-
 impl Config {
-    pub(crate) fn warn_keystone(&self, found: &mut Vec<Problem>) {
+    /// Loads the secrets of `[auth.keystone]` and `[limits.keystone]` that are configured as files.
+    pub(crate) fn read_secrets(&mut self) -> Problems {
+        let mut found = Problems::default();
+        let mut read = |section: &str, name: &str, secret: &mut Secret, file: &Option<PathBuf>| {
+            let key = format!("{section}.keystone.{name}_file");
+            if file.is_some() && !secret.is_empty() {
+                return found.add(key, format!("is set together with {name}"));
+            }
+            match read_secret(&key, file.as_ref()) {
+                Ok(Some(text)) => *secret = Secret::new(text),
+                Ok(None) => {}
+                Err(problem) => found.0.push(problem),
+            }
+        };
+        let (auth, limits) = (&mut self.auth.keystone, &mut self.limits.keystone);
+        read("auth", "password", &mut auth.password, &auth.password_file);
+        read(
+            "auth",
+            "application_credential_secret",
+            &mut auth.application_credential_secret,
+            &auth.application_credential_secret_file,
+        );
+        read(
+            "limits",
+            "password",
+            &mut limits.password,
+            &limits.password_file,
+        );
+        read(
+            "limits",
+            "application_credential_secret",
+            &mut limits.application_credential_secret,
+            &limits.application_credential_secret_file,
+        );
+        found
+    }
+
+    pub(crate) fn warn_keystone(&self, found: &mut Problems) {
         let keystone = &self.auth.keystone;
         if keystone.insecure {
             let message =
                 "whoever is between this node and the identity service makes every token valid";
-            found.push(Problem::new("auth.keystone.insecure", message));
+            found.add("auth.keystone.insecure", message);
         }
         if !keystone.service_token_roles_required {
             let message = "any valid token counts as that of a service";
-            found.push(Problem::new(
-                "auth.keystone.service_token_roles_required",
-                message,
-            ));
+            found.add("auth.keystone.service_token_roles_required", message);
         }
     }
 
-    pub(crate) fn check_keystone(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_keystone(&self, found: &mut Problems) {
         let keystone = &self.auth.keystone;
         keystone.check_connection("auth.keystone", found);
         let uri = &keystone.www_authenticate_uri;
         if !uri.is_empty() && !is_url(uri) {
-            let key = "auth.keystone.www_authenticate_uri";
-            found.push(Problem::new(key, NOT_A_URL));
+            found.add("auth.keystone.www_authenticate_uri", NOT_A_URL);
         }
         for (key, count) in [
             ("concurrent_calls", keystone.concurrent_calls),
             ("queued_validations", keystone.queued_validations),
             ("cached_tokens", keystone.cached_tokens),
         ] {
-            if count == 0 {
-                let key = format!("auth.keystone.{key}");
-                found.push(Problem::new(key, "must be at least 1"));
-            }
+            found.require_nonzero(&format!("auth.keystone.{key}"), count);
         }
-        if keystone.answer_size < 16 << 10 {
-            let key = "auth.keystone.answer_size";
-            found.push(Problem::new(key, "must be at least 16KiB"));
-        }
+        let answer_size = keystone.answer_size as u64;
+        found.require_size("auth.keystone.answer_size", answer_size, 16 << 10);
         if self.auth.mode == AuthMode::Keystone {
             keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
         }

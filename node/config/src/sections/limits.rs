@@ -187,7 +187,7 @@ impl Default for Limits {
             max_lateness: Duration::from_secs(1),
             upload_idle_timeout: Duration::from_secs(60),
             upload_min_rate: 1 << 10,
-            upload_window: crate::sections::limits::DEFAULT_UPLOAD_WINDOW,
+            upload_window: DEFAULT_UPLOAD_WINDOW,
             upload_drain_size: 64 << 20,
             upload_drain_timeout: Duration::from_secs(5),
             upload_lease: Duration::from_secs(300),

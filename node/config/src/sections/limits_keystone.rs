@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use glimpse_host::values::{self, Secret};
 use serde::{Deserialize, Serialize};
 
-use crate::{AuthMode, Config, KeystoneConfig, Problem, sections::keystone::read_secret_files};
+use crate::{AuthMode, Config, KeystoneConfig, Problems};
 
 const SECTION: &str = "limits.keystone";
 
@@ -90,20 +90,6 @@ impl Default for LimitsKeystoneConfig {
     }
 }
 
-impl LimitsKeystoneConfig {
-    /// Loads the password and the application credential secret from their files, if configured.
-    pub(crate) fn read_secrets(&mut self) -> Vec<Problem> {
-        read_secret_files(
-            SECTION,
-            (&mut self.password, &self.password_file),
-            (
-                &mut self.application_credential_secret,
-                &self.application_credential_secret_file,
-            ),
-        )
-    }
-}
-
 impl Config {
     /// Returns `[auth.keystone]` with the account of `[limits.keystone]` in place of its own, if that section has one.
     pub fn limits_account(&self) -> Option<KeystoneConfig> {
@@ -135,23 +121,23 @@ impl Config {
         })
     }
 
-    pub(crate) fn warn_limits_keystone(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_limits_keystone(&self, found: &mut Problems) {
         let own = &self.limits.keystone;
         let is_set = *own != LimitsKeystoneConfig::default();
         if is_set && !self.limits.unified {
             let message = "has no effect: limits.unified is off";
-            found.push(Problem::new(SECTION, message));
+            found.add(SECTION, message);
         } else if is_set && own.auth_url.is_empty() {
             let message = "has no effect without auth_url";
-            found.push(Problem::new(SECTION, message));
+            found.add(SECTION, message);
         } else if own.insecure {
             let message =
                 "anyone between this node and Keystone can read the password and change the limits";
-            found.push(Problem::new("limits.keystone.insecure", message));
+            found.add("limits.keystone.insecure", message);
         }
     }
 
-    pub(crate) fn check_unified_limits(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_unified_limits(&self, found: &mut Problems) {
         if !self.limits.unified {
             return;
         }
@@ -160,11 +146,11 @@ impl Config {
             account.check_secret(SECTION, "limits.keystone.auth_url is set", found);
         } else if self.auth.mode != AuthMode::Keystone {
             let message = "needs auth.mode = \"keystone\", or an account in [limits.keystone]";
-            found.push(Problem::new("limits.unified", message));
+            found.add("limits.unified", message);
         } else if self.auth.keystone.password.is_empty() {
             let message = "needs auth.keystone.password, or an account in [limits.keystone]: \
                            an application credential cannot get a system-scoped token";
-            found.push(Problem::new("limits.unified", message));
+            found.add("limits.unified", message);
         }
     }
 }

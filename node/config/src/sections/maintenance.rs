@@ -7,7 +7,7 @@ use glimpse_host::values;
 use glimpse_registry::audit::Terms;
 use serde::{Deserialize, Serialize};
 
-use crate::{Config, Problem};
+use crate::{Config, Problems};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -155,28 +155,20 @@ impl Default for PurgerConfig {
 }
 
 impl Config {
-    pub(crate) fn check_maintenance(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_maintenance(&self, found: &mut Problems) {
         let workers = &self.workers;
         let (auditor, keep_ids) = (&workers.registry_auditor, workers.purger.keep_ids);
         for (key, count) in [
-            ("workers.registry_auditor.slice", auditor.slice),
-            (
-                "workers.registry_auditor.max_findings",
-                auditor.max_findings,
-            ),
-            ("workers.registry_auditor.max_owners", auditor.max_owners),
+            ("slice", auditor.slice),
+            ("max_findings", auditor.max_findings),
+            ("max_owners", auditor.max_owners),
         ] {
-            if count == 0 {
-                found.push(Problem::new(key, "must be at least 1"));
-            }
+            found.require_nonzero(&format!("workers.registry_auditor.{key}"), count);
         }
-        if workers.updater.slice < 1 << 20 {
-            let key = "workers.updater.slice";
-            found.push(Problem::new(key, "must be at least 1MiB"));
-        }
+        found.require_size("workers.updater.slice", workers.updater.slice, 1 << 20);
         if !keep_ids.is_zero() && keep_ids < MIN_KEEP_IDS {
             let message = "must be 0s (ids stay taken) or at least 30d";
-            found.push(Problem::new("workers.purger.keep_ids", message));
+            found.add("workers.purger.keep_ids", message);
         }
     }
 }

@@ -47,10 +47,7 @@ pub struct NbdLimits {
 impl NbdConfig {
     /// Returns the listener's login settings. The file is read on every call, so that secrets can be rotated.
     pub fn cloud(&self) -> Result<Cloud, String> {
-        let file = self.credentials.as_ref();
-        file.map_or(Ok(Cloud::default()), |file| {
-            cloud::in_file(file, &self.cloud)
-        })
+        cloud::in_file(self.credentials.as_deref(), &self.cloud)
     }
 }
 

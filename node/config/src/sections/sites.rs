@@ -70,8 +70,5 @@ impl Default for SiteReplicatorConfig {
 
 /// Loads a site's login settings. The file is read on every call, so that secrets can be rotated.
 pub fn load_site_cloud(site: &SiteConfig) -> Result<Cloud, String> {
-    let file = site.credentials.as_ref();
-    file.map_or(Ok(Cloud::default()), |file| {
-        cloud::in_file(file, &site.name)
-    })
+    cloud::in_file(site.credentials.as_deref(), &site.name)
 }

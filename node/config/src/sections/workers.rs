@@ -5,8 +5,9 @@ use std::time::Duration;
 use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
-use super::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
-use crate::{Schedule, SiteReplicatorConfig, Window};
+use crate::{
+    PurgerConfig, RegistryAuditorConfig, Schedule, SiteReplicatorConfig, UpdaterConfig, Window,
+};
 
 /// `[workers]`: the settings common to all workers, and each worker's own section.
 #[derive(Debug, Clone, Serialize, Deserialize)]

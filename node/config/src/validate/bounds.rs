@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use glimpse_host::values::format_size;
 
-use crate::{Config, Problem};
+use crate::{Config, Problems};
 
 /// The minimum of `cache.peer_timeout`. A peer that is working on a request reports that every 100 ms.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -17,7 +17,7 @@ const MAX_FINDINGS: usize = 1024;
 const FINDING_BYTES: usize = 256;
 
 impl Config {
-    pub(super) fn check_bounds(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_bounds(&self, found: &mut Problems) {
         let (limits, registry) = (&self.limits, &self.registry);
         let (cache, reaper) = (&self.cache, &self.workers.reaper);
         let (auditor, replicator) = (&self.workers.store_auditor, &self.workers.replicator);
@@ -75,12 +75,10 @@ impl Config {
             ("registry.max_batch", registry.max_batch),
             ("registry.heartbeat_ticks", registry.heartbeat_ticks),
         ] {
-            if count == 0 {
-                found.push(Problem::new(key, "must be at least 1"));
-            }
+            found.require_nonzero(key, count);
         }
         let bytes = |bytes: usize| bytes as u64;
-        for (key, size, least) in [
+        for (key, size, min) in [
             ("cache.size", cache.size, 4 << 20),
             ("cache.unpooled_memory", cache.unpooled_memory, 1 << 20),
             (
@@ -136,41 +134,33 @@ impl Config {
             ("registry.segment_size", registry.segment_size, 1 << 20),
             ("registry.table_cache", bytes(registry.table_cache), 1 << 20),
         ] {
-            if size < least {
-                let least = format_size(least);
-                found.push(Problem::new(key, format!("must be at least {least}")));
-            }
+            found.require_size(key, size, min);
         }
         // The slots are allocated at startup.
         if cache.explained_downloads > MAX_EXPLAINED_DOWNLOADS {
             let message = format!("must be at most {MAX_EXPLAINED_DOWNLOADS}");
-            found.push(Problem::new("cache.explained_downloads", message));
+            found.add("cache.explained_downloads", message);
         }
         // All findings are saved in a single registry command.
-        let most = (registry.max_command_size / FINDING_BYTES).clamp(256, MAX_FINDINGS);
-        if !(1..=most).contains(&auditor.max_findings) {
-            let message = format!("must be between 1 and {most}");
-            found.push(Problem::new("workers.store_auditor.max_findings", message));
+        let max_findings = (registry.max_command_size / FINDING_BYTES).clamp(256, MAX_FINDINGS);
+        if !(1..=max_findings).contains(&auditor.max_findings) {
+            let message = format!("must be between 1 and {max_findings}");
+            found.add("workers.store_auditor.max_findings", message);
         }
         if reaper.max_orphan_percent > 100 {
-            found.push(Problem::new(
-                "workers.reaper.max_orphan_percent",
-                "must be at most 100",
-            ));
+            found.add("workers.reaper.max_orphan_percent", "must be at most 100");
         }
         if (1..1 << 20).contains(&cache.audit_rate) {
             let message = "must be 0 (nothing is audited but what is read) or at least 1MiB";
-            found.push(Problem::new("cache.audit_rate", message));
+            found.add("cache.audit_rate", message);
         }
         if cache.peer_timeout < MIN_PEER_TIMEOUT {
             let message = format!("must be at least {MIN_PEER_TIMEOUT:?}");
-            found.push(Problem::new("cache.peer_timeout", message));
+            found.add("cache.peer_timeout", message);
         }
         if limits.limit_param_default > limits.api_limit_max {
-            found.push(Problem::new(
-                "limits.limit_param_default",
-                "must not exceed limits.api_limit_max",
-            ));
+            let message = "must not exceed limits.api_limit_max";
+            found.add("limits.limit_param_default", message);
         }
         // The largest possible response must fit. JSON escaping can turn one byte into six.
         let largest = limits
@@ -178,26 +168,20 @@ impl Config {
             .saturating_add(limits.image_properties_bytes.saturating_mul(8))
             .max(limits.json_body_bytes);
         if limits.json_memory < largest {
-            found.push(Problem::new(
-                "limits.json_memory",
-                format!(
-                    "must be at least {}: limits.json_body, or limits.page_size and 8 times \
+            let message = format!(
+                "must be at least {}: limits.json_body, or limits.page_size and 8 times \
                      limits.image_properties_size",
-                    format_size(largest as u64)
-                ),
-            ));
+                format_size(largest as u64)
+            );
+            found.add("limits.json_memory", message);
         }
         if registry.election_ticks <= registry.heartbeat_ticks {
-            found.push(Problem::new(
-                "registry.election_ticks",
-                "must exceed registry.heartbeat_ticks",
-            ));
+            let message = "must exceed registry.heartbeat_ticks";
+            found.add("registry.election_ticks", message);
         }
         if registry.segment_size < registry.max_command_size as u64 {
-            found.push(Problem::new(
-                "registry.segment_size",
-                "must not be less than registry.max_command_size",
-            ));
+            let message = "must not be less than registry.max_command_size";
+            found.add("registry.segment_size", message);
         }
     }
 }

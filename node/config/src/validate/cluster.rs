@@ -1,26 +1,24 @@
 //! Validates `[cluster]`: the listener, the certificates and the bootstrap members.
 
-use std::{collections::HashSet, net::SocketAddr, path::PathBuf};
+use std::{collections::HashSet, net::SocketAddr};
 
-use crate::{Config, Problem, peer_tls::check as check_tls, sections::cluster::parse as member};
+use crate::{Config, Problems, peer_tls, sections::cluster::parse as member};
 
 impl Config {
-    pub(super) fn check_cluster(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_cluster(&self, found: &mut Problems) {
         let cluster = &self.cluster;
-        let (tls, empty) = (&cluster.tls, PathBuf::new());
+        let tls = &cluster.tls;
         if !tls.is_empty() {
             for (key, path) in [("cert", &tls.cert), ("key", &tls.key), ("ca", &tls.ca)] {
-                if *path == empty {
+                if path.as_os_str().is_empty() {
                     let key = format!("cluster.tls.{key}");
-                    return found.push(Problem::new(key, "cert, key and ca go together"));
+                    return found.add(key, "cert, key and ca go together");
                 }
             }
-            if let Err(cause) = check_tls(tls) {
-                found.push(Problem::new("cluster.tls", cause.to_string()));
-            }
+            found.require_ok("cluster.tls", peer_tls::check(tls));
             if rustls::pki_types::ServerName::try_from(self.node.name.as_str()).is_err() {
                 let message = "must be as a host's name: certificates are for it";
-                found.push(Problem::new("node.name", message));
+                found.add("node.name", message);
             }
         }
         if cluster.listen.is_empty() {
@@ -33,20 +31,20 @@ impl Config {
                 if listen.ip().is_unspecified() && cluster.advertise.is_empty() {
                     let message =
                         "must say where the others reach this node: cluster.listen does not";
-                    found.push(Problem::new("cluster.advertise", message));
+                    found.add("cluster.advertise", message);
                 } else if plain && !listen.ip().is_loopback() {
-                    found.push(Problem::new("cluster.listen", NEEDS_TLS));
+                    found.add("cluster.listen", NEEDS_TLS);
                 }
             }
-            _ => found.push(Problem::new(
+            _ => found.add(
                 "cluster.listen",
                 "must be an IP address and a port, such as \"10.0.0.1:9393\"",
-            )),
+            ),
         }
         if !cluster.advertise.is_empty()
             && let Some(message) = problem(&cluster.advertise)
         {
-            found.push(Problem::new("cluster.advertise", message));
+            found.add("cluster.advertise", message);
         }
         let mut names = HashSet::new();
         for entry in &cluster.bootstrap {
@@ -64,12 +62,12 @@ impl Config {
                 },
             };
             let message = format!("{entry:?} {problem}");
-            found.push(Problem::new("cluster.bootstrap", message));
+            found.add("cluster.bootstrap", message);
         }
         let own = self.node.name.as_str();
         if !names.is_empty() && !names.contains(own) {
             let message = format!("does not name this node, {own:?}");
-            found.push(Problem::new("cluster.bootstrap", message));
+            found.add("cluster.bootstrap", message);
         }
     }
 }
@@ -80,11 +78,10 @@ const NEEDS_TLS: &str =
 /// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
 /// addresses are allowed.
 fn address_problem(address: &str, plain: bool) -> Option<&'static str> {
-    let near = address.parse::<SocketAddr>();
     if member(&format!("node@{address}")).is_none() {
         return Some("must be host:port");
     }
-    match near {
+    match address.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_unspecified() => Some("is no address to reach a node at"),
         Ok(address) if address.ip().is_loopback() || !plain => None,
         Err(_) if !plain => None,

@@ -1,22 +1,19 @@
 //! Validates the image format and import settings.
 
 use crate::{
-    AuthMode, Config, Problem,
+    AuthMode, Config, Problems,
     sections::import::{GLANCE_DOWNLOAD, METHODS, PLUGINS},
 };
 
 impl Config {
-    pub(super) fn check_formats(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_formats(&self, found: &mut Problems) {
         let formats = &self.image_format;
         for (key, names) in [
             ("image_format.disk_formats", &formats.disk_formats),
             ("image_format.container_formats", &formats.container_formats),
         ] {
             if names.is_empty() {
-                found.push(Problem::new(
-                    key,
-                    "must not be empty: no image could be active",
-                ));
+                found.add(key, "must not be empty: no image could be active");
             }
         }
         for (key, names, known) in [
@@ -33,15 +30,13 @@ impl Config {
         ] {
             let is_known = |name: &str| known.iter().any(|known| known.eq_ignore_ascii_case(name));
             for name in names.iter().filter(|name| !is_known(name)) {
-                found.push(Problem::new(
-                    key,
-                    format!("{name:?} cannot be allowed, only {}", known.join(" and ")),
-                ));
+                let message = format!("{name:?} cannot be allowed, only {}", known.join(" and "));
+                found.add(key, message);
             }
         }
     }
 
-    pub(super) fn check_import(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_import(&self, found: &mut Problems) {
         let import = &self.import;
         for method in &import.methods {
             let wrong = match method.as_str() {
@@ -51,32 +46,26 @@ impl Config {
                 _ => "is no import method",
             };
             let text = format!("{method:?} {wrong}");
-            found.push(Problem::new("import.methods", text));
+            found.add("import.methods", text);
         }
     }
 
-    pub(super) fn check_plugins(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_plugins(&self, found: &mut Problems) {
         let import = &self.import;
         let known = |plugin: &String| PLUGINS.contains(&plugin.as_str());
         for plugin in import.plugins.iter().filter(|plugin| !known(plugin)) {
-            found.push(Problem::new(
-                "import.plugins",
-                format!("{plugin:?} is none of {}", PLUGINS.join(", ")),
-            ));
+            let message = format!("{plugin:?} is none of {}", PLUGINS.join(", "));
+            found.add("import.plugins", message);
         }
         let format = &import.conversion.output_format;
         if !matches!(format.as_str(), "raw" | "qcow2" | "vmdk") {
-            found.push(Problem::new(
-                "import.conversion.output_format",
-                format!("{format:?} is none of raw, qcow2, vmdk"),
-            ));
+            let message = format!("{format:?} is none of raw, qcow2, vmdk");
+            found.add("import.conversion.output_format", message);
         }
         for pair in &import.inject.properties {
             if pair.split_once('=').is_none_or(|(name, _)| name.is_empty()) {
-                found.push(Problem::new(
-                    "import.inject.properties",
-                    format!("{pair:?} is not of the form \"name=value\""),
-                ));
+                let message = format!("{pair:?} is not of the form \"name=value\"");
+                found.add("import.inject.properties", message);
             }
         }
     }

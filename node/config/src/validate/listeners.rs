@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::{AuthMode, Config, Problem, network::Network};
+use crate::{AuthMode, Config, Problems, network::Network};
 
 impl Config {
-    pub(super) fn check_listeners(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_listeners(&self, found: &mut Problems) {
         let form = "must be an IP address and a port, such as \"127.0.0.1:9292\" or \"[::1]:9292\"";
         let api = self.api.listen.parse::<SocketAddr>();
         let is_guarded = match self.auth.mode {
@@ -15,49 +15,42 @@ impl Config {
             AuthMode::TrustedHeaders => false,
         };
         match api {
-            Err(_) => found.push(Problem::new("api.listen", form)),
+            Err(_) => found.add("api.listen", form),
             Ok(address)
                 if !(address.ip().is_loopback() || self.auth.allow_insecure || is_guarded) =>
             {
                 let mode = self.auth.mode.as_str();
-                found.push(Problem::new(
-                    "auth.mode",
-                    format!(
-                        "{mode:?} is refused while api.listen ({address}) is not a loopback \
+                let message = format!(
+                    "{mode:?} is refused while api.listen ({address}) is not a loopback \
                          address, unless auth.allow_insecure = true"
-                    ),
-                ));
+                );
+                found.add("auth.mode", message);
             }
             Ok(_) => {}
         }
         let tls = &self.api.tls;
         match (&tls.cert, &tls.key) {
             (Some(cert), Some(key)) => {
-                if let Err(cause) = glimpse_host::tls::check(cert, key) {
-                    found.push(Problem::new("api.tls", cause.to_string()));
-                }
+                found.require_ok("api.tls", glimpse_host::tls::check(cert, key))
             }
-            (Some(_), None) => found.push(Problem::new("api.tls.key", "must name the key of cert")),
+            (Some(_), None) => found.add("api.tls.key", "must name the key of cert"),
             (None, Some(_)) => {
-                found.push(Problem::new(
-                    "api.tls.cert",
-                    "must name the certificate of key",
-                ));
+                found.add("api.tls.cert", "must name the certificate of key");
             }
             (None, None) => {}
         }
         if !self.admin.listen.is_empty() {
             match self.admin.listen.parse::<SocketAddr>() {
-                Err(_) => found.push(Problem::new("admin.listen", form)),
+                Err(_) => found.add("admin.listen", form),
                 Ok(admin) if admin.port() != 0 && api.is_ok_and(|api| api == admin) => {
-                    found.push(Problem::new("admin.listen", "is the same as api.listen"));
+                    found.add("admin.listen", "is the same as api.listen");
                 }
                 Ok(_) => {}
             }
         }
     }
 
-    pub(super) fn check_cors_and_healthcheck(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_cors_and_healthcheck(&self, found: &mut Problems) {
         let cors = &self.api.cors;
         for (key, words) in [
             ("api.cors.allowed_origin", &cors.allowed_origin),
@@ -68,15 +61,14 @@ impl Config {
             let plain =
                 |word: &String| !word.is_empty() && word.bytes().all(|b| b.is_ascii_graphic());
             if !words.iter().all(plain) {
-                found.push(Problem::new(key, "must be words of printable ASCII"));
+                found.add(key, "must be words of printable ASCII");
             }
         }
         for network in &self.api.healthcheck_allowed_sources {
             if Network::parse(network).is_none() {
-                found.push(Problem::new(
-                    "api.healthcheck_allowed_sources",
-                    format!("{network:?} is no network such as \"10.0.0.0/8\" or \"::1\""),
-                ));
+                let message =
+                    format!("{network:?} is no network such as \"10.0.0.0/8\" or \"::1\"");
+                found.add("api.healthcheck_allowed_sources", message);
             }
         }
     }

@@ -5,51 +5,44 @@ use std::net::SocketAddr;
 
 use glimpse_registry::image::ImageId;
 
-use crate::{Config, Problem, cloud::credentials};
+use crate::{Config, Problems, cloud::credentials};
 
 impl Config {
-    pub(super) fn check_local_readers(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_local_readers(&self, found: &mut Problems) {
         let edge = &self.edge;
         for (key, is_set) in [
             ("edge.socket", edge.socket.is_some()),
             ("edge.nbd", !edge.nbd.is_empty()),
         ] {
             if is_set && !edge.is_on() {
-                found.push(Problem::new(key, "needs edge.upstream"));
+                found.add(key, "needs edge.upstream");
             }
         }
-        for (key, count) in [
-            ("edge.nbd_limits.connections", edge.nbd_limits.connections),
-            ("edge.nbd_limits.in_flight", edge.nbd_limits.in_flight),
-        ] {
-            if count == 0 {
-                found.push(Problem::new(key, "must be at least 1"));
-            }
-        }
+        found.require_nonzero("edge.nbd_limits.connections", edge.nbd_limits.connections);
+        found.require_nonzero("edge.nbd_limits.in_flight", edge.nbd_limits.in_flight);
         for (index, nbd) in edge.nbd.iter().enumerate() {
-            let mut wrong = |key, what: &str| {
-                found.push(Problem::new(format!("edge.nbd[{index}].{key}"), what))
-            };
+            let mut refuse =
+                |key, message: &str| found.add(format!("edge.nbd[{index}].{key}"), message);
             match (&nbd.socket, nbd.listen.parse::<SocketAddr>()) {
                 (Some(_), _) if nbd.listen.is_empty() => {}
-                (Some(_), _) => wrong("listen", "must be empty where socket is set"),
-                (None, Err(_)) => wrong(
+                (Some(_), _) => refuse("listen", "must be empty where socket is set"),
+                (None, Err(_)) => refuse(
                     "listen",
                     "must be an IP address and a port, such as \"127.0.0.1:10809\", unless socket is set",
                 ),
                 (None, Ok(address)) if address.ip().is_loopback() || nbd.allow_insecure => {}
-                (None, Ok(_)) => wrong(
+                (None, Ok(_)) => refuse(
                     "listen",
                     "NBD has no authentication: it must be a loopback address, unless allow_insecure = true",
                 ),
             }
             if !nbd.image.is_empty() && nbd.image.parse::<ImageId>().is_err() {
-                wrong("image", "must be the id of an image, or empty");
+                refuse("image", "must be the id of an image, or empty");
             }
             if nbd.credentials.is_some() == nbd.cloud.is_empty() {
-                wrong("cloud", "must be set together with credentials");
+                refuse("cloud", "must be set together with credentials");
             } else if let Err(cause) = nbd.cloud().and_then(|cloud| credentials::check(&cloud)) {
-                wrong("credentials", &cause);
+                refuse("credentials", &cause);
             }
         }
     }

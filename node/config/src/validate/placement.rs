@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use glimpse_registry::image::Visibility;
 
-use crate::{Config, Problem};
+use crate::{Config, Problems};
 
 impl Config {
-    pub(super) fn check_placement(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_placement(&self, found: &mut Problems) {
         for (index, rule) in self.placement.iter().enumerate() {
             let mut refuse = |key: &str, why: &str| {
-                found.push(Problem::new(format!("placement[{index}].{key}"), why));
+                found.add(format!("placement[{index}].{key}"), why);
             };
             let store = self.stores.iter().find(|store| store.name == rule.store);
             match (store.map(|store| store.kind.as_str()), rule.copies) {

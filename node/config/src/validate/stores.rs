@@ -4,35 +4,32 @@ use std::{collections::BTreeSet, path::Path};
 
 use glimpse_store::{rbd, s3, swift};
 
-use crate::{Config, Problem, StoreCache, StoreConfig};
+use crate::{Config, Problems, StoreCache, StoreConfig};
 
 /// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
 fn check_directories<'a>(
     store: &'a StoreConfig,
     key: &dyn Fn(&str) -> String,
     taken: &mut BTreeSet<&'a Path>,
-    found: &mut Vec<Problem>,
+    found: &mut Problems,
 ) {
     let several = !store.directories.is_empty();
     if several && !store.path.as_os_str().is_empty() {
-        found.push(Problem::new(
-            key("path"),
-            "is set together with directories",
-        ));
+        found.add(key("path"), "is set together with directories");
     }
     let key = key(if several { "directories" } else { "path" });
     for (path, _) in store.places() {
         if path.as_os_str().is_empty() {
-            found.push(Problem::new(&key, "needs the `path` of each"));
+            found.add(&key, "needs the `path` of each");
         } else if !taken.insert(path) {
             let message = format!("{} is used twice", path.display());
-            found.push(Problem::new(&key, message));
+            found.add(&key, message);
         }
     }
 }
 
 impl Config {
-    pub(super) fn check_stores(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_stores(&self, found: &mut Problems) {
         let mut names = BTreeSet::new();
         let mut paths = BTreeSet::new();
         let mut on_servers = BTreeSet::new();
@@ -42,52 +39,35 @@ impl Config {
             if let Some(place) = remote_identity(store)
                 && !on_servers.insert(place)
             {
-                found.push(Problem::new(
-                    key(&store.kind),
-                    "names the place of another store",
-                ));
+                found.add(key(&store.kind), "names the place of another store");
             }
             let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
             if store.name.is_empty() || !store.name.chars().all(plain) {
-                found.push(Problem::new(
-                    key("name"),
-                    "must be letters, digits, '-', '_' and '.'",
-                ));
+                found.add(key("name"), "must be letters, digits, '-', '_' and '.'");
             }
             // Glance reserves this prefix for its internal stores.
             if store.name.starts_with("os_glance_") {
-                found.push(Problem::new(key("name"), "must not begin with os_glance_"));
+                found.add(key("name"), "must not begin with os_glance_");
             }
             if !names.insert(&store.name) {
-                found.push(Problem::new(
-                    key("name"),
-                    format!("{:?} is used twice", store.name),
-                ));
+                found.add(key("name"), format!("{:?} is used twice", store.name));
             }
             for (name, count) in [
                 ("threads", store.threads),
                 ("concurrent_calls", store.concurrent_calls),
                 ("parallel_parts", store.parallel_parts),
             ] {
-                if count == 0 {
-                    found.push(Problem::new(key(name), "must be at least 1"));
-                }
+                found.require_nonzero(&key(name), count);
             }
             if store.kind != "file" && store.cache == StoreCache::Trust {
-                found.push(Problem::new(
-                    key("cache"),
-                    "\"trust\" is for stores of files",
-                ));
+                found.add(key("cache"), "\"trust\" is for stores of files");
             }
             check_directories(store, &key, &mut paths, found);
         }
         if self.stores.is_empty() {
-            found.push(Problem::new("stores", "must name at least one store"));
+            found.add("stores", "must name at least one store");
         } else if self.stores.iter().filter(|store| store.default).count() != 1 {
-            found.push(Problem::new(
-                "stores",
-                "exactly one store must have default = true",
-            ));
+            found.add("stores", "exactly one store must have default = true");
         }
     }
 }
@@ -96,8 +76,8 @@ impl Config {
 const MAX_PART_BYTES: u64 = 5 << 30;
 
 /// Validates the settings that depend on the store's type.
-fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Vec<Problem>) {
-    let mut refuse = |name: &str, message: &str| found.push(Problem::new(key(name), message));
+fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Problems) {
+    let mut refuse = |name: &str, message: &str| found.add(key(name), message);
     let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
     match kind {
         "http" if store.default => refuse("default", "a store of type http takes no uploads"),
@@ -144,26 +124,14 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut V
             );
         }
     }
-    if let Some(path) = &store.https_ca_certificates_file
-        && let Err(cause) = std::fs::File::open(path)
-    {
-        refuse(
-            "https_ca_certificates_file",
-            &format!("{}: {cause}", path.display()),
-        );
-    }
+    let ca_file = store.https_ca_certificates_file.as_deref();
+    found.require_readable(&key("https_ca_certificates_file"), ca_file);
 }
 
 /// Returns the names that identify where a remote store keeps its objects. They must differ between stores, or one
 /// object would be counted as two copies.
 fn remote_identity(store: &StoreConfig) -> Option<Vec<&str>> {
-    let StoreConfig {
-        kind,
-        rbd,
-        s3,
-        swift,
-        ..
-    } = store;
+    let (kind, rbd, s3, swift) = (&store.kind, &store.rbd, &store.s3, &store.swift);
     let names = match kind.as_str() {
         "rbd" => vec![kind, &rbd.ceph_conf, &rbd.pool],
         "s3" => vec![kind, &s3.endpoint, &s3.bucket],
@@ -180,10 +148,6 @@ fn remote_identity(store: &StoreConfig) -> Option<Vec<&str>> {
         "swift" => vec![kind, &swift.reference, &swift.container],
         _ => return None,
     };
-    Some(
-        names
-            .into_iter()
-            .map(|name| name.trim_end_matches('/'))
-            .collect(),
-    )
+    let names = names.into_iter().map(|name| name.trim_end_matches('/'));
+    Some(names.collect())
 }

@@ -7,7 +7,7 @@ use glimpse_registry::{
     status::Status,
 };
 
-use crate::{Config, Problem, nearest_name};
+use crate::{Config, Problems, nearest_name};
 
 const KEY: &str = "workers.prefetcher.pinned_sets";
 
@@ -17,28 +17,28 @@ const NAMES: &str = "checksum container_format created_at disk_format id limit m
     updated_at virtual_size visibility architecture os_distro os_type os_version";
 
 impl Config {
-    pub(crate) fn check_pinned_sets(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_pinned_sets(&self, found: &mut Problems) {
         for set in &self.workers.prefetcher.pinned_sets {
-            let wrong = match list_query::image_set_query(set, &self.limits) {
+            let cause = match list_query::image_set_query(set, &self.limits) {
                 Ok(query) if matches_nothing(&query) => {
                     "no active image can be in it: look at its status, ids and numbers".to_owned()
                 }
                 Ok(_) => continue,
                 Err(error) => error.to_string(),
             };
-            found.push(Problem::new(KEY, format!("{set:?}: {wrong}")));
+            found.add(KEY, format!("{set:?}: {cause}"));
         }
     }
 
-    pub(crate) fn warn_pinned_sets(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_pinned_sets(&self, found: &mut Problems) {
         for set in &self.workers.prefetcher.pinned_sets {
             let filters = list_query::image_set_query(set, &self.limits).map(|query| query.filters);
-            for doubt in filters
+            for warning in filters
                 .iter()
                 .flatten()
                 .filter_map(|it| self.filter_warning(it))
             {
-                found.push(Problem::new(KEY, format!("{set:?}: {doubt}")));
+                found.add(KEY, format!("{set:?}: {warning}"));
             }
         }
     }
@@ -53,10 +53,11 @@ impl Config {
             ))
         };
         if let Filter::Property(name, value) = filter {
-            let meant = nearest_name(NAMES.split(' '), name).filter(|meant| meant != name);
-            return match meant {
-                Some(meant) => Some(format!(
-                    "{name:?} is taken for a property; did you mean {meant:?}?"
+            let suggestion =
+                nearest_name(NAMES.split(' '), name).filter(|suggestion| suggestion != name);
+            return match suggestion {
+                Some(suggestion) => Some(format!(
+                    "{name:?} is taken for a property; did you mean {suggestion:?}?"
                 )),
                 None if value.is_empty() || name.contains([' ', '?', '/']) => Some(format!(
                     "{name:?} is taken for a property with the value {value:?}"
@@ -78,7 +79,7 @@ fn matches_nothing(query: &ListQuery) -> bool {
     let is_void = |filter: &Filter| {
         matches!(filter, Filter::Nothing)
             || matches!(filter, Filter::Id(ids) if ids.is_empty())
-            || matches!(filter, Filter::Number(_, least, most) if least > most)
+            || matches!(filter, Filter::Number(_, min, max) if min > max)
             || matches!(filter, Filter::Status(any) if !any.contains(&Status::Active))
     };
     query.limit == 0 || query.filters.iter().any(is_void)
@@ -87,6 +88,7 @@ fn matches_nothing(query: &ListQuery) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Problem;
 
     #[test]
     fn a_set_that_can_find_nothing_is_refused_and_a_likely_slip_is_warned_of() {
