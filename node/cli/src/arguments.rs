@@ -1,6 +1,6 @@
 //! Arguments and exit codes that all commands share.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use glimpse_config::{Config, ConfigError};
@@ -27,8 +27,7 @@ impl ConfigFile {
     /// Loads the configuration for an edge command. Without `--config`, uses the file that `glimpse edge up` wrote in
     /// the current directory, if it exists.
     pub fn load_edge(&self) -> Result<Config, ConfigError> {
-        let written =
-            Some(std::path::Path::new(crate::arguments::CONFIG_FILE)).filter(|file| file.exists());
+        let written = Some(Path::new(CONFIG_FILE)).filter(|file| file.exists());
         Config::load(self.config.as_deref().or(written), std::env::vars_os())
     }
 }
@@ -39,6 +38,23 @@ pub struct OutputFormat {
     /// How to write the answer
     #[arg(short, long, value_enum, default_value_t = Output::Table, global = true)]
     pub output: Output,
+}
+
+/// The `--config` and `--output` arguments.
+#[derive(Debug, Args)]
+pub struct ConfigAndOutput {
+    /// The configuration file.
+    #[command(flatten)]
+    pub config: ConfigFile,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+impl ConfigAndOutput {
+    /// Returns the selected output format.
+    pub fn output(&self) -> Output {
+        self.output.output
+    }
 }
 
 /// The default name of the configuration file that `glimpse edge up` writes.

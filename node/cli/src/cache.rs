@@ -12,7 +12,8 @@ use serde_json::Value;
 use crate::{
     client::ServerOptions,
     image::{find, id},
-    output::{CommandError, Output, columns, print, print_json, print_message, run_each},
+    json::{count, items, text},
+    output::{CommandResult, Output, columns_with_header, print_message, run_each},
     progress,
 };
 
@@ -75,8 +76,8 @@ enum CacheAction {
 }
 
 /// Runs `glimpse cache`.
-pub fn run(command: &CacheCommand) -> ExitCode {
-    let output = command.server.output.output;
+pub fn run(command: &CacheCommand) -> CommandResult {
+    let output = command.server.output();
     command.server.with_client(async |client| {
         let caches = CacheClient {
             client,
@@ -88,26 +89,20 @@ pub fn run(command: &CacheCommand) -> ExitCode {
             CacheAction::Fetch { images, no_wait } => {
                 let done = if *no_wait { "queued" } else { "fetched" };
                 let fetch = async |image: &str| caches.fetch("", image, *no_wait).await;
-                Ok(run_each(images, done, output, fetch).await)
+                run_each(images, done, output, fetch).await
             }
             CacheAction::Pin { images, no_wait } => {
                 let pin = async |image: &str| caches.fetch("/pins", image, *no_wait).await;
-                Ok(run_each(images, "pinned", output, pin).await)
+                run_each(images, "pinned", output, pin).await
             }
             CacheAction::Unpin { images } => {
-                let unpin = async |image: &str| {
-                    let unpinned = caches.change(Method::DELETE, "/pins", image);
-                    unpinned.await.map(drop)
-                };
-                Ok(run_each(images, "unpinned", output, unpin).await)
+                let unpin = async |image: &str| caches.delete("/pins", image).await;
+                run_each(images, "unpinned", output, unpin).await
             }
             CacheAction::Explain { what } => caches.explain(what, output).await,
             CacheAction::Drop { images } => {
-                let drop_one = async |image: &str| {
-                    let dropped = caches.change(Method::DELETE, "", image);
-                    dropped.await.map(drop)
-                };
-                Ok(run_each(images, "dropped", output, drop_one).await)
+                let evict = async |image: &str| caches.delete("", image).await;
+                run_each(images, "dropped", output, evict).await
             }
             CacheAction::Clear => {
                 caches.request(Method::DELETE, "?").await?;
@@ -157,6 +152,10 @@ impl CacheClient<'_> {
         }
     }
 
+    async fn delete(&self, path: &str, image: &str) -> Result<(), String> {
+        self.change(Method::DELETE, path, image).await.map(drop)
+    }
+
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
     async fn change(&self, method: Method, path: &str, image: &str) -> Result<String, String> {
         // Do not look up an ID, because the cache may still hold data of a deleted image.
@@ -168,103 +167,38 @@ impl CacheClient<'_> {
         Ok(id)
     }
 
-    async fn explain(&self, what: &str, output: Output) -> Result<ExitCode, CommandError> {
+    async fn explain(&self, what: &str, output: Output) -> CommandResult {
         let what = match what.starts_with("req-") {
             true => what.to_owned(),
             false => id(&find(self.client, what).await?).to_owned(),
         };
-        let told = self
-            .request(Method::GET, &format!("/explain/{what}?"))
-            .await?;
-        if output == Output::Json {
-            return Ok(print_json(&told, 0));
-        }
-        let mut text = String::new();
-        for one in rows(&told, "explained") {
-            let of = |key: &str| escape_inline(one[key].as_str().unwrap_or_default());
-            text += &format!("{}: image {}", of("node"), row_id(one));
-            if let Some(held) = one["held"].as_u64() {
-                text += &format!(", {}", describe_hits(held, one["missed"].as_u64()));
-            } else if let Some(missed) = one["missed"].as_u64() {
-                // Older nodes report only the number of misses.
-                text += &format!(", {missed} chunks were not at hand");
-            }
-            if one["error"].is_string() {
-                text += &format!(": {}", of("error"));
-            }
-            text += "\n";
-            let mut table = vec![["CHUNKS", "STATE", "FROM"].map(str::to_owned).to_vec()];
-            table.extend(rows(one, "chunks").map(|run| {
-                let first = run["first"].as_u64().unwrap_or_default();
-                let last = first + run["count"].as_u64().unwrap_or(1).saturating_sub(1);
-                let chunks = match first == last {
-                    true => first.to_string(),
-                    false => format!("{first}-{last}"),
-                };
-                let of = |key: &str| run[key].as_str().unwrap_or_default().to_owned();
-                vec![chunks, of("state"), of("from")]
-            }));
-            if table.len() > 1 {
-                text += &columns(&table);
-            }
-        }
-        Ok(print(text.as_bytes(), 0))
+        let path = format!("/explain/{what}?");
+        let answer = self.request(Method::GET, &path).await?;
+        let nodes = items(&answer["explained"]);
+        Ok(output.print(&answer, 0, || nodes.map(format_explanation).collect()))
     }
 
-    async fn list(&self, output: Output) -> Result<ExitCode, CommandError> {
+    async fn list(&self, output: Output) -> CommandResult {
         let state = self.request(Method::GET, "?detail=true").await?;
-        if output == Output::Json {
-            return Ok(print_json(&state, 0));
-        }
-        let mut table = vec![
-            ["ID", "STATE", "CHUNKS", "HITS", "NODES"]
-                .map(str::to_owned)
-                .to_vec(),
-        ];
-        for (list, name) in [("cached_images", "cached"), ("partial_images", "in part")] {
-            table.extend(rows(&state, list).map(|row| {
-                let chunks = format!("{} of {}", row["chunks_cached"], row["chunks"]);
-                let hits = row["hits"].to_string();
-                let pinned = if row["pinned"] == true {
-                    ", pinned"
-                } else {
-                    ""
-                };
-                let nodes: Vec<_> = rows(row, "nodes").filter_map(Value::as_str).collect();
-                let state = format!("{name}{pinned}");
-                vec![row_id(row), state, chunks, hits, nodes.join(" ")]
-            }));
-        }
-        let waiting =
-            rows(&state, "queued_images").map(|id| (id, "queued".to_owned(), &Value::Null));
-        let failed = rows(&state, "failed_images").map(|row| {
-            let cause = row["message"].as_str().unwrap_or_default();
-            (&row["image_id"], format!("failed: {cause}"), &row["node"])
-        });
-        table.extend(waiting.chain(failed).map(|(id, state, node)| {
-            let [id, node] = [id, node].map(|text| text.as_str().unwrap_or_default().to_owned());
-            vec![id, state, String::new(), String::new(), node]
-        }));
-        Ok(print(columns(&table).as_bytes(), 0))
+        Ok(output.print(&state, 0, || format_list(&state)))
     }
 
     /// Shows the progress of a fetch until it finishes.
     async fn follow(&self, image: &str) -> Result<(), String> {
-        let is_it = |row: &&Value| row["image_id"] == image;
+        let is_this_image = |row: &&Value| row["image_id"] == image;
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
             let state = self.client.get(&path).await?;
-            if let Some(failed) = rows(&state, "failed_images").find(is_it) {
-                let cause = failed["message"].as_str().unwrap_or_default();
-                let node = failed["node"].as_str().unwrap_or_default();
+            if let Some(failed) = items(&state["failed_images"]).find(is_this_image) {
+                let (node, cause) = (text(&failed["node"]), text(&failed["message"]));
                 return Ok(Some(Err(format!("{node}: {cause}"))));
             }
-            if !rows(&state, "queued_images").any(|id| id == image) {
-                let is_there = rows(&state, "cached_images").any(|row| is_it(&row));
+            if !items(&state["queued_images"]).any(|id| id == image) {
+                let is_cached = items(&state["cached_images"]).any(|row| is_this_image(&row));
                 let dropped = || "it was dropped meanwhile".to_owned();
-                return Ok(Some(is_there.then_some(()).ok_or_else(dropped)));
+                return Ok(Some(is_cached.then_some(()).ok_or_else(dropped)));
             }
-            if let Some(row) = rows(&state, "partial_images").find(is_it) {
+            if let Some(row) = items(&state["partial_images"]).find(is_this_image) {
                 let (held, all) = (&row["chunks_cached"], &row["chunks"]);
                 bar.set_message(format!("{held} of {all} chunks"));
             }
@@ -272,6 +206,68 @@ impl CacheClient<'_> {
         });
         followed.await?
     }
+}
+
+/// Formats what one node reports about the chunks of an image or a download.
+fn format_explanation(report: &Value) -> String {
+    let field = |key: &str| escape_inline(text(&report[key]));
+    let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));
+    if let Some(held) = report["held"].as_u64() {
+        lines += &format!(", {}", describe_hits(held, report["missed"].as_u64()));
+    } else if let Some(missed) = report["missed"].as_u64() {
+        // Older nodes report only the number of misses.
+        lines += &format!(", {missed} chunks were not at hand");
+    }
+    if report["error"].is_string() {
+        lines += &format!(": {}", field("error"));
+    }
+    lines += "\n";
+    let rows = Vec::from_iter(items(&report["chunks"]).map(|run| {
+        let first = count(&run["first"]);
+        let last = first + run["count"].as_u64().unwrap_or(1).saturating_sub(1);
+        let chunks = match first == last {
+            true => first.to_string(),
+            false => format!("{first}-{last}"),
+        };
+        let [state, from] = ["state", "from"].map(|key| text(&run[key]).to_owned());
+        vec![chunks, state, from]
+    }));
+    if !rows.is_empty() {
+        lines += &columns_with_header("CHUNKS STATE FROM", rows);
+    }
+    lines
+}
+
+/// Formats a table of the cached, queued and failed images.
+fn format_list(state: &Value) -> String {
+    let mut rows = Vec::new();
+    for (list, name) in [("cached_images", "cached"), ("partial_images", "in part")] {
+        rows.extend(items(&state[list]).map(|row| {
+            let state = match row["pinned"] == true {
+                true => format!("{name}, pinned"),
+                false => name.to_owned(),
+            };
+            let id = text(&row["image_id"]).to_owned();
+            let chunks = format!("{} of {}", row["chunks_cached"], row["chunks"]);
+            let nodes: Vec<_> = items(&row["nodes"]).filter_map(Value::as_str).collect();
+            vec![id, state, chunks, row["hits"].to_string(), nodes.join(" ")]
+        }));
+    }
+    for id in items(&state["queued_images"]) {
+        rows.push([text(id), "queued", "", "", ""].map(str::to_owned).to_vec());
+    }
+    for row in items(&state["failed_images"]) {
+        let state = format!("failed: {}", text(&row["message"]));
+        let cells = [
+            text(&row["image_id"]),
+            state.as_str(),
+            "",
+            "",
+            text(&row["node"]),
+        ];
+        rows.push(cells.map(str::to_owned).to_vec());
+    }
+    columns_with_header("ID STATE CHUNKS HITS NODES", rows)
 }
 
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
@@ -282,13 +278,4 @@ fn describe_hits(held: u64, missed: Option<u64>) -> String {
         (held, Some(0)) => format!("all {held} chunks were at hand"),
         (held, Some(missed)) => format!("chunks at hand: {held}, not at hand: {missed}"),
     }
-}
-
-/// Iterates over the named array of a JSON response.
-fn rows<'a>(state: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
-    state[list].as_array().into_iter().flatten()
-}
-
-fn row_id(row: &Value) -> String {
-    row["image_id"].as_str().unwrap_or_default().to_owned()
 }

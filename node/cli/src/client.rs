@@ -1,15 +1,16 @@
 //! Selects the Image API endpoint and credentials for client commands. They come from
 //! `clouds.yaml` and the `OS_*` environment variables.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{io, path::PathBuf};
 
 use clap::Args;
 use glimpse_client::{Client, Login, StallPolicy};
 use glimpse_config::cloud::{self, Cloud};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{CommandError, fail, print_cloud_warnings},
+    arguments::{ConfigFile, OutputFormat},
+    output::{CommandError, CommandResult, Output, print_cloud_warnings},
 };
 
 /// Who is asked, and as whom.
@@ -38,30 +39,23 @@ pub struct ServerOptions {
     insecure: bool,
     #[command(flatten)]
     config: ConfigFile,
-    /// The output format.
     #[command(flatten)]
-    pub output: OutputFormat,
+    output: OutputFormat,
 }
 
 impl ServerOptions {
-    /// Logs in and runs `work` with the client. Prints the error if either fails.
-    pub fn with_client(
-        &self,
-        work: impl AsyncFnOnce(&Client) -> Result<ExitCode, CommandError>,
-    ) -> ExitCode {
-        self.with_owned_client(async |client| work(&client).await)
+    /// Returns the selected output format.
+    pub fn output(&self) -> Output {
+        self.output.output
     }
 
-    /// Logs in and runs `work`, which takes ownership of the client. Prints the error if either fails.
-    pub fn with_owned_client(
-        &self,
-        work: impl AsyncFnOnce(Client) -> Result<ExitCode, CommandError>,
-    ) -> ExitCode {
-        block_on(async { work(self.client_at(None).await?).await })
+    /// Logs in and runs `work` with the client.
+    pub fn with_client(&self, work: impl AsyncFnOnce(&Client) -> CommandResult) -> CommandResult {
+        block_on(async { work(&self.client_at(None).await?).await })
     }
 
     /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
-    pub(crate) async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
+    pub async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
         let settings = self.settings(endpoint.or(self.endpoint.as_deref()));
         let (cloud, login, endpoint) = settings.map_err(CommandError::Usage)?;
         Ok(Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?)
@@ -84,9 +78,7 @@ impl ServerOptions {
         if let Some(path) = &self.cafile {
             cloud.set("cacert", &path.to_string_lossy());
         }
-        if self.insecure {
-            cloud.set("insecure", "true");
-        }
+        cloud.skips_verification |= self.insecure;
         let login = Login::from_cloud(&cloud)?;
         let endpoint = match (endpoint, login.endpoint(&cloud), &login) {
             (Some(endpoint), ..) => Some(endpoint.to_owned()),
@@ -115,20 +107,16 @@ impl ServerOptions {
     }
 }
 
-/// Runs a command on a single-threaded runtime. On failure, prints the error and returns the matching exit code.
-pub fn block_on(work: impl Future<Output = Result<ExitCode, CommandError>>) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(cause) => return fail(1, &format!("cannot start: {cause}")),
-    };
+/// Builds the single-threaded runtime that commands use.
+pub fn runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+/// Runs a command on a single-threaded runtime.
+pub fn block_on<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, CommandError> {
+    let runtime = runtime().map_err(|cause| format!("cannot start: {cause}"))?;
     let done = runtime.block_on(work);
     // Do not wait for blocking tasks, because an abandoned read of standard input may never return.
     runtime.shutdown_background();
-    done.unwrap_or_else(|failure| match failure {
-        CommandError::Usage(cause) => fail(EXIT_USAGE, &cause),
-        CommandError::Failed(cause) => fail(1, &cause),
-    })
+    done
 }

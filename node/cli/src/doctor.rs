@@ -1,6 +1,6 @@
 //! `glimpse doctor`: runs a node's checks in parallel and prints their findings.
 
-use std::{collections::BTreeMap, process::ExitCode, sync::mpsc, time::Duration};
+use std::{collections::BTreeMap, sync::mpsc, time::Duration};
 
 use clap::Args;
 use glimpse_config::Config;
@@ -8,8 +8,8 @@ use glimpse_host::{terminal::escape_inline, values::parse_duration};
 use serde_json::{Value, json};
 
 use crate::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, fail, print, print_json},
+    arguments::ConfigAndOutput,
+    output::{CommandError, CommandResult},
     progress, status,
     worker::{cell, findings},
 };
@@ -23,45 +23,27 @@ pub struct DoctorCommand {
     #[arg(long, default_value = "1h", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    config: ConfigFile,
-    #[command(flatten)]
-    output: OutputFormat,
+    common: ConfigAndOutput,
 }
 
 /// Runs `glimpse doctor`.
-pub fn run(command: &DoctorCommand) -> ExitCode {
-    let config = match command.config.load() {
-        Ok(config) => config,
-        Err(error) => return fail(EXIT_USAGE, &error),
-    };
-    let mut checks: Vec<String> = match status::call(&config, "GET /doctor", status::ADMIN_TIMEOUT)
-    {
-        Ok((_, names)) => match serde_json::from_value(names) {
-            Ok(names) => names,
-            Err(_) => return fail(1, &"that node names no checks"),
-        },
-        Err(cause) => return fail(1, &cause),
-    };
+pub fn run(command: &DoctorCommand) -> CommandResult {
+    let config = command.common.config.load()?;
+    let (_, names) = status::call(&config, "GET /doctor", status::ADMIN_TIMEOUT)?;
+    let mut checks: Vec<String> =
+        serde_json::from_value(names).map_err(|_| "that node names no checks".to_owned())?;
     if let Some(unknown) = command.checks.iter().find(|name| !checks.contains(name)) {
         let known = checks.join(", ");
-        return fail(
-            EXIT_USAGE,
-            &format!("there is no check {unknown:?}; there are {known}"),
-        );
+        let message = format!("there is no check {unknown:?}; there are {known}");
+        return Err(CommandError::Usage(message));
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
     let results = run_checks(&config, &checks, command.timeout);
-    let is_well = results.values().all(|result| result["well"] == true);
-    let code = u8::from(!is_well);
-    match command.output.output {
-        Output::Json => print_json(&json!({"well": is_well, "checks": results}), code),
-        Output::Table => {
-            let text = results
-                .iter()
-                .map(|(name, result)| format_section(name, result));
-            print(text.collect::<String>().as_bytes(), code)
-        }
-    }
+    let is_healthy = results.values().all(|result| result["well"] == true);
+    let report = json!({"well": is_healthy, "checks": results});
+    let sections = results.iter().map(|(name, it)| format_section(name, it));
+    let output = command.common.output();
+    Ok(output.print(&report, u8::from(!is_healthy), || sections.collect()))
 }
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are
@@ -73,19 +55,18 @@ fn run_checks<'a>(
 ) -> BTreeMap<&'a str, Value> {
     let (bar, mut results) = (progress::spinner(), BTreeMap::new());
     std::thread::scope(|threads| {
-        let (ended, ends) = mpsc::sync_channel(checks.len());
+        let (sender, receiver) = mpsc::sync_channel(checks.len());
         for name in checks {
-            let ended = ended.clone();
-            threads.spawn(move || ended.send((name.as_str(), run_check(config, name, timeout))));
+            let sender = sender.clone();
+            threads.spawn(move || sender.send((name.as_str(), run_check(config, name, timeout))));
         }
-        drop(ended);
+        drop(sender);
         bar.set_message(checks.join(", "));
-        for (name, result) in ends {
+        for (name, result) in receiver {
             results.insert(name, result);
-            let left = checks.iter().map(String::as_str);
-            bar.set_message(
-                Vec::from_iter(left.filter(|name| !results.contains_key(name))).join(", "),
-            );
+            let names = checks.iter().map(String::as_str);
+            let running = Vec::from_iter(names.filter(|name| !results.contains_key(name)));
+            bar.set_message(running.join(", "));
         }
     });
     bar.finish_and_clear();
@@ -103,10 +84,8 @@ fn run_check(config: &Config, check: &str, timeout: Duration) -> Value {
 
 fn format_section(name: &str, result: &Value) -> String {
     let Some(shown) = result["findings"].as_array() else {
-        return format!(
-            "{name}: NOT CHECKED: {}\n",
-            escape_inline(&cell(&result["error"]))
-        );
+        let error = escape_inline(&cell(&result["error"]));
+        return format!("{name}: NOT CHECKED: {error}\n");
     };
     let found = result["found"].as_u64().unwrap_or_default();
     let kind = match result["well"] == true {

@@ -8,6 +8,7 @@ pub mod doctor;
 pub mod edge;
 pub mod from_glance;
 pub mod image;
+pub mod json;
 pub mod metadefs;
 pub mod output;
 pub mod policy;

@@ -5,7 +5,10 @@
 mod export;
 mod load;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use clap::{Args, Subcommand};
 use glimpse_client::escape;
@@ -14,8 +17,13 @@ use serde::Serialize;
 
 use crate::{
     client::ServerOptions,
-    output::{Output, print, print_json},
+    output::{CommandResult, Output, with_cause},
 };
+
+const NAMESPACES: &str = "/v2/metadefs/namespaces";
+
+/// The fields that the server generates, which are neither loaded nor exported.
+const READ_ONLY: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
 
 /// The subcommands of `glimpse metadefs`.
 #[derive(Debug, Subcommand)]
@@ -69,8 +77,19 @@ struct NamespaceResult {
     cause: String,
 }
 
+impl NamespaceResult {
+    fn new(file: &Path, namespace: String, outcome: Result<&'static str, String>) -> Self {
+        Self {
+            file: file.display().to_string(),
+            namespace,
+            result: outcome.as_ref().copied().unwrap_or("failed"),
+            cause: outcome.err().unwrap_or_default(),
+        }
+    }
+}
+
 /// Runs `glimpse metadefs`.
-pub fn run(command: &MetadefsCommand) -> ExitCode {
+pub fn run(command: &MetadefsCommand) -> CommandResult {
     match command {
         MetadefsCommand::Load {
             paths,
@@ -78,18 +97,18 @@ pub fn run(command: &MetadefsCommand) -> ExitCode {
             server,
         } => server.with_client(async |client| {
             let lines = load::run(client, paths, existing).await?;
-            Ok(report(&lines, server.output.output))
+            Ok(report(&lines, server.output()))
         }),
         MetadefsCommand::Export { path, server } => server.with_client(async |client| {
             let lines = export::run(client, path).await?;
-            Ok(report(&lines, server.output.output))
+            Ok(report(&lines, server.output()))
         }),
     }
 }
 
 /// Builds the API path of a namespace, with the segments of `rest` appended.
 fn path(namespace: &str, rest: &[&str]) -> String {
-    let mut path = "/v2/metadefs/namespaces".to_owned();
+    let mut path = NAMESPACES.to_owned();
     for part in std::iter::once(&namespace).chain(rest) {
         path.push('/');
         path.push_str(&escape(part));
@@ -99,28 +118,13 @@ fn path(namespace: &str, rest: &[&str]) -> String {
 
 fn report(lines: &[NamespaceResult], output: Output) -> ExitCode {
     let failed = lines.iter().any(|line| line.result == "failed");
-    let code = u8::from(failed);
-    match output {
-        Output::Json => print_json(&lines, code),
-        Output::Table => {
-            let mut text = String::new();
-            for line in lines {
-                let what = match line.namespace.as_str() {
-                    "" => &line.file,
-                    name => name,
-                };
-                let end = match line.cause.as_str() {
-                    "" => String::new(),
-                    cause => format!(": {cause}"),
-                };
-                text.push_str(&format!(
-                    "{:8}  {}{}\n",
-                    line.result,
-                    escape_inline(what),
-                    escape_inline(&end)
-                ));
-            }
-            print(text.as_bytes(), code)
-        }
-    }
+    let row = |line: &NamespaceResult| {
+        let name = match line.namespace.as_str() {
+            "" => &line.file,
+            name => name,
+        };
+        let subject = escape_inline(&with_cause(name, &line.cause));
+        format!("{:8}  {subject}\n", line.result)
+    };
+    output.print(&lines, u8::from(failed), || lines.iter().map(row).collect())
 }

@@ -8,10 +8,12 @@ use std::{
 };
 
 use glimpse_client::ClientSetupError;
-use glimpse_config::cloud::Cloud;
+use glimpse_config::{ConfigError, cloud::Cloud};
 use glimpse_host::terminal::{escape_inline, escape_output};
 use serde::Serialize;
 use serde_json::Value;
+
+use crate::arguments::EXIT_USAGE;
 
 /// How an answer is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -22,13 +24,49 @@ pub enum Output {
     Json,
 }
 
+impl Output {
+    /// Prints `value` as JSON, or else the text that `table` builds. Returns the exit code as [`print()`] does.
+    pub fn print(
+        self,
+        value: &impl Serialize,
+        code: u8,
+        table: impl FnOnce() -> String,
+    ) -> ExitCode {
+        match self {
+            Self::Json => print_json(value, code),
+            Self::Table => print(&table(), code),
+        }
+    }
+}
+
+/// The exit code of a command that has printed its result, or an error that is not printed yet.
+pub type CommandResult = Result<ExitCode, CommandError>;
+
 /// Why a command failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The arguments or settings are invalid (exit code 2).
+    #[error("{0}")]
     Usage(String),
     /// The operation failed (exit code 1).
+    #[error("{0}")]
     Failed(String),
+}
+
+impl CommandError {
+    /// Returns the exit code for this error.
+    pub fn code(&self) -> u8 {
+        match self {
+            Self::Usage(_) => EXIT_USAGE,
+            Self::Failed(_) => 1,
+        }
+    }
+}
+
+impl From<ConfigError> for CommandError {
+    fn from(error: ConfigError) -> Self {
+        Self::Usage(error.to_string())
+    }
 }
 
 impl From<String> for CommandError {
@@ -49,11 +87,11 @@ impl From<ClientSetupError> for CommandError {
 /// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
 /// other items, but makes the exit code 1.
 pub(crate) async fn run_each(
-    asked: &[String],
+    items: &[String],
     done: &'static str,
     output: Output,
     work: impl AsyncFn(&str) -> Result<(), String>,
-) -> ExitCode {
+) -> CommandResult {
     #[derive(Serialize)]
     struct Line<'a> {
         asked: &'a str,
@@ -62,7 +100,7 @@ pub(crate) async fn run_each(
         cause: String,
     }
     let mut lines = Vec::new();
-    for asked in asked {
+    for asked in items {
         let (result, cause) = match work(asked).await {
             Ok(()) => (done, String::new()),
             Err(cause) => ("failed", cause),
@@ -74,29 +112,24 @@ pub(crate) async fn run_each(
         });
     }
     let code = u8::from(lines.iter().any(|line| line.result == "failed"));
-    match output {
-        Output::Json => print_json(&lines, code),
-        Output::Table => {
-            let lines = lines.iter().map(|line| match line.cause.as_str() {
-                "" => format!("{:9}  {}\n", line.result, escape_inline(line.asked)),
-                cause => format!(
-                    "{:9}  {}: {}\n",
-                    line.result,
-                    escape_inline(line.asked),
-                    escape_inline(cause)
-                ),
-            });
-            print(lines.collect::<String>().as_bytes(), code)
-        }
+    let row = |line: &Line<'_>| {
+        let subject = with_cause(line.asked, &line.cause);
+        format!("{:9}  {}\n", line.result, escape_inline(&subject))
+    };
+    Ok(output.print(&lines, code, || lines.iter().map(row).collect()))
+}
+
+/// Appends `: cause` to `subject`, unless the cause is empty.
+pub(crate) fn with_cause(subject: &str, cause: &str) -> String {
+    match cause {
+        "" => subject.to_owned(),
+        cause => format!("{subject}: {cause}"),
     }
 }
 
 /// Prints a JSON object from the server in the selected output format.
-pub fn show(thing: &Value, output: Output) -> ExitCode {
-    match output {
-        Output::Json => print_json(thing, 0),
-        Output::Table => print(table(thing).as_bytes(), 0),
-    }
+pub fn show(value: &Value, output: Output) -> ExitCode {
+    output.print(value, 0, || table(value))
 }
 
 /// Formats a JSON value as `key  value` lines, joining nested keys with dots.
@@ -148,19 +181,23 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
     }
 }
 
-/// Formats rows as aligned columns, with the first row as the header. Cells are escaped so that untrusted text cannot
-/// control the terminal.
-pub fn columns(rows: &[Vec<String>]) -> String {
+/// Formats rows as aligned columns below `header`, which has the column names separated by spaces.
+pub fn columns_with_header(header: &str, rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let header: Vec<String> = header.split(' ').map(str::to_owned).collect();
+    columns(&Vec::from_iter([header].into_iter().chain(rows)))
+}
+
+/// Formats rows as aligned columns. Cells are escaped so that untrusted text cannot control the terminal.
+pub(crate) fn columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows
         .iter()
         .map(|row| row.iter().map(|cell| escape_inline(cell)).collect())
         .collect();
-    let wide = |cell: &String| cell.chars().count();
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             // `format!` panics at a width above `u16::MAX`.
-            *width = wide(cell).min(u16::MAX.into()).max(*width);
+            *width = cell.chars().count().min(u16::MAX.into()).max(*width);
         }
     }
     let mut text = String::new();
@@ -176,31 +213,27 @@ pub fn columns(rows: &[Vec<String>]) -> String {
 }
 
 /// Writes to standard output. Returns `code`, or exit code 1 if the write fails for a reason other than a broken pipe.
-pub fn print(text: &[u8], code: u8) -> ExitCode {
-    finish(write(&mut io::stdout().lock(), text), code)
-}
-
-/// Like [`print()`], but writes a value as JSON.
-pub fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
-    match serde_json::to_string_pretty(value) {
-        Ok(text) => print(format!("{text}\n").as_bytes(), code),
-        Err(cause) => fail(1, &cause),
-    }
-}
-
-/// Escapes and writes text. All command output goes through here, so no command can forget to escape it.
-fn write(out: &mut impl Write, text: &[u8]) -> io::Result<()> {
-    out.write_all(escape_output(&String::from_utf8_lossy(text)).as_bytes())?;
-    out.flush()
-}
-
-fn finish(written: io::Result<()>, code: u8) -> ExitCode {
-    match written {
+pub fn print(text: &str, code: u8) -> ExitCode {
+    match write(&mut io::stdout().lock(), text) {
         Ok(()) => ExitCode::from(code),
         // The reader closed the pipe because it has read enough.
         Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(code),
         Err(cause) => fail(1, &format!("stdout: {cause}")),
     }
+}
+
+/// Like [`print()`], but writes a value as JSON.
+pub fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
+    match serde_json::to_string_pretty(value) {
+        Ok(text) => print(&format!("{text}\n"), code),
+        Err(cause) => fail(1, &cause),
+    }
+}
+
+/// Escapes and writes text. All command output goes through here, so no command can forget to escape it.
+fn write(out: &mut impl Write, text: &str) -> io::Result<()> {
+    out.write_all(escape_output(text).as_bytes())?;
+    out.flush()
 }
 
 /// Prints an error to standard error and returns `code` as the exit code.
@@ -216,7 +249,7 @@ pub fn print_message(lines: &str) {
         text.push_str(&format!("glimpse: {line}\n"));
     }
     // If standard error is unwritable, there is nowhere to report that.
-    let _ = write(&mut io::stderr().lock(), text.as_bytes());
+    let _ = write(&mut io::stderr().lock(), &text);
 }
 
 /// Warns on standard error about cloud settings that have no effect.

@@ -1,7 +1,7 @@
 //! `glimpse policy`: lists the rules, validates a policy, and explains why a rule allows or denies a request. It reads
 //! the policy files as a node would, and does not contact a node.
 
-use std::{fmt::Write as _, path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use glimpse_auth::{
@@ -12,32 +12,22 @@ use glimpse_host::terminal::escape_inline;
 use serde::Serialize;
 
 use crate::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, fail, print, print_json},
+    arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
+    output::{CommandError, CommandResult, Output, print, print_json},
 };
 
 /// The subcommands of `glimpse policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
     /// List every rule with its text and where that comes from
-    List {
-        /// The configuration file.
-        #[command(flatten)]
-        config: ConfigFile,
-        /// The output format.
-        #[command(flatten)]
-        output: OutputFormat,
-    },
+    List(ConfigAndOutput),
     /// Say what is wrong with a policy; exit code 2 if it cannot be used, 1 if part of it has no effect
     Check {
         /// A policy file to look at in place of the configured files
         file: Option<PathBuf>,
-        /// The configuration file.
+        /// The configuration file and the output format.
         #[command(flatten)]
-        config: ConfigFile,
-        /// The output format.
-        #[command(flatten)]
-        output: OutputFormat,
+        common: ConfigAndOutput,
     },
     /// Show whether a rule allows it, with the checks that decide; exit code 1 if it does not
     Explain {
@@ -45,13 +35,10 @@ pub enum PolicyCommand {
         rule: String,
         /// The caller and the target to evaluate the rule for.
         #[command(flatten)]
-        asked: Box<ExplainArgs>,
-        /// The configuration file.
+        args: Box<ExplainArgs>,
+        /// The configuration file and the output format.
         #[command(flatten)]
-        config: ConfigFile,
-        /// The output format.
-        #[command(flatten)]
-        output: OutputFormat,
+        common: ConfigAndOutput,
     },
 }
 
@@ -113,45 +100,32 @@ struct ExplainOutput<'a> {
 }
 
 /// Runs `glimpse policy`.
-pub fn run(command: &PolicyCommand) -> ExitCode {
+pub fn run(command: &PolicyCommand) -> CommandResult {
     match command {
-        PolicyCommand::List { config, output } => match rules(config, None) {
-            Ok(rules) => list(&rules, output.output),
-            Err(cause) => fail(EXIT_USAGE, &cause),
-        },
-        PolicyCommand::Check {
-            file,
-            config,
-            output,
-        } => check(rules(config, file.as_ref()), output.output),
-        PolicyCommand::Explain {
-            rule,
-            asked,
-            config,
-            output,
-        } => match rules(config, None) {
-            Ok(rules) => explain(&rules, rule, asked, output.output),
-            Err(cause) => fail(EXIT_USAGE, &cause),
-        },
+        PolicyCommand::List(common) => Ok(list(&rules(&common.config, None)?, common.output())),
+        PolicyCommand::Check { file, common } => {
+            Ok(check(rules(&common.config, file.as_ref()), common.output()))
+        }
+        PolicyCommand::Explain { rule, args, common } => {
+            explain(&rules(&common.config, None)?, rule, args, common.output())
+        }
     }
 }
 
 /// Loads the configured rules or, if `file` is given, the defaults overridden by that file alone.
-fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, String> {
-    let config = config.load().map_err(|error| error.to_string())?;
+fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
+    let config = config.load()?;
     let mut sources = Sources::of(&config.auth);
     if let Some(file) = file {
-        sources = Sources {
-            file: Some(file.clone()),
-            dirs: Vec::new(),
-            protection: None,
-            ..sources
-        };
+        sources.file = Some(file.clone());
+        sources.dirs.clear();
+        sources.protection = None;
     }
-    Rules::load(&sources).map_err(|error| match file {
-        Some(_) => escape_inline(&error.to_string()),
-        None => escape_inline(&format!("{}: {error}", error.key())),
-    })
+    let rules = Rules::load(&sources).map_err(|error| match file {
+        Some(_) => error.to_string(),
+        None => format!("{}: {error}", error.key()),
+    });
+    rules.map_err(|cause| CommandError::Usage(escape_inline(&cause)))
 }
 
 fn list(rules: &Rules, output: Output) -> ExitCode {
@@ -163,26 +137,20 @@ fn list(rules: &Rules, output: Output) -> ExitCode {
             from: &rule.place,
         })
         .collect();
-    if output == Output::Json {
-        return print_json(&rows, 0);
-    }
-    let mut text = String::new();
-    for ListedRule { name, rule, from } in rows {
-        // Writing to a String cannot fail.
-        let _ = writeln!(
-            text,
-            "{}: {rule:?}\n    # {}",
-            escape_inline(name),
-            escape_inline(from)
-        );
-    }
-    print(text.as_bytes(), 0)
+    let entry = |row: &ListedRule<'_>| {
+        let (name, from) = (escape_inline(row.name), escape_inline(row.from));
+        format!("{name}: {:?}\n    # {from}\n", row.rule)
+    };
+    output.print(&rows, 0, || rows.iter().map(entry).collect())
 }
 
-fn check(rules: Result<Rules, String>, output: Output) -> ExitCode {
+fn check(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
     let (problems, warnings) = match rules {
         Ok(rules) => (Vec::new(), rules.warnings().to_vec()),
-        Err(cause) => (cause.lines().map(str::to_owned).collect(), Vec::new()),
+        Err(error) => (
+            error.to_string().lines().map(str::to_owned).collect(),
+            Vec::new(),
+        ),
     };
     let code = match (problems.is_empty(), warnings.is_empty()) {
         (false, _) => EXIT_USAGE,
@@ -200,45 +168,46 @@ fn check(rules: Result<Rules, String>, output: Output) -> ExitCode {
     let mut text = String::new();
     for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
         for line in lines {
-            let _ = writeln!(text, "{kind}  {}", escape_inline(line));
+            text += &format!("{kind}  {}\n", escape_inline(line));
         }
     }
     if report.ok {
         text.push_str("ok\n");
     }
-    print(text.as_bytes(), code)
+    print(&text, code)
 }
 
-fn explain(rules: &Rules, name: &str, asked: &ExplainArgs, output: Output) -> ExitCode {
+fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> CommandResult {
     let lower = |roles: &[String]| roles.iter().map(|role| role.to_lowercase()).collect();
     let mut context = Context {
-        user_id: asked.user.clone(),
-        project_id: asked.project.clone(),
-        roles: lower(&asked.roles),
-        service_roles: lower(&asked.service_roles),
-        foreign_scope: asked.system,
-        outside_admin_project: asked.outside_admin_project,
+        user_id: args.user.clone(),
+        project_id: args.project.clone(),
+        roles: lower(&args.roles),
+        service_roles: lower(&args.service_roles),
+        foreign_scope: args.system,
+        outside_admin_project: args.outside_admin_project,
         ..Context::default()
     };
     let own = Target {
-        owner: asked.project.as_deref(),
+        owner: args.project.as_deref(),
         ..Target::default()
     };
     let is_admin = rules.allows("context_is_admin", &context, &own, None);
     context.is_admin = is_admin;
     let target = Target {
-        owner: asked.image_owner.as_deref().or(asked.project.as_deref()),
-        visibility: Some(&asked.visibility),
-        member_id: asked.member.as_deref(),
+        owner: args.image_owner.as_deref().or(args.project.as_deref()),
+        visibility: Some(&args.visibility),
+        member_id: args.member.as_deref(),
         ..Target::default()
     };
     let (Some(checks), Some(rule)) = (rules.explain(name, &context, &target), rules.named(name))
     else {
         let known = rules.iter().map(|rule| &*rule.name);
-        let meant = glimpse_config::nearest_name(known, name)
+        let suggestion = glimpse_config::nearest_name(known, name)
             .map(|name| format!("; did you mean {name:?}?"))
             .unwrap_or_default();
-        return fail(EXIT_USAGE, &format!("there is no rule {name:?}{meant}"));
+        let message = format!("there is no rule {name:?}{suggestion}");
+        return Err(CommandError::Usage(message));
     };
     let allowed = checks.holds == Some(true);
     let code = if allowed { 0 } else { 1 };
@@ -249,7 +218,7 @@ fn explain(rules: &Rules, name: &str, asked: &ExplainArgs, output: Output) -> Ex
             from: &rule.place,
             checks,
         };
-        return print_json(&explanation, code);
+        return Ok(print_json(&explanation, code));
     }
     let verdict = match checks.holds {
         Some(true) => "allowed",
@@ -257,5 +226,5 @@ fn explain(rules: &Rules, name: &str, asked: &ExplainArgs, output: Output) -> Ex
         None => "a server decides, which is not asked",
     };
     let text = format!("{verdict}, by {}\n{checks}", escape_inline(&rule.place));
-    print(text.as_bytes(), code)
+    Ok(print(&text, code))
 }

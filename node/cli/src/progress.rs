@@ -34,12 +34,12 @@ pub fn spinner() -> ProgressBar {
 /// Polls a server-side operation until the callback returns a result. Failed polls are retried for a while, because the
 /// operation continues even if the server does not respond.
 pub(crate) async fn poll_until_done<T>(
-    look: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
+    poll: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
 ) -> Result<T, String> {
     let bar = spinner();
     let mut answered = Instant::now();
     loop {
-        match look(&bar).await {
+        match poll(&bar).await {
             Ok(Some(end)) => return Ok(end),
             Ok(None) => answered = Instant::now(),
             Err(cause) if answered.elapsed() > POLL_FAILURE_TIMEOUT => return Err(cause),

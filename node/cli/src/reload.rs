@@ -1,13 +1,14 @@
 //! `glimpse reload`: makes a running node reload its configuration. It uses the admin listener, which, unlike a signal,
 //! can report which keys were applied.
 
-use std::{fmt::Write as _, process::ExitCode};
+use std::process::ExitCode;
 
 use glimpse_config::{Config, ConfigError};
 use serde_json::{Value, json};
 
 use crate::{
     arguments::EXIT_USAGE,
+    json::items,
     output::{Output, fail, print, print_json},
     status,
 };
@@ -21,7 +22,7 @@ pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     match (output, answer.get("error").and_then(Value::as_str)) {
         (Output::Json, _) => print_json(&answer, code),
         (Output::Table, Some(cause)) => fail(code, &cause),
-        (Output::Table, None) => print(table(&answer).as_bytes(), code),
+        (Output::Table, None) => print(&table(&answer), code),
     }
 }
 
@@ -29,10 +30,8 @@ pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
 /// request failed.
 fn request_reload(config: &Config) -> (u8, Value) {
     if config.edge.is_on() {
-        return (
-            1,
-            json!({"error": "an edge takes changed keys only by a restart"}),
-        );
+        let error = "an edge takes changed keys only by a restart";
+        return (1, json!({"error": error}));
     }
     let listen = &config.admin.listen;
     let Ok(address) = listen.parse() else {
@@ -53,18 +52,9 @@ fn request_reload(config: &Config) -> (u8, Value) {
 }
 
 fn table(answer: &Value) -> String {
-    let mut text = String::new();
-    let words = |key: &str| {
-        let list = answer.get(key).and_then(Value::as_array);
-        list.into_iter().flatten().filter_map(Value::as_str)
-    };
-    // Writing to a String cannot fail.
-    for key in words("applied") {
-        let _ = writeln!(text, "applied  {key}");
-    }
-    for key in words("restart") {
-        let _ = writeln!(text, "restart  {key}: has changed and needs a restart");
-    }
-    text.push_str("reloaded\n");
-    text
+    let keys = |list: &str| items(&answer[list]).filter_map(Value::as_str);
+    let applied = keys("applied").map(|key| format!("applied  {key}\n"));
+    let restart =
+        keys("restart").map(|key| format!("restart  {key}: has changed and needs a restart\n"));
+    String::from_iter(applied.chain(restart)) + "reloaded\n"
 }

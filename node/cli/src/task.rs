@@ -1,7 +1,5 @@
 //! `glimpse task`: lists, shows and cancels the server's image tasks.
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use glimpse_client::{Client, escape};
 use glimpse_host::terminal::escape_inline;
@@ -11,7 +9,8 @@ use serde_json::Value;
 use crate::{
     client::ServerOptions,
     image,
-    output::{CommandError, Output, columns, print, print_json, run_each, show},
+    json::{items, text},
+    output::{CommandResult, Output, columns_with_header, run_each, show},
     progress,
 };
 
@@ -56,28 +55,26 @@ enum TaskAction {
 }
 
 /// Runs `glimpse task`.
-pub fn run(command: &TaskCommand) -> ExitCode {
-    let output = command.server.output.output;
-    command
-        .server
-        .with_client(async |client| match &command.task {
-            TaskAction::List {
-                image,
-                status,
-                limit,
-            } => list(client, image.as_deref(), status.as_deref(), *limit, output).await,
-            TaskAction::Show { task } => {
-                let path = format!("/v2/tasks/{}", escape(task));
-                Ok(show(&client.get(&path).await?, output))
-            }
-            TaskAction::Cancel { tasks } => {
-                Ok(run_each(tasks, "cancelled", output, async |task| {
-                    let path = format!("/v2/tasks/{}/actions/cancel", escape(task));
-                    client.change(Method::POST, &path, None).await.map(drop)
-                })
-                .await)
-            }
-        })
+pub fn run(command: &TaskCommand) -> CommandResult {
+    let (server, output) = (&command.server, command.server.output());
+    server.with_client(async |client| match &command.task {
+        TaskAction::List {
+            image,
+            status,
+            limit,
+        } => list(client, image.as_deref(), status.as_deref(), *limit, output).await,
+        TaskAction::Show { task } => {
+            let path = format!("/v2/tasks/{}", escape(task));
+            Ok(show(&client.get(&path).await?, output))
+        }
+        TaskAction::Cancel { tasks } => {
+            let cancel = async |task: &str| {
+                let path = format!("/v2/tasks/{}/actions/cancel", escape(task));
+                client.change(Method::POST, &path, None).await.map(drop)
+            };
+            run_each(tasks, "cancelled", output, cancel).await
+        }
+    })
 }
 
 async fn list(
@@ -86,49 +83,36 @@ async fn list(
     status: Option<&str>,
     limit: Option<usize>,
     output: Output,
-) -> Result<ExitCode, CommandError> {
-    let most = limit.unwrap_or(usize::MAX);
+) -> CommandResult {
+    let limit = limit.unwrap_or(usize::MAX);
     let tasks = match image {
         Some(image) => {
             let image = image::find(client, image).await?;
             let mut tasks = image_tasks(client, image::id(&image)).await?;
             tasks.retain(|task| status.is_none_or(|status| task["status"] == status));
-            tasks.truncate(most);
+            tasks.truncate(limit);
             tasks
         }
         None => {
-            let status = status.map_or(String::new(), |status| {
-                format!("&status={}", escape(status))
-            });
-            let path = format!("/v2/tasks?limit={}{status}", most.min(PAGE_SIZE));
-            client.list(&path, "tasks", most).await?
+            let query = form_urlencoded::Serializer::new(String::new())
+                .append_pair("limit", &limit.min(PAGE_SIZE).to_string())
+                .extend_pairs(status.map(|status| ("status", status)))
+                .finish();
+            let path = format!("/v2/tasks?{query}");
+            client.list(&path, "tasks", limit).await?
         }
     };
-    if output == Output::Json {
-        return Ok(print_json(&tasks, 0));
-    }
-    let mut rows = vec![
-        ["ID", "TYPE", "STATUS", "CREATED", "MESSAGE"]
-            .map(str::to_owned)
-            .to_vec(),
-    ];
-    rows.extend(tasks.iter().map(|task| {
-        let text = |key: &str| task[key].as_str().unwrap_or_default().to_owned();
-        ["id", "type", "status", "created_at", "message"]
-            .map(text)
-            .to_vec()
-    }));
-    Ok(print(columns(&rows).as_bytes(), 0))
+    let keys = ["id", "type", "status", "created_at", "message"];
+    let row = |task: &Value| keys.map(|key| text(&task[key]).to_owned()).to_vec();
+    let table = || columns_with_header("ID TYPE STATUS CREATED MESSAGE", tasks.iter().map(row));
+    Ok(output.print(&tasks, 0, table))
 }
 
 /// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
 pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, String> {
     let answer = client.find(&format!("/v2/images/{image}/tasks")).await?;
-    let tasks = answer.map(|mut answer| answer["tasks"].take());
-    let mut tasks = match tasks {
-        Some(Value::Array(tasks)) => tasks,
-        _ => Vec::new(),
-    };
+    let answer = answer.unwrap_or_default();
+    let mut tasks: Vec<Value> = items(&answer["tasks"]).cloned().collect();
     tasks.sort_by(|a, b| b["created_at"].as_str().cmp(&a["created_at"].as_str()));
     Ok(tasks)
 }
@@ -144,7 +128,7 @@ pub(crate) async fn follow(client: &Client, image: &str, task: Value) -> Result<
         let Some(now) = tasks.into_iter().find(|now| now["id"] == task["id"]) else {
             return Ok(Some(Err("the task is gone, and with it how it ended")));
         };
-        bar.set_message(escape_inline(now["message"].as_str().unwrap_or_default()));
+        bar.set_message(escape_inline(text(&now["message"])));
         Ok(has_ended(&now).then_some(Ok(now)))
     });
     followed.await?.map_err(str::to_owned)

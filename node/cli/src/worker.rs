@@ -1,17 +1,16 @@
 //! `glimpse worker`: shows and controls the background workers of a running node through its admin listener.
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use glimpse_config::Config;
 use glimpse_host::values::format_duration;
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, columns, fail, print, print_json},
+    arguments::ConfigAndOutput,
+    output::{CommandError, CommandResult, columns_with_header, table},
     status,
 };
 
@@ -21,9 +20,7 @@ pub struct WorkerCommand {
     #[command(subcommand)]
     action: Action,
     #[command(flatten)]
-    config: ConfigFile,
-    #[command(flatten)]
-    output: OutputFormat,
+    common: ConfigAndOutput,
 }
 
 #[derive(Debug, Subcommand)]
@@ -63,7 +60,7 @@ struct WorkerName {
 impl Action {
     fn request(&self) -> String {
         let encoded = |text: &String| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let (method, WorkerName { name }, order) = match self {
+        let (method, WorkerName { name }, suffix) = match self {
             Self::List => return "GET /workers".to_owned(),
             Self::Show(name) => ("GET", name, String::new()),
             Self::Run(name) => ("POST", name, "/run".to_owned()),
@@ -75,44 +72,29 @@ impl Action {
                 ("POST", name, format!("/set?{query}"))
             }
         };
-        format!("{method} /workers/{}{order}", encoded(name))
+        format!("{method} /workers/{}{suffix}", encoded(name))
     }
 }
 
 /// Runs `glimpse worker`.
-pub fn run(command: &WorkerCommand) -> ExitCode {
-    let config = command
-        .config
-        .load()
-        .map_err(|error| (EXIT_USAGE, error.to_string()));
-    let workers =
-        match config.and_then(|config| request_workers(&config, &command.action.request())) {
-            Ok(workers) => workers,
-            Err((code, cause)) => return fail(code, &cause),
-        };
-    let text = match command.output.output {
-        Output::Json => return print_json(&workers, 0),
-        Output::Table if matches!(command.action, Action::Show(_) | Action::Set { .. }) => {
-            Vec::from_iter(workers.into_iter().map(format_details)).join("\n")
-        }
-        Output::Table => list(&workers),
+pub fn run(command: &WorkerCommand) -> CommandResult {
+    let config = command.common.config.load()?;
+    let timeout = status::ADMIN_TIMEOUT + config.registry.timeout;
+    let workers = match status::call(&config, &command.action.request(), timeout)? {
+        (200, Value::Array(workers)) => workers,
+        (400 | 404, answer) => return Err(CommandError::Usage(cell(&answer["error"]))),
+        (_, answer) => return Err(CommandError::Failed(cell(&answer["error"]))),
     };
-    print(text.as_bytes(), 0)
-}
-
-/// Sends a request and returns the workers in the response, or an exit code and an error message.
-fn request_workers(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
-    let patience = status::ADMIN_TIMEOUT + config.registry.timeout;
-    match status::call(config, request, patience).map_err(|cause| (1, cause))? {
-        (200, Value::Array(workers)) => Ok(workers),
-        (400 | 404, answer) => Err((EXIT_USAGE, cell(&answer["error"]))),
-        (_, answer) => Err((1, cell(&answer["error"]))),
-    }
+    let text = || match matches!(command.action, Action::Show(_) | Action::Set { .. }) {
+        true => Vec::from_iter(workers.iter().cloned().map(format_details)).join("\n"),
+        false => list(&workers),
+    };
+    Ok(command.common.output().print(&workers, 0, text))
 }
 
 /// Formats a table with one row per worker.
 fn list(workers: &[Value]) -> String {
-    let head = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND HEALED BACKLOG RATE LAST_ERROR";
+    let header = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND HEALED BACKLOG RATE LAST_ERROR";
     let row = |worker: &Value| {
         let report = &worker["report"];
         vec![
@@ -128,10 +110,7 @@ fn list(workers: &[Value]) -> String {
             cell(&worker["last_error"]),
         ]
     };
-    let head = head.split(' ').map(str::to_owned).collect();
-    columns(&Vec::from_iter(
-        [head].into_iter().chain(workers.iter().map(row)),
-    ))
+    columns_with_header(header, workers.iter().map(row))
 }
 
 fn state(worker: &Value) -> String {
@@ -168,17 +147,14 @@ fn format_details(mut worker: Value) -> String {
         Some(Value::Array(all)) if !all.is_empty() => findings(&all),
         _ => "no findings\n".to_owned(),
     };
-    format!("{}\n{findings}", crate::output::table(&worker))
+    format!("{}\n{findings}", table(&worker))
 }
 
 /// Formats a table with one row per finding.
 pub(crate) fn findings(all: &[Value]) -> String {
     let keys = ["subject", "wrong", "remedy"];
-    let head = keys.map(str::to_uppercase).to_vec();
     let row = |finding: &Value| keys.map(|key| cell(&finding[key])).to_vec();
-    columns(&Vec::from_iter(
-        [head].into_iter().chain(all.iter().map(row)),
-    ))
+    columns_with_header("SUBJECT WRONG REMEDY", all.iter().map(row))
 }
 
 pub(crate) fn cell(value: &Value) -> String {

@@ -9,8 +9,9 @@ use std::{
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, fail, print, print_json, table},
+    arguments::{ConfigFile, OutputFormat},
+    client::runtime,
+    output::{CommandResult, Output, print, show},
     status,
 };
 use glimpse_config::Config;
@@ -20,7 +21,7 @@ use glimpse_registry::{image::Timestamp, snapshot::RescueLosses};
 use glimpse_replication::Clock as _;
 use serde_json::json;
 
-use crate::backup::{self, BackupError, Restored};
+use crate::backup::{self, BackupError};
 
 /// How long to wait for the node to write a backup.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -60,57 +61,48 @@ pub(super) enum SnapshotCommand {
     },
 }
 
-pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
+pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     let now = SystemClock::default().wall();
-    let done = match command {
+    match command {
         SnapshotCommand::Inspect { file, output } => return inspect(file, output.output),
         SnapshotCommand::Save {
             file,
             salvage,
             skip_damaged,
             config,
-        } => match config.load() {
-            Err(error) => return fail(EXIT_USAGE, &error),
-            Ok(config) if *skip_damaged => {
-                // redb may panic on a damaged page. The salvage continues without that page.
-                std::panic::set_hook(Box::new(|panic| {
-                    let cause = panic.payload_as_str().unwrap_or_default();
-                    eprintln!("glimpse: a page of the tables cannot be read: {cause}");
-                }));
-                return match backup::salvage_damaged(&config, file, now) {
-                    Ok(left_out) => print(describe(&left_out).as_bytes(), 0),
-                    Err(error) => fail(
-                        1,
-                        &format!(
-                            "{error}. Nothing was saved. The stores still have the data of each image under its id"
-                        ),
-                    ),
-                };
+        } => {
+            let config = config.load()?;
+            if *skip_damaged {
+                return salvage_damaged(&config, file, now);
+            } else if *salvage {
+                backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
+            } else {
+                save(&config, file)?;
             }
-            Ok(config) if *salvage => {
-                let saved = backup::salvage(&config, file, now);
-                saved.map(drop).map_err(|error| error.to_string())
+        }
+        SnapshotCommand::Restore { file, config } => {
+            let config = config.load()?;
+            if config.registry.is_database() {
+                let message = "registry.type is a database: `glimpse registry restore` fills one";
+                return Err(message.to_owned().into());
             }
-            Ok(config) => save(&config, file),
-        },
-        SnapshotCommand::Restore { file, config } => match config.load() {
-            Err(error) => return fail(EXIT_USAGE, &error),
-            Ok(config) if config.registry.is_database() => {
-                Err("registry.type is a database: `glimpse registry restore` fills one".to_owned())
-            }
-            Ok(config) => {
-                let runtime = tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build();
-                let runtime = runtime.map_err(|cause| cause.to_string());
-                runtime.and_then(|runtime| runtime.block_on(restore(&config, None, file)))
-            }
-        },
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(cause) => fail(1, &cause),
+            let runtime = runtime().map_err(|cause| cause.to_string())?;
+            runtime.block_on(restore(&config, None, file))?;
+        }
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn salvage_damaged(config: &Config, file: &Path, now: Duration) -> CommandResult {
+    // redb may panic on a damaged page. The salvage continues without that page.
+    std::panic::set_hook(Box::new(|panic| {
+        let cause = panic.payload_as_str().unwrap_or_default();
+        eprintln!("glimpse: a page of the tables cannot be read: {cause}");
+    }));
+    let advice = "Nothing was saved. The stores still have the data of each image under its id";
+    let saved = backup::salvage_damaged(config, file, now);
+    let left_out = saved.map_err(|error| format!("{error}. {advice}"))?;
+    Ok(print(&describe(&left_out), 0))
 }
 
 fn describe(left_out: &RescueLosses) -> String {
@@ -143,14 +135,12 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
         return Err(format!("{} is no directory", folder.display()));
     }
     let listen = &config.admin.listen;
-    let answer = status::call(config, "POST /snapshot", SNAPSHOT_TIMEOUT)?;
-    let path = match &answer {
-        (200, answer) => answer.get("path").and_then(|path| path.as_str()),
-        (_, answer) => {
-            let cause = answer.get("error").and_then(|cause| cause.as_str());
-            return Err(cause.unwrap_or("the node has written nothing").to_owned());
-        }
-    };
+    let (code, answer) = status::call(config, "POST /snapshot", SNAPSHOT_TIMEOUT)?;
+    if code != 200 {
+        let cause = answer["error"].as_str();
+        return Err(cause.unwrap_or("the node has written nothing").to_owned());
+    }
+    let path = answer["path"].as_str();
     let made = Path::new(path.ok_or("the node does not say where the snapshot is")?);
     // Check the path, or any process listening on the admin address could make this command move an arbitrary file.
     let is_made = made.file_name().is_some_and(|name| name == backup::MADE)
@@ -180,56 +170,36 @@ pub(super) async fn restore(
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
-    if let Ok(Restored {
-        spared,
-        left_out,
-        unfenced,
-    }) = &restored
-    {
-        for store in unfenced {
-            let said = format!(
-                "store {store:?} denies writes and is not fenced: the old cluster can still change it\n"
-            );
-            print(said.as_bytes(), 0);
-        }
-        for row in left_out {
-            let said = format!(
-                "left out: {}: {}\n",
-                escape_inline(&row.subject),
-                escape_inline(&row.wrong)
-            );
-            print(said.as_bytes(), 0);
-        }
-        for pending in spared {
-            let said = format!(
-                "was to be deleted, and is left alone: {}\n",
-                escape_inline(&redact_url(&pending.location.url))
-            );
-            print(said.as_bytes(), 0);
-        }
-        let said = format!(
-            "a new cluster begins in {}: now start the node\n",
-            root.display()
-        );
-        print(said.as_bytes(), 0);
-    }
-    restored.map(drop).map_err(|error| {
-        let half = matches!(error, BackupError::Registry(_) | BackupError::Store(_));
-        let root = root.display();
-        match half {
+    let root = root.display();
+    let restored = restored.map_err(|error| {
+        match matches!(error, BackupError::Registry(_) | BackupError::Store(_)) {
             true => format!(
                 "{error}; remove FORMAT, REGISTRY, STORES and registry/ in {root} before you try again"
             ),
             false => error.to_string(),
         }
-    })
+    })?;
+    let mut text = String::new();
+    for store in &restored.unfenced {
+        text += &format!(
+            "store {store:?} denies writes and is not fenced: the old cluster can still change it\n"
+        );
+    }
+    for row in &restored.left_out {
+        let (subject, wrong) = (escape_inline(&row.subject), escape_inline(&row.wrong));
+        text += &format!("left out: {subject}: {wrong}\n");
+    }
+    for pending in &restored.spared {
+        let url = escape_inline(&redact_url(&pending.location.url));
+        text += &format!("was to be deleted, and is left alone: {url}\n");
+    }
+    text += &format!("a new cluster begins in {root}: now start the node\n");
+    print(&text, 0);
+    Ok(())
 }
 
-fn inspect(file: &Path, output: Output) -> ExitCode {
-    let (head, summary) = match backup::inspect(file) {
-        Ok(found) => found,
-        Err(error) => return fail(1, &error),
-    };
+fn inspect(file: &Path, output: Output) -> CommandResult {
+    let (head, summary) = backup::inspect(file).map_err(|error| error.to_string())?;
     let time = |seconds: u64| timestamp::text(Timestamp(seconds.saturating_mul(1_000_000)));
     let rows = |name: &str| {
         let mut tables = summary.tables.iter();
@@ -248,8 +218,5 @@ fn inspect(file: &Path, output: Output) -> ExitCode {
         "tasks": rows("tasks"),
         "namespaces": rows("namespaces"),
     });
-    match output {
-        Output::Json => print_json(&shown, 0),
-        Output::Table => print(table(&shown).as_bytes(), 0),
-    }
+    Ok(show(&shown, output))
 }

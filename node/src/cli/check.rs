@@ -1,12 +1,9 @@
 //! `glimpse check`: reports errors and warnings about a configuration, including those specific to this machine.
 
-use std::{fmt::Write as _, process::ExitCode};
+use std::process::ExitCode;
 
 use glimpse_auth::policy::{Policy, Sources};
-use glimpse_cli::{
-    arguments::EXIT_USAGE,
-    output::{Output, print, print_json},
-};
+use glimpse_cli::{arguments::EXIT_USAGE, output::Output};
 use glimpse_config::{Config, ConfigError, Override, Problem};
 use glimpse_host::terminal::escape_inline;
 use serde::Serialize;
@@ -48,31 +45,24 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
     let report = CheckReport {
         ok: problems.is_empty(),
         warnings,
-        overrides: config
-            .as_ref()
-            .map(|config| &*config.overrides)
-            .unwrap_or_default(),
+        overrides: config.as_ref().map_or(&[][..], |it| &it.overrides[..]),
         config: config.as_ref().filter(|_| problems.is_empty()),
         problems,
     };
     let code = if report.ok { 0 } else { EXIT_USAGE };
-    match output {
-        Output::Json => print_json(&report, code),
-        Output::Table => print(table(&report).as_bytes(), code),
-    }
+    output.print(&report, code, || table(&report))
 }
 
 fn table(report: &CheckReport<'_>) -> String {
     let mut text = String::new();
-    // Writing to a String cannot fail.
     for Override { key, variable } in report.overrides {
-        let _ = writeln!(text, "note     {key}: overridden by {variable}");
+        text += &format!("note     {key}: overridden by {variable}\n");
     }
     for problem in &report.problems {
-        let _ = writeln!(text, "error    {problem}");
+        text += &format!("error    {problem}\n");
     }
     for warning in &report.warnings {
-        let _ = writeln!(text, "warning  {}", escape_inline(&warning.to_string()));
+        text += &format!("warning  {}\n", escape_inline(&warning.to_string()));
     }
     if report.ok {
         text.push_str("ok\n");

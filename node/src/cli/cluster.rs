@@ -4,8 +4,9 @@ use std::{process::ExitCode, time::Instant};
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, columns, fail, print, print_json},
+    arguments::{ConfigAndOutput, ConfigFile},
+    client::runtime,
+    output::{CommandResult, Output, columns_with_header, print},
 };
 use glimpse_cluster::{
     AdminRequest, ClusterStatus, join, request_drain_backlog, request_local_status,
@@ -22,12 +23,7 @@ pub(super) enum ClusterCommand {
     /// `behind`: entries of the log that it lacks, as its leader knows; for a moment too many where that is new. `heard`:
     /// by who answers, mostly the leader. `fsync`: the slowest one of its log lately. `slow`: the part of it that makes
     /// others wait. Ends with 1 where nobody leads.
-    Status {
-        #[command(flatten)]
-        config: ConfigFile,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
+    Status(ConfigAndOutput),
     /// Make this node, which has no data yet, a member of a cluster that is there
     ///
     /// Start it afterwards. It learns first, and votes once it has caught up, where that makes the number of
@@ -89,50 +85,34 @@ pub(super) enum ClusterCommand {
     },
 }
 
-pub(super) fn run(command: &ClusterCommand) -> ExitCode {
+pub(super) fn run(command: &ClusterCommand) -> CommandResult {
     let (config, output) = match command {
         ClusterCommand::Snapshot(command) => return backup::run(command),
-        ClusterCommand::Status { config, output } => (config, output.output),
+        ClusterCommand::Status(common) => (&common.config, common.output()),
         ClusterCommand::Join { config, .. }
         | ClusterCommand::Drain { config, .. }
         | ClusterCommand::Remove { config, .. }
         | ClusterCommand::Promote { config, .. }
         | ClusterCommand::Transfer { config, .. } => (config, Output::Table),
     };
-    let config = match config.load() {
-        Ok(config) => config,
-        Err(error) => return fail(EXIT_USAGE, &error),
+    let config = config.load()?;
+    let runtime = runtime().map_err(|cause| cause.to_string())?;
+    let Some(status) = runtime.block_on(send_command(&config, command))? else {
+        return Ok(ExitCode::SUCCESS);
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let done = match runtime {
-        Ok(runtime) => runtime.block_on(send_command(&config, command)),
-        Err(cause) => return fail(1, &cause),
-    };
-    match (done, output) {
-        (Ok(Some(status)), output) => {
-            let code = u8::from(status.leader.is_none());
-            match output {
-                Output::Json => print_json(&status, code),
-                Output::Table => print(table(&status).as_bytes(), code),
-            }
-        }
-        (Ok(None), _) => ExitCode::SUCCESS,
-        (Err(cause), _) => fail(1, &cause),
-    }
+    let code = u8::from(status.leader.is_none());
+    Ok(output.print(&status, code, || table(&status)))
 }
 
 async fn send_command(
     config: &Config,
     command: &ClusterCommand,
 ) -> Result<Option<ClusterStatus>, String> {
-    let question = match command {
+    let request = match command {
         ClusterCommand::Join {
             member, replace, ..
         } => {
-            let said = join(config, member, *replace).await?;
-            print(said.as_bytes(), 0);
+            print(&join(config, member, *replace).await?, 0);
             return Ok(None);
         }
         ClusterCommand::Drain {
@@ -148,7 +128,7 @@ async fn send_command(
             return Ok(None);
         }
         ClusterCommand::Snapshot(_) => return Ok(None),
-        ClusterCommand::Status { .. } => AdminRequest::Status,
+        ClusterCommand::Status(_) => AdminRequest::Status,
         ClusterCommand::Remove {
             node,
             lose_data: false,
@@ -158,39 +138,35 @@ async fn send_command(
         ClusterCommand::Promote { node, .. } => AdminRequest::Promote(node.clone()),
         ClusterCommand::Transfer { node, .. } => AdminRequest::Transfer(node.clone()),
     };
-    request_local_status(config, question).await
+    request_local_status(config, request).await
 }
 
 /// Prints how much data a draining node still holds. If `waits` is set, polls until none is left and prints each
 /// change.
 async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), String> {
-    let mut said = String::new();
+    let mut last_line = String::new();
     loop {
-        let asked = Instant::now();
+        let started = Instant::now();
         let left = request_drain_backlog(config, node).await?;
         let line = match (left.images, &left.obstacle) {
             (0, _) => format!("{node} holds no copies: it can be removed\n"),
             (images, None) => format!("{node} holds {images} images, {}\n", HumanBytes(left.bytes)),
             (images, Some(why)) => format!("{node} holds {images} images, and waits: {why}\n"),
         };
-        if line != said {
-            print(line.as_bytes(), 0);
-            said = line;
+        if line != last_line {
+            print(&line, 0);
+            last_line = line;
         }
         if left.images == 0 || !waits {
             return Ok(());
         }
         // Each query scans all records, so poll less often when queries are slow.
-        tokio::time::sleep(config.workers.replicator.poll + asked.elapsed() * 10).await;
+        tokio::time::sleep(config.workers.replicator.poll + started.elapsed() * 10).await;
     }
 }
 
 fn table(status: &ClusterStatus) -> String {
-    let heading = [
-        "name", "role", "address", "behind", "heard", "fsync", "slow", "version",
-    ];
-    let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    rows.extend(status.nodes.iter().map(|node| {
+    let rows = status.nodes.iter().map(|node| {
         vec![
             node.name.clone(),
             node.role.as_str().to_owned(),
@@ -206,22 +182,18 @@ fn table(status: &ClusterStatus) -> String {
             match node.slow.as_slice() {
                 [] if node.sync_ms.is_none() => "no answer".to_owned(),
                 [] => "no".to_owned(),
-                slow => slow
-                    .iter()
-                    .map(|part| part.as_str())
-                    .collect::<Vec<_>>()
-                    .join(", "),
+                slow => Vec::from_iter(slow.iter().map(|part| part.as_str())).join(", "),
             },
             match node.version.as_str() {
                 "" => "?".to_owned(),
                 version => version.to_owned(),
             },
         ]
-    }));
+    });
     let leader = status.leader.as_deref().unwrap_or("none");
     format!(
         "{}\nleader {leader}, term {}, committed {}, as {} says\n",
-        columns(&rows),
+        columns_with_header("name role address behind heard fsync slow version", rows),
         status.term,
         status.committed,
         status.told_by

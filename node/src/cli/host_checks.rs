@@ -108,15 +108,15 @@ fn parent_dir(path: &Path) -> &Path {
 pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
     // A directory that does not exist yet will be on the file system of its nearest existing ancestor.
     let path: PathBuf = std::path::absolute(data_dir).ok()?;
-    let there = path.ancestors().find(|path| path.metadata().is_ok())?;
-    let system = statvfs(there).ok()?;
+    let existing = path.ancestors().find(|path| path.metadata().is_ok())?;
+    let system = statvfs(existing).ok()?;
     let whole = system.f_blocks.saturating_mul(system.f_frsize);
     // Some file systems report a size of zero.
     (whole != 0 && pool > whole).then(|| {
         format!(
             "{} is more than the whole file system of {} holds, which is {}",
             format_size(pool),
-            there.display(),
+            existing.display(),
             format_size(whole)
         )
     })

@@ -17,8 +17,10 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{fail, print},
+    arguments::{ConfigAndOutput, ConfigFile},
+    cache, doctor, from_glance, image, metadefs,
+    output::{CommandResult, fail, print},
+    policy, reload, replicate, status, task, worker,
 };
 
 use self::serve::serve;
@@ -40,27 +42,12 @@ enum Command {
     /// Run the node until it is told to stop (SIGTERM or SIGINT; a second one ends it at once)
     Serve(ConfigFile),
     /// Say what is wrong with a configuration, by the names of the keys; exit code 2 if anything is
-    Check {
-        #[command(flatten)]
-        config: ConfigFile,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
+    Check(ConfigAndOutput),
     /// Ask a running node, through its admin listener, how it is; exit code 1 if it is not ready
-    Status {
-        #[command(flatten)]
-        config: ConfigFile,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
+    Status(ConfigAndOutput),
     /// Have a running node read its configuration again, and say which changed keys hold now and which
     /// need a restart; exit code 2 if the configuration is wrong, and nothing has changed then
-    Reload {
-        #[command(flatten)]
-        config: ConfigFile,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
+    Reload(ConfigAndOutput),
     /// Show the nodes of a cluster, and say who is to be one
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -71,26 +58,26 @@ enum Command {
     Edge(edge::EdgeCommand),
     /// List the policy's rules, check a policy, or explain what a rule decides and why
     #[command(subcommand)]
-    Policy(glimpse_cli::policy::PolicyCommand),
+    Policy(policy::PolicyCommand),
     /// List, make, fill, fetch, import and delete images, of this node or any other Image API
-    Image(glimpse_cli::image::ImageCommand),
+    Image(image::ImageCommand),
     /// Show what a node's cache has, have it fetch images or drop them
-    Cache(glimpse_cli::cache::CacheCommand),
+    Cache(cache::CacheCommand),
     /// List the stores of a configuration, prove that they work, or look at a location; no node has to run
     Store(store::StoreCommand),
     /// Show the background work of a running node, have it done now, pause it, or set its pace
-    Worker(glimpse_cli::worker::WorkerCommand),
+    Worker(worker::WorkerCommand),
     /// Have a running node do all its checks at once, and say what is wrong and what would be done; changes
     /// nothing; exit code 1 if anything is wrong
-    Doctor(glimpse_cli::doctor::DoctorCommand),
+    Doctor(doctor::DoctorCommand),
     /// Compare or copy images between two Image APIs, or through a directory
     #[command(subcommand)]
-    Replicate(glimpse_cli::replicate::ReplicateCommand),
+    Replicate(replicate::ReplicateCommand),
     /// List, show and cancel tasks
-    Task(glimpse_cli::task::TaskCommand),
+    Task(task::TaskCommand),
     /// Load metadata definitions from files into a running node, or write them to files
     #[command(subcommand)]
-    Metadefs(glimpse_cli::metadefs::MetadefsCommand),
+    Metadefs(metadefs::MetadefsCommand),
     /// Make a configuration of others'
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -113,47 +100,43 @@ enum ConfigCommand {
     /// Standard error says what is not in it and why: "lost" changes what the node does (exit code
     /// 3), "dropped" does not, "note" is worth knowing. No value is said there. Variables
     /// `OS_<GROUP>__<NAME>` of the environment stand in place of options, as for Glance.
-    FromGlance(glimpse_cli::from_glance::Arguments),
+    FromGlance(from_glance::Arguments),
 }
 
 /// Runs the selected command and returns its exit code.
 pub fn run(cli: &Cli) -> ExitCode {
     let default = Command::Serve(ConfigFile { config: None });
-    match cli.command.as_ref().unwrap_or(&default) {
-        Command::Serve(file) => match file.load() {
-            Ok(config) => serve(config),
-            Err(error) => fail(EXIT_USAGE, &error),
-        },
-        Command::Check { config, output } => check::run(config.load(), output.output),
-        Command::Status { config, output } => {
-            glimpse_cli::status::run(config.load(), output.output)
-        }
-        Command::Reload { config, output } => {
-            glimpse_cli::reload::run(config.load(), output.output)
-        }
+    let result = dispatch(cli.command.as_ref().unwrap_or(&default));
+    result.unwrap_or_else(|error| fail(error.code(), &error))
+}
+
+fn dispatch(command: &Command) -> CommandResult {
+    match command {
+        Command::Serve(file) => Ok(serve(file.load()?)),
+        Command::Check(common) => Ok(check::run(common.config.load(), common.output())),
+        Command::Status(common) => status::run(common.config.load(), common.output()),
+        Command::Reload(common) => Ok(reload::run(common.config.load(), common.output())),
         Command::Cluster(command) => cluster::run(command),
         Command::Registry(command) => registry::run(command),
         Command::Edge(command) => edge::run(command),
-        Command::Policy(command) => glimpse_cli::policy::run(command),
-        Command::Image(command) => glimpse_cli::image::run(command),
-        Command::Cache(command) => glimpse_cli::cache::run(command),
+        Command::Policy(command) => policy::run(command),
+        Command::Image(command) => image::run(command),
+        Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run(command),
-        Command::Worker(command) => glimpse_cli::worker::run(command),
-        Command::Doctor(command) => glimpse_cli::doctor::run(command),
-        Command::Replicate(command) => glimpse_cli::replicate::run(command),
-        Command::Task(command) => glimpse_cli::task::run(command),
-        Command::Metadefs(command) => glimpse_cli::metadefs::run(command),
-        Command::Config(ConfigCommand::FromGlance(arguments)) => {
-            glimpse_cli::from_glance::run(arguments)
-        }
+        Command::Worker(command) => worker::run(command),
+        Command::Doctor(command) => doctor::run(command),
+        Command::Replicate(command) => replicate::run(command),
+        Command::Task(command) => task::run(command),
+        Command::Metadefs(command) => metadefs::run(command),
+        Command::Config(ConfigCommand::FromGlance(arguments)) => from_glance::run(arguments),
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "glimpse", &mut text);
-            print(&text, 0)
+            Ok(print(&String::from_utf8_lossy(&text), 0))
         }
         Command::Man { directory } => match man::write(directory) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(cause) => fail(1, &format!("{}: {cause}", directory.display())),
+            Ok(()) => Ok(ExitCode::SUCCESS),
+            Err(cause) => Err(format!("{}: {cause}", directory.display()).into()),
         },
     }
 }

@@ -19,11 +19,14 @@ fn without_a_command_it_serves_with_the_defaults() {
 #[test]
 fn arguments_are_read_as_documented() {
     let cli = Cli::try_parse_from(["glimpse", "check", "--config", "a.toml", "-o", "json"]);
-    let Some(Command::Check { config, output }) = cli.unwrap().command else {
+    let Some(Command::Check(common)) = cli.unwrap().command else {
         panic!("another command");
     };
-    assert_eq!(config.config.unwrap().to_str(), Some("a.toml"));
-    assert_eq!(output.output, Output::Json);
+    assert_eq!(
+        common.config.config.as_ref().unwrap().to_str(),
+        Some("a.toml")
+    );
+    assert_eq!(common.output(), Output::Json);
     for wrong in [
         &["glimpse", "sreve"][..],
         &["glimpse", "check", "-o", "xml"],

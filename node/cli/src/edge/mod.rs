@@ -3,4 +3,4 @@
 pub mod boot_sets;
 pub mod prefetch;
 pub(crate) mod selection;
-pub mod status;
+pub(crate) mod status;

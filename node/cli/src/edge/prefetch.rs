@@ -20,14 +20,15 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{
-    selection::ImageSelection,
-    status::{count, text},
-};
+use super::selection::ImageSelection;
 use crate::{
     client::{ServerOptions, block_on},
     image::id,
-    output::{CommandError, Output, columns, print, print_json, print_message},
+    json::{count, text},
+    output::{
+        CommandError, CommandResult, Output, columns_with_header, print, print_json, print_message,
+        with_cause,
+    },
     progress,
 };
 
@@ -99,7 +100,7 @@ impl PrefetchOutcome {
 
 impl Prefetch {
     /// Has each edge fetch `part` of the selected images, and prints the results.
-    pub fn run(&self, part: PrefetchScope) -> ExitCode {
+    pub fn run(&self, part: PrefetchScope) -> CommandResult {
         let mut edges: Vec<_> = self.edges.iter().map(|url| Some(url.as_str())).collect();
         if edges.is_empty() {
             edges.push(None);
@@ -107,9 +108,8 @@ impl Prefetch {
         block_on(async {
             // Log in first, so that bad credentials fail immediately instead of at the start time or in every round.
             if self.at.is_some() || self.follow.is_some() {
-                self.server
-                    .client_at(edges.first().copied().flatten())
-                    .await?;
+                let first = self.edges.first().map(String::as_str);
+                self.server.client_at(first).await?;
             }
             if let Some(at) = self.at {
                 wait_until(at).await;
@@ -120,7 +120,7 @@ impl Prefetch {
                 .map(|edge| self.run_at_edge(*edge, part, &bars));
             let outcomes: Result<Vec<_>, _> = join_all(each).await.into_iter().collect();
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
-            Ok(report(&outcomes, self.server.output.output))
+            Ok(report(&outcomes, self.server.output()))
         })
     }
 
@@ -136,11 +136,10 @@ impl Prefetch {
         loop {
             let mut outcomes = match self.server.client_at(edge).await {
                 Ok(client) => self.run_round(&client, part, &mut done, bars).await,
-                Err(CommandError::Failed(cause)) => vec![PrefetchOutcome::failed(
-                    edge.unwrap_or_default(),
-                    String::new(),
-                    cause,
-                )],
+                Err(CommandError::Failed(cause)) => {
+                    let edge = edge.unwrap_or_default();
+                    vec![PrefetchOutcome::failed(edge, String::new(), cause)]
+                }
                 Err(usage @ CommandError::Usage(_)) => return Err(usage),
             };
             let Some(interval) = self.follow else {
@@ -148,7 +147,7 @@ impl Prefetch {
             };
             outcomes.retain(|outcome| outcome.result != NO_BOOT_SET);
             if !outcomes.is_empty() {
-                bars.suspend(|| report(&outcomes, self.server.output.output));
+                bars.suspend(|| report(&outcomes, self.server.output()));
             }
             sleep(interval).await;
         }
@@ -199,12 +198,14 @@ impl Prefetch {
     }
 
     fn path(&self, id: &str, part: PrefetchScope) -> String {
-        let only = (part == PrefetchScope::BootSet).then(|| "only=bootset".to_owned());
-        let rate = self
-            .rate
-            .filter(|rate| *rate > 0)
-            .map(|rate| format!("rate={rate}"));
-        let query = Vec::from_iter(only.into_iter().chain(rate)).join("&");
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        if part == PrefetchScope::BootSet {
+            query.append_pair("only", "bootset");
+        }
+        if let Some(rate @ 1..) = self.rate {
+            query.append_pair("rate", &rate.to_string());
+        }
+        let query = query.finish();
         format!("/v2/images/{}/glimpse/v1/prefetch?{query}", escape(id))
     }
 }
@@ -214,10 +215,8 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
     let mut response = client.open(Method::POST, path, |request| request).await?;
     if response.status() != StatusCode::OK {
         let answer = read_response(response).await?;
-        let cause = answer
-            .json()
-            .err()
-            .unwrap_or_else(|| answer.status.to_string());
+        let cause = answer.json().err();
+        let cause = cause.unwrap_or_else(|| answer.status.to_string());
         return Err(match answer.status {
             // The image was just found, so a 404 suggests that the server lacks this route.
             StatusCode::NOT_FOUND => format!("is this an edge? Name one with --edge. {cause}"),
@@ -257,25 +256,17 @@ fn report(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
     if outcomes.is_empty() {
         print_message("no image matches");
     }
-    let mut rows = vec![
-        ["EDGE", "IMAGE", "NAME", "SIZE", "RESULT"]
-            .map(str::to_owned)
-            .into(),
-    ];
-    rows.extend(outcomes.iter().map(|it| {
-        let result = match it.cause.as_str() {
-            "" => it.result.to_owned(),
-            cause => format!("{}: {cause}", it.result),
-        };
+    let rows = outcomes.iter().map(|it| {
         vec![
             it.edge.clone(),
             it.image.clone(),
             it.name.clone(),
             BinaryBytes(it.bytes).to_string(),
-            result,
+            with_cause(it.result, &it.cause),
         ]
-    }));
-    print(columns(&rows).as_bytes(), code)
+    });
+    let table = columns_with_header("EDGE IMAGE NAME SIZE RESULT", rows);
+    print(&table, code)
 }
 
 fn parse_start_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use clap::Args;
-use glimpse_client::{Client, escape};
+use glimpse_client::Client;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -41,11 +41,11 @@ impl ImageSelection {
     /// lookup does not affect the others.
     pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
         let (mut found, mut missed) = (Vec::new(), Vec::new());
-        for asked in &self.images {
-            match find(client, asked).await {
+        for name_or_id in &self.images {
+            match find(client, name_or_id).await {
                 Ok(image) => found.push(image),
                 Err(cause) => missed.push(FailedLookup {
-                    name_or_id: asked.clone(),
+                    name_or_id: name_or_id.clone(),
                     cause,
                 }),
             }
@@ -71,15 +71,12 @@ impl ImageSelection {
         if probe.headers.contains_key("glimpse-offline") {
             return Err("the edge is cut off from its upstream".to_owned());
         }
-        let mut path = format!("{ACTIVE}&limit=1000");
-        let visibility = self.visibility.iter().map(|value| ("visibility", value));
-        let properties = self
-            .properties
-            .iter()
-            .map(|(name, value)| (name.as_str(), value));
-        for (name, value) in visibility.chain(properties) {
-            path.push_str(&format!("&{}={}", escape(name), escape(value)));
-        }
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("limit", "1000")
+            .extend_pairs(self.visibility.iter().map(|value| ("visibility", value)))
+            .extend_pairs(&self.properties)
+            .finish();
+        let path = format!("{ACTIVE}&{query}");
         client.list(&path, "images", usize::MAX).await
     }
 }

@@ -5,7 +5,10 @@ use std::time::Duration;
 use indicatif::{BinaryBytes, HumanDuration};
 use serde_json::Value;
 
-use crate::output::columns;
+use crate::{
+    json::{count, items, text},
+    output::{columns, with_cause},
+};
 
 pub(crate) fn is_edge_status(status: &Value) -> bool {
     status["edge"].is_object()
@@ -35,15 +38,17 @@ pub(crate) fn table(status: &Value) -> String {
         row("upstream", format_health(upstream));
     }
     row("offline", format_offline(&edge["offline_seconds"]));
-    let bound = match count(&link["rate"]) {
+    let limit = match count(&link["rate"]) {
         0 => "no bound".to_owned(),
         rate => format!("at most {}/s", BinaryBytes(rate)),
     };
-    let [now, most, waiting] = ["in_flight", "parallel", "waiting"].map(|key| count(&link[key]));
-    let came = bytes(&link["bytes"]);
+    let [now, max, waiting] = ["in_flight", "parallel", "waiting"].map(|key| count(&link[key]));
+    let received = bytes(&link["bytes"]);
     row(
         "link",
-        format!("{came} received, {bound}; {now} of {most} chunks on their way, {waiting} waiting"),
+        format!(
+            "{received} received, {limit}; {now} of {max} chunks on their way, {waiting} waiting"
+        ),
     );
     for peer in items(&site["peers"]) {
         row("peer", format_health(peer));
@@ -54,10 +59,8 @@ pub(crate) fn table(status: &Value) -> String {
     }
     row("served", bytes(&edge["served_bytes"]).to_string());
     let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
-    row(
-        "hit ratio",
-        edge["hit_ratio"].as_f64().map_or("-".to_owned(), percent),
-    );
+    let hit_ratio = edge["hit_ratio"].as_f64();
+    row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));
     row("saved", bytes(&edge["saved_bytes"]).to_string());
     row("images", count(&edge["images"]).to_string());
     row("rights", count(&edge["rights"]).to_string());
@@ -65,26 +68,21 @@ pub(crate) fn table(status: &Value) -> String {
     row("boot sets", format!("{held} held of {known}"));
     for transfer in items(&edge["transfers"]) {
         let (held, size) = (bytes(&transfer["held_bytes"]), bytes(&transfer["size"]));
-        row(
-            "transfer",
-            format!("{}: {held} of {size}", text(&transfer["image"])),
-        );
+        let image = text(&transfer["image"]);
+        row("transfer", format!("{image}: {held} of {size}"));
     }
     for warning in items(&status["warnings"]) {
-        row(
-            "warning",
-            format!("{}: {}", text(&warning["key"]), text(&warning["message"])),
-        );
+        let (key, message) = (text(&warning["key"]), text(&warning["message"]));
+        row("warning", format!("{key}: {message}"));
     }
     columns(&rows)
 }
 
-fn format_health(of: &Value) -> String {
-    let url = text(&of["url"]);
-    match (of["up"] == true, text(&of["cause"])) {
-        (true, _) => format!("{url} is up"),
-        (false, "") => format!("{url} is down"),
-        (false, cause) => format!("{url} is down: {cause}"),
+fn format_health(server: &Value) -> String {
+    let url = text(&server["url"]);
+    match server["up"] == true {
+        true => format!("{url} is up"),
+        false => with_cause(&format!("{url} is down"), text(&server["cause"])),
     }
 }
 
@@ -94,20 +92,6 @@ fn format_offline(seconds: &Value) -> String {
     };
     let since = jiff::Timestamp::now().checked_sub(time).unwrap_or_default();
     format!("since {since:.0} ({})", HumanDuration(time))
-}
-
-/// Iterates over a JSON array. Any other value yields nothing.
-pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-/// Returns the text of a JSON string, or an empty string for any other value.
-pub fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub(crate) fn count(value: &Value) -> u64 {
-    value.as_u64().unwrap_or(0)
 }
 
 fn bytes(value: &Value) -> BinaryBytes {

@@ -1,8 +1,8 @@
 //! Converts Glance's Keystone service accounts, `[keystone_authtoken]` and `[oslo_limit]`.
 
 use super::{
-    converters,
-    draft::{Draft, Severity, option_label},
+    converters::boolean,
+    draft::{Draft, option_label},
     ini::{DEFAULT, normalize_group},
     options::Options,
 };
@@ -12,6 +12,12 @@ pub(super) const AUTHTOKEN_GROUP: &str = "keystone_authtoken";
 
 /// The option group of the account that reads unified limits.
 const LIMITS_GROUP: &str = "oslo_limit";
+
+/// The options of keystoneauth's password and application credential plugins, separated by spaces.
+pub(super) const LOGIN_OPTIONS: &str = "auth_section auth_url username user_id password project_name project_id \
+    system_scope trust_id domain_id domain_name user_domain_id user_domain_name project_domain_id project_domain_name \
+    default_domain_id default_domain_name application_credential_id application_credential_name \
+    application_credential_secret";
 
 /// Returns the groups that `auth_section` options name.
 pub(super) fn sections(options: &Options) -> Vec<String> {
@@ -23,24 +29,19 @@ pub(super) fn sections(options: &Options) -> Vec<String> {
         .collect()
 }
 
-fn section(options: &Options, group: &str) -> String {
-    let named = options.non_empty(group, "auth_section");
-    named.unwrap_or_else(|| group.to_owned())
-}
-
 /// Fills `[auth.keystone]` with the credentials of the account that validates tokens.
 pub(super) fn add_tokens(options: &Options, draft: &mut Draft) {
-    let group = section(options, AUTHTOKEN_GROUP);
+    let group = options.get_or(AUTHTOKEN_GROUP, "auth_section", AUTHTOKEN_GROUP);
     add_login(options, &group, "auth.keystone", true, draft);
     if options.non_empty(&group, "system_scope").is_some() {
         let why = "the node validates tokens with a project-scoped token";
-        draft.report(Severity::Lost, option_label(&group, "system_scope"), why);
+        draft.lost(option_label(&group, "system_scope"), why);
     }
 }
 
 /// Fills `[limits.keystone]` if unified limits are on, and reports the rest of `[oslo_limit]`.
 pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
-    let group = section(options, LIMITS_GROUP);
+    let group = options.get_or(LIMITS_GROUP, "auth_section", LIMITS_GROUP);
     let is_on = options.is_true(DEFAULT, "use_keystone_limits");
     let has_account = is_on && options.non_empty(&group, "auth_url").is_some();
     if has_account {
@@ -53,11 +54,11 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
         };
         let source = option_label(LIMITS_GROUP, &name);
         match name.as_str() {
-            _ if !is_on => draft.report(Severity::Dropped, source, "use_keystone_limits is off"),
+            _ if !is_on => draft.dropped(source, "use_keystone_limits is off"),
             "endpoint_service_type" if value == "image" => {}
             "endpoint_service_type" => {
                 let why = "the node reads the limits of auth.keystone.service_type";
-                draft.report(Severity::Lost, source, why);
+                draft.lost(source, why);
             }
             "endpoint_region_name" if has_account => {
                 draft.set("limits.keystone.region_name", value, &source);
@@ -65,24 +66,21 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
             "endpoint_region_name" => draft.set("auth.keystone.region_name", value, &source),
             "endpoint_id" if !has_account => {
                 let why = "limits of all regions count: set auth.keystone.region_name to the endpoint's region";
-                draft.report(Severity::Lost, source, why);
+                draft.lost(source, why);
             }
             _ if !has_account => {
                 let why = "without auth_url, the account of [keystone_authtoken] reads the limits";
-                draft.report(Severity::Dropped, source, why);
+                draft.dropped(source, why);
             }
             "endpoint_id" | "cafile" | "certfile" | "keyfile" => {
                 draft.set(&format!("limits.keystone.{name}"), value, &source);
             }
-            "insecure" => match converters::boolean(&value) {
-                Ok(value) => draft.set("limits.keystone.insecure", value, &source),
-                Err(why) => draft.report(Severity::Lost, source, why),
-            },
+            "insecure" => draft.set_converted("limits.keystone.insecure", boolean(&value), &source),
             name if is_login_option(name) => {}
             _ => {
                 let why =
                     "the node calls Keystone at auth_url, with the timeouts of [auth.keystone]";
-                draft.report(Severity::Dropped, source, why);
+                draft.dropped(source, why);
             }
         }
     }
@@ -90,11 +88,7 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
 
 /// Whether an option belongs to keystoneauth's password or application credential plugin.
 pub(super) fn is_login_option(name: &str) -> bool {
-    let plugin = "auth_type auth_section auth_url username user_id password project_name project_id system_scope trust_id \
-                  domain_id domain_name user_domain_id user_domain_name project_domain_id project_domain_name \
-                  default_domain_id default_domain_name application_credential_id application_credential_name \
-                  application_credential_secret";
-    plugin.split_whitespace().any(|known| known == name)
+    name == "auth_type" || LOGIN_OPTIONS.split(' ').any(|known| known == name)
 }
 
 /// Copies the credentials in `group` to the keys below `table`.
@@ -113,16 +107,13 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
         ]),
         _ => {
             let why = "only password and v3applicationcredential are supported";
-            draft.report(Severity::Lost, option_label(group, "auth_type"), why);
+            draft.lost(option_label(group, "auth_type"), why);
         }
     }
     for name in names {
         if let Some(value) = get(name) {
-            draft.set(
-                &format!("{table}.{name}"),
-                value,
-                &option_label(group, name),
-            );
+            let key = format!("{table}.{name}");
+            draft.set(&key, value, &option_label(group, name));
         }
     }
     for owner in ["user", "project"] {
@@ -137,7 +128,7 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
     for name in ["domain_id", "domain_name", "trust_id"] {
         if get(name).is_some() {
             let why = "tokens scoped to a domain or a trust are not supported";
-            draft.report(Severity::Lost, option_label(group, name), why);
+            draft.lost(option_label(group, name), why);
         }
     }
 }

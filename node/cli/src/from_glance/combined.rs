@@ -8,8 +8,8 @@ use std::{
 use glimpse_auth::policy::{Rules, Sources};
 
 use super::{
-    account,
-    draft::{Draft, Severity, option_label},
+    account, converters,
+    draft::{Draft, option_label},
     files::FileLocator,
     ini::DEFAULT,
     options::Options,
@@ -40,12 +40,8 @@ pub(super) fn add(options: &Options, files: &FileLocator, pipeline: Pipeline, dr
 /// Converts `bind_host` and `bind_port`, which default to 0.0.0.0:9292 in Glance.
 fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
     let source = option_label(DEFAULT, "bind_host");
-    let host = options
-        .non_empty(DEFAULT, "bind_host")
-        .unwrap_or_else(|| "0.0.0.0".to_owned());
-    let port = options
-        .non_empty(DEFAULT, "bind_port")
-        .unwrap_or_else(|| "9292".to_owned());
+    let host = options.get_or(DEFAULT, "bind_host", "0.0.0.0");
+    let port = options.get_or(DEFAULT, "bind_port", "9292");
     let host = match host.as_str() {
         "localhost" => "127.0.0.1",
         host => host.trim_start_matches('[').trim_end_matches(']'),
@@ -58,15 +54,11 @@ fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
             Some(address)
         }
         (Err(_), _) => {
-            draft.report(Severity::Lost, source, "must be an IP address");
+            draft.lost(source, "must be an IP address");
             None
         }
         (_, None) => {
-            draft.report(
-                Severity::Lost,
-                option_label(DEFAULT, "bind_port"),
-                "is no port",
-            );
+            draft.lost(option_label(DEFAULT, "bind_port"), "is no port");
             None
         }
     }
@@ -85,7 +77,7 @@ fn convert_auth(
         if !listen.is_some_and(|address| address.ip().is_loopback()) {
             draft.set("auth.allow_insecure", true, &source);
             let why = "asks for no token: whoever reaches the node is an admin";
-            draft.report(Severity::Note, source, why);
+            draft.note(source, why);
         }
         return;
     }
@@ -97,20 +89,18 @@ fn convert_auth(
 /// Glimpse always has a cache, so only the API switches and the size are converted.
 fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = option_label(DEFAULT, "image_cache_dir");
-    let on = options.non_empty(DEFAULT, "image_cache_dir").is_some();
-    draft.set("cache.api", on, &source);
-    draft.set("cache.legacy_api", on && pipeline.manages_cache, &source);
-    if !on {
+    let is_enabled = options.non_empty(DEFAULT, "image_cache_dir").is_some();
+    draft.set("cache.api", is_enabled, &source);
+    let has_legacy_api = is_enabled && pipeline.manages_cache;
+    draft.set("cache.legacy_api", has_legacy_api, &source);
+    if !is_enabled {
         return;
     }
     let why = "the cache is `cache` in node.data_dir: a disk for it is mounted there";
-    draft.report(Severity::Dropped, source, why);
+    draft.dropped(source, why);
     let source = option_label(DEFAULT, "image_cache_max_size");
-    let size = options.non_empty(DEFAULT, "image_cache_max_size");
-    match super::converters::bytes(size.as_deref().unwrap_or("10737418240")) {
-        Ok(size) => draft.set("cache.size", size, &source),
-        Err(why) => draft.report(Severity::Lost, source, why),
-    }
+    let size = options.get_or(DEFAULT, "image_cache_max_size", "10737418240");
+    draft.set_converted("cache.size", converters::bytes(&size), &source);
 }
 
 /// Converts the staging directory. Glance uses a reserved store for it in multi-store setups, and `node_staging_uri`
@@ -122,10 +112,7 @@ fn convert_staging(options: &Options, draft: &mut Draft) {
         draft.set("import.staging_dir", path, &option_label(group, name));
     } else if let Some(uri) = options.non_empty(DEFAULT, "node_staging_uri") {
         let source = option_label(DEFAULT, "node_staging_uri");
-        match super::converters::file_uri(&uri) {
-            Ok(path) => draft.set("import.staging_dir", path, &source),
-            Err(why) => draft.report(Severity::Lost, source, why),
-        }
+        draft.set_converted("import.staging_dir", converters::file_uri(&uri), &source);
     }
 }
 
@@ -137,10 +124,8 @@ fn convert_delayed_delete(options: &Options, draft: &mut Draft) {
     let set = ["scrub_time", "wakeup_time"].map(|name| options.non_empty(DEFAULT, name));
     let seconds = set.into_iter().flatten().find(|seconds| seconds != "0");
     let source = option_label(DEFAULT, "scrub_time");
-    match super::converters::seconds(seconds.as_deref().unwrap_or("300")) {
-        Ok(keep) => draft.set("workers.reaper.keep_deleted", keep, &source),
-        Err(why) => draft.report(Severity::Lost, source, why),
-    }
+    let keep = converters::seconds(seconds.as_deref().unwrap_or("300"));
+    draft.set_converted("workers.reaper.keep_deleted", keep, &source);
 }
 
 fn convert_logging(options: &Options, draft: &mut Draft) {
@@ -161,29 +146,25 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     match &found {
         Some(path) => {
             let source = option_label(group, "policy_file");
-            draft.set(
-                "auth.policy_file",
-                path.to_string_lossy().into_owned(),
-                &source,
-            );
+            draft.set("auth.policy_file", &*path.to_string_lossy(), &source);
         }
         None if file.is_some() => {
             let why = "there is no such file here: the default rules hold";
-            draft.report(Severity::Note, option_label(group, "policy_file"), why);
+            draft.note(option_label(group, "policy_file"), why);
         }
         None => {
             // Using a stale file could grant unintended access, because old files often have empty rules.
             if files.find("policy.json").is_some() {
                 let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
                            set [oslo_policy] policy_file = policy.json";
-                draft.report(Severity::Lost, "policy.json", why);
+                draft.lost("policy.json", why);
             }
         }
     }
     let mut folders = options.values(group, "policy_dirs");
     if folders.iter().any(|folder| files.find(folder).is_none()) {
         let why = "there is no such directory here: rules in it do not hold";
-        draft.report(Severity::Note, option_label(group, "policy_dirs"), why);
+        draft.note(option_label(group, "policy_dirs"), why);
     }
     if folders.is_empty() {
         folders.push("policy.d".to_owned());
@@ -200,21 +181,15 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     };
     note_location_rule(options, &sources, draft);
     if !folders.is_empty() {
-        draft.set(
-            "auth.policy_dirs",
-            folders,
-            &option_label(group, "policy_dirs"),
-        );
+        let source = option_label(group, "policy_dirs");
+        draft.set("auth.policy_dirs", folders, &source);
     }
     let name = "property_protection_file";
     if let Some(file) = options.non_empty(DEFAULT, name) {
         let path = files.find(&file);
         let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
-        draft.set(
-            "auth.property_protection_file",
-            path,
-            &option_label(DEFAULT, name),
-        );
+        let source = option_label(DEFAULT, name);
+        draft.set("auth.property_protection_file", path, &source);
     }
 }
 
@@ -231,7 +206,7 @@ fn note_location_rule(options: &Options, sources: &Sources, draft: &mut Draft) {
             "Glimpse applies {RULE} when it shows or lists images, and Glance 33 does not; remove the rule if Nova \
              or Cinder must see the locations of other projects' images (docs/auth.md)"
         );
-        draft.report(Severity::Note, rule.place.to_string(), why);
+        draft.note(rule.place.to_string(), why);
     }
 }
 
@@ -240,24 +215,18 @@ fn convert_cors(options: &Options, draft: &mut Draft) {
     let (group, name) = ("cors", "allow_credentials");
     if options.non_empty(group, "allowed_origin").is_some() {
         let allowed = options.non_empty(group, name).is_none() || options.is_true(group, name);
-        draft.set(
-            "api.cors.allow_credentials",
-            allowed,
-            &option_label(group, name),
-        );
+        let source = option_label(group, name);
+        draft.set("api.cors.allow_credentials", allowed, &source);
     }
 }
 
 /// Caps the default page size at the maximum page size.
 fn convert_page_sizes(options: &Options, draft: &mut Draft) {
-    let of = |name, default| match options.non_empty(DEFAULT, name) {
-        Some(number) => types::integer(&number).unwrap_or(default),
-        None => default,
-    };
-    let longest = of("api_limit_max", 1000);
-    if longest < of("limit_param_default", 25) {
+    let number = |name| types::integer(&options.get(DEFAULT, name)?);
+    let max_page_size = number("api_limit_max").unwrap_or(1000);
+    if max_page_size < number("limit_param_default").unwrap_or(25) {
         let source = option_label(DEFAULT, "api_limit_max");
-        draft.set("limits.limit_param_default", longest, &source);
+        draft.set("limits.limit_param_default", max_page_size, &source);
     }
 }
 
@@ -277,7 +246,7 @@ fn convert_notifications(options: &Options, draft: &mut Draft) {
     let sends = |driver: &String| !matches!(driver.trim(), "" | "noop");
     if drivers.iter().any(sends) {
         let why = "notifications are not sent";
-        draft.report(Severity::Lost, option_label(group, "driver"), why);
+        draft.lost(option_label(group, "driver"), why);
     }
 }
 
@@ -288,7 +257,7 @@ fn check_key_manager(options: &Options, draft: &mut Draft) {
         let backend = options.non_empty(group, name);
         if backend.is_some_and(|name| name != "barbican" && !name.ends_with("BarbicanKeyManager")) {
             let why = "Barbican is the only key manager that is asked";
-            draft.report(Severity::Lost, option_label(group, name), why);
+            draft.lost(option_label(group, name), why);
         }
     }
 }
@@ -312,10 +281,8 @@ fn convert_healthcheck(
         match backend.as_str() {
             "disable_by_file" => {
                 let name = "disable_by_file_path";
-                if let Some(path) = options
-                    .non_empty(group, name)
-                    .or_else(|| shipped(DEFAULT_DISABLE_FILE))
-                {
+                let path = options.non_empty(group, name);
+                if let Some(path) = path.or_else(|| shipped(DEFAULT_DISABLE_FILE)) {
                     draft.set("api.healthcheck_disable_file", path, &source(name));
                 }
             }
@@ -323,8 +290,8 @@ fn convert_healthcheck(
                 let name = "disable_by_file_paths";
                 let port = listen.map(|address| i64::from(address.port()));
                 for item in list(name) {
-                    if let Some((of, path)) = item.split_once(':')
-                        && types::integer(of) == port
+                    if let Some((item_port, path)) = item.split_once(':')
+                        && types::integer(item_port) == port
                     {
                         draft.set("api.healthcheck_disable_file", path, &source(name));
                     }
@@ -337,7 +304,7 @@ fn convert_healthcheck(
             _ => {
                 let why = "a backend is none of disable_by_file, disable_by_files_ports and \
                            enable_by_files";
-                draft.report(Severity::Lost, source("backends"), why);
+                draft.lost(source("backends"), why);
             }
         }
     }

@@ -32,10 +32,7 @@ impl Sections {
         // The last key and its indentation. A line that is indented further continues the key's value.
         let mut last: Option<(String, usize)> = None;
         for (index, whole) in text.lines().enumerate() {
-            let error = |what| IniError {
-                line: index + 1,
-                reason: what,
-            };
+            let error = |reason| IniError::new(index + 1, reason);
             let line = whole.trim();
             if line.is_empty() || line.starts_with(['#', ';']) {
                 continue;

@@ -31,8 +31,7 @@ pub(super) fn boolean(value: &str) -> Result<Value, String> {
 
 /// Converts a boolean and negates it.
 pub(super) fn negated_boolean(value: &str) -> Result<Value, String> {
-    let said = boolean(value)?;
-    Ok((said.as_bool() != Some(true)).into())
+    Ok((boolean(value)?.as_bool() != Some(true)).into())
 }
 
 /// Converts a comma-separated list of strings.

@@ -12,7 +12,7 @@ use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{
     Arguments,
-    draft::{Draft, Severity, option_label},
+    draft::{Draft, option_label},
     ini::DEFAULT,
     options::Options,
 };
@@ -23,31 +23,21 @@ pub(super) fn add(options: &Options, arguments: &Arguments, draft: &mut Draft) {
         add_connection(&url, arguments.with_database, draft);
     } else if arguments.with_database {
         let why = "is not set, so --with-database has no effect";
-        draft.report(Severity::Lost, option_label("database", "connection"), why);
+        draft.lost(option_label("database", "connection"), why);
     }
     let name = "metadata_encryption_key";
     let source = option_label(DEFAULT, name);
-    match (
-        options.non_empty(DEFAULT, name),
-        &arguments.encryption_key_file,
-    ) {
+    let key = options.non_empty(DEFAULT, name);
+    match (key, &arguments.encryption_key_file) {
         (Some(key), Some(path)) => match write_key(&key, path) {
             Ok(path) => draft.set("registry.encryption_key_file", path, &source),
-            Err(cause) => draft.report(
-                Severity::Lost,
-                source,
-                format!("{}: {cause}", path.display()),
-            ),
+            Err(cause) => draft.lost(source, format!("{}: {cause}", path.display())),
         },
         (Some(_), None) => {
             let why = "locations in Glance's database cannot be read without it: add --encryption-key-file";
-            draft.report(Severity::Lost, source, why);
+            draft.lost(source, why);
         }
-        (None, Some(_)) => draft.report(
-            Severity::Note,
-            source,
-            "is not set, so no key file is written",
-        ),
+        (None, Some(_)) => draft.note(source, "is not set, so no key file is written"),
         (None, None) => {}
     }
 }
@@ -60,18 +50,18 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     }
     if !is_wanted {
         let why = "the node starts without Glance's images: add --with-database to serve them (docs/database.md)";
-        return draft.report(Severity::Lost, source, why);
+        return draft.lost(source, why);
     }
     let url = remove_option_file(&Target::encode_login(url), &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
-        Err(why) => return draft.report(Severity::Lost, source, why),
+        Err(why) => return draft.lost(source, why),
     };
     draft.set("registry.type", kind, &source);
     draft.set("registry.url", url, &source);
     let why = "run `glimpse registry migrate` before the first start (docs/database.md)";
-    draft.report(Severity::Note, source, why);
+    draft.note(source, why);
 }
 
 /// Removes and reports the parameters that make PyMySQL read a MySQL option file.
@@ -87,7 +77,7 @@ fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
                     "{name} is left out, because the node reads no MySQL option file: add that file's TLS settings to \
                      registry.url"
                 );
-                draft.report(Severity::Lost, source, why);
+                draft.lost(source, why);
             }
             _ => kept.push(parameter),
         }

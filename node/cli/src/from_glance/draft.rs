@@ -1,7 +1,7 @@
 //! The Glimpse configuration being built, and the conversion report. The report never includes option values, which may
 //! be secrets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_config::{Config, Problem};
 use glimpse_host::terminal::{escape_inline, escape_output};
@@ -9,12 +9,9 @@ use toml::{Table, Value};
 
 /// The category of an entry in the conversion report, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Severity {
-    /// The option was left out, and behaviour changes as a result.
+enum Severity {
     Lost,
-    /// The option was left out, with no effect visible to clients.
     Dropped,
-    /// An informational note.
     Note,
 }
 
@@ -49,7 +46,7 @@ struct StoreDraft {
 pub(super) struct Draft {
     keys: Keys,
     stores: Vec<StoreDraft>,
-    report_entries: Vec<(Severity, String, String)>,
+    report: BTreeSet<(Severity, String, String)>,
 }
 
 impl Draft {
@@ -70,32 +67,44 @@ impl Draft {
     /// Sets a key of the most recently added store.
     pub(super) fn set_store_key(&mut self, key: &str, value: impl Into<Value>, option: &str) {
         if let Some(store) = self.stores.last_mut() {
-            store
-                .keys
-                .insert(key.to_owned(), (value.into(), option.to_owned()));
+            let value = (value.into(), option.to_owned());
+            store.keys.insert(key.to_owned(), value);
         }
     }
 
-    /// Adds an entry about an option to the report.
-    pub(super) fn report(
-        &mut self,
-        what: Severity,
-        option: impl Into<String>,
-        why: impl Into<String>,
-    ) {
-        self.report_entries.push((what, option.into(), why.into()));
+    /// Sets a key to a converted value, or reports the option as lost if the conversion failed.
+    pub(super) fn set_converted(&mut self, key: &str, value: Result<Value, String>, option: &str) {
+        match value {
+            Ok(value) => self.set(key, value, option),
+            Err(why) => self.lost(option, why),
+        }
+    }
+
+    /// Reports an option that is left out, where behaviour changes as a result.
+    pub(super) fn lost(&mut self, option: impl Into<String>, why: impl Into<String>) {
+        self.report
+            .insert((Severity::Lost, option.into(), why.into()));
+    }
+
+    /// Reports an option that is left out with no effect visible to clients.
+    pub(super) fn dropped(&mut self, option: impl Into<String>, why: impl Into<String>) {
+        self.report
+            .insert((Severity::Dropped, option.into(), why.into()));
+    }
+
+    /// Adds an informational note about an option to the report.
+    pub(super) fn note(&mut self, option: impl Into<String>, why: impl Into<String>) {
+        self.report
+            .insert((Severity::Note, option.into(), why.into()));
     }
 
     /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.
     /// Problems that no removal fixes are reported too.
     pub(super) fn remove_invalid_settings(&mut self) {
-        loop {
-            let Err(problems) = Config::from_table(self.table()) else {
-                return;
-            };
+        while let Err(problems) = Config::from_table(self.table()) {
             if !problems.iter().any(|problem| self.remove_setting(problem)) {
                 for Problem { key, message } in problems {
-                    self.report(Severity::Lost, key, message);
+                    self.lost(key, message);
                 }
                 return;
             }
@@ -117,14 +126,10 @@ impl Draft {
             let is_vital =
                 matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
-                Some((_, option)) if !is_vital => self.report(Severity::Lost, option, why),
+                Some((_, option)) if !is_vital => self.lost(option, why),
                 _ => {
                     let group = self.stores.remove(index).group;
-                    self.report(
-                        Severity::Lost,
-                        group,
-                        format!("the store is left out: {why}"),
-                    );
+                    self.lost(group, format!("the store is left out: {why}"));
                 }
             }
             return true;
@@ -137,39 +142,39 @@ impl Draft {
                 return !std::mem::take(&mut self.stores).is_empty();
             };
             let source = "[glance_store] default_backend";
-            let was = keys.insert("default".to_owned(), (true.into(), source.to_owned()));
-            if was.is_none() {
+            let previous = keys.insert("default".to_owned(), (true.into(), source.to_owned()));
+            if previous.is_none() {
                 let name = keys.get("name").and_then(|(name, _)| name.as_str());
                 let why = format!("store {:?} is it instead", name.unwrap_or_default());
-                self.report(Severity::Lost, source, why);
+                self.lost(source, why);
             }
-            return was.is_none();
+            return previous.is_none();
         }
         if let Some((Value::Array(items), option)) = self.keys.get_mut(key) {
             // If only some items of a list are rejected, keep the others.
-            let told = |item: &Value| {
+            let is_rejected = |item: &Value| {
                 let text = item.as_str();
                 text.is_some_and(|text| message.contains(&format!("{text:?}")))
             };
             let before = items.len();
-            items.retain(|item| !told(item));
+            items.retain(|item| !is_rejected(item));
             if items.len() < before {
                 let option = option.clone();
-                self.report(Severity::Lost, option, format!("{key}: {message}"));
+                self.lost(option, format!("{key}: {message}"));
                 return true;
             }
         }
-        let of = |set: &str| {
+        let overlaps = |set: &str| {
             let below = |long: &str, short: &str| {
                 let rest = long.strip_prefix(short);
                 rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
             };
             below(set, key) || below(key, set)
         };
-        let found: Vec<String> = self.keys.keys().filter(|set| of(set)).cloned().collect();
+        let found = Vec::from_iter(self.keys.keys().filter(|set| overlaps(set)).cloned());
         for key in &found {
             if let Some((_, option)) = self.keys.remove(key) {
-                self.report(Severity::Lost, option, why(key));
+                self.lost(option, why(key));
             }
         }
         !found.is_empty()
@@ -178,11 +183,8 @@ impl Draft {
     /// Builds the configuration as a TOML table.
     fn table(&self) -> Table {
         let mut table = nest_keys(&self.keys);
-        let stores = self
-            .stores
-            .iter()
-            .map(|store| nest_keys(&store.keys).into());
-        let stores: Vec<Value> = stores.collect();
+        let stores = self.stores.iter().map(|store| nest_keys(&store.keys));
+        let stores: Vec<Value> = stores.map(Value::Table).collect();
         if !stores.is_empty() {
             table.insert("stores".to_owned(), Value::Array(stores));
         }
@@ -202,20 +204,17 @@ impl Draft {
 
     /// Returns the lines of the report, most severe first and without duplicates.
     pub(super) fn report_lines(&self) -> Vec<String> {
-        let mut said = self.report_entries.clone();
-        said.sort();
-        said.dedup();
-        let line = |(what, option, why): &(Severity, String, String)| {
-            escape_inline(&format!("{:<8} {option}: {why}", what.label()))
+        let line = |(severity, option, why): &(Severity, String, String)| {
+            escape_inline(&format!("{:<8} {option}: {why}", severity.label()))
         };
-        said.iter().map(line).collect()
+        self.report.iter().map(line).collect()
     }
 
     /// Returns true if an omitted option changes the node's behaviour.
     pub(super) fn has_lost(&self) -> bool {
-        self.report_entries
+        self.report
             .iter()
-            .any(|(what, ..)| *what == Severity::Lost)
+            .any(|(severity, ..)| *severity == Severity::Lost)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ffi::OsString};
 
 use super::{
-    draft::{Draft, Severity, option_label},
+    draft::{Draft, option_label},
     options::Options,
     stores, table,
 };
@@ -33,13 +33,9 @@ pub(super) fn apply(
         if let Some(value) = value.to_str() {
             options.set(&group, &name, value);
             let why = format!("is taken from {variable} of the environment");
-            draft.report(Severity::Note, source, why);
+            draft.note(source, why);
         } else {
-            draft.report(
-                Severity::Lost,
-                source,
-                format!("{variable} is not valid UTF-8"),
-            );
+            draft.lost(source, format!("{variable} is not valid UTF-8"));
         }
     }
 }

@@ -9,11 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    draft::{Draft, Severity},
-    options::Options,
-    paste,
-};
+use super::{draft::Draft, options::Options, paste};
 
 const MAIN: &str = "glance-api.conf";
 const IMPORT: &str = "glance-image-import.conf";
@@ -66,7 +62,7 @@ impl FileLocator {
         let used = self.used.borrow();
         for path in self.others.iter().filter(|path| !used.contains(*path)) {
             let why = "no option leads to this file, so it is not used";
-            draft.report(Severity::Note, path.display().to_string(), why);
+            draft.note(path.display().to_string(), why);
         }
     }
 }
@@ -133,7 +129,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf
         let found = list(&path).map_err(|cause| describe(&path, cause))?;
         if found.is_empty() {
             let why = "the directory has no *.conf file";
-            draft.report(Severity::Note, path.display().to_string(), why);
+            draft.note(path.display().to_string(), why);
         }
         paths.extend(found);
     }
@@ -151,7 +147,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf
     for path in import.iter().chain(&drop_ins) {
         if !paths.contains(path) {
             let why = "is read too, because Glance reads it";
-            draft.report(Severity::Note, path.display().to_string(), why);
+            draft.note(path.display().to_string(), why);
         }
     }
     // A drop-in file that is named after the main file keeps its position, as with `--config-dir`.
@@ -186,7 +182,7 @@ fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
             let path = folder.join(name);
             if path.exists() && !paths.contains(&path) {
                 let why = "is not read; add it to the arguments if your Glance reads it";
-                draft.report(Severity::Note, path.display().to_string(), why);
+                draft.note(path.display().to_string(), why);
             }
         }
     }

@@ -18,6 +18,12 @@ pub(super) struct IniError {
     pub(super) reason: &'static str,
 }
 
+impl IniError {
+    pub(super) fn new(line: usize, reason: &'static str) -> Self {
+        Self { line, reason }
+    }
+}
+
 /// One `name = value` with its continuation lines.
 pub(super) struct Assignment<'a> {
     /// The number of the assignment's first line, starting at 1.
@@ -34,10 +40,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
     let mut group = None;
     let mut may_continue = false;
     for (index, line) in text.split(['\n', '\r']).enumerate() {
-        let error = |what| IniError {
-            line: index + 1,
-            reason: what,
-        };
+        let error = |reason| IniError::new(index + 1, reason);
         let line = line.trim_end_matches(is_space);
         if line.is_empty() || line.starts_with(['#', ';']) {
             may_continue = false;

@@ -21,22 +21,17 @@ mod table;
 mod tests;
 mod types;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
-use draft::{Draft, Severity, option_label};
+use draft::{Draft, option_label};
 use files::FileLocator;
 use options::Options;
 use table::Conversion;
 
-use crate::{
-    arguments::EXIT_USAGE,
-    output::{fail, print, print_message},
-};
+use crate::output::{CommandError, CommandResult, print, print_message};
 
 /// The exit code when an omitted option changes the node's behaviour.
 const EXIT_LOST_OPTIONS: u8 = 3;
-
-const REMOVED: &str = "is no longer an option, and Glance ignores it too";
 
 /// The arguments of `config from-glance`.
 #[derive(Debug, Default, clap::Args)]
@@ -56,42 +51,31 @@ pub struct Arguments {
 }
 
 /// Reads the files and the environment, and prints the configuration.
-pub fn run(arguments: &Arguments) -> ExitCode {
+pub fn run(arguments: &Arguments) -> CommandResult {
     let mut draft = Draft::default();
-    let (mut options, files) = match files::read(&arguments.files, &mut draft) {
-        Ok(read) => read,
-        Err(why) => return fail(EXIT_USAGE, &why),
-    };
+    let read = files::read(&arguments.files, &mut draft);
+    let (mut options, files) = read.map_err(CommandError::Usage)?;
     environment::apply(&mut options, std::env::vars_os(), &mut draft);
     convert(&mut options, &files, arguments, &mut draft);
-    let text = match draft.text() {
-        Ok(text) => text,
-        Err(cause) => return fail(1, &cause),
-    };
+    let text = draft.text().map_err(|cause| cause.to_string())?;
     print_message(&draft.report_lines().join("\n"));
     let text = format!(
         "# Written by `glimpse config from-glance`. It may hold passwords: let no one but the node\n\
          # read it (chmod 0600).\n\n{text}"
     );
-    print(
-        text.as_bytes(),
-        if draft.has_lost() {
-            EXIT_LOST_OPTIONS
-        } else {
-            0
-        },
-    )
+    let code = if draft.has_lost() {
+        EXIT_LOST_OPTIONS
+    } else {
+        0
+    };
+    Ok(print(&text, code))
 }
 
 fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, draft: &mut Draft) {
     let pipeline = paste::read(options, files, draft);
     stores::adopt_old_options(options, draft);
     let stores = stores::list(options).unwrap_or_else(|why| {
-        draft.report(
-            Severity::Lost,
-            option_label(ini::DEFAULT, "enabled_backends"),
-            why,
-        );
+        draft.lost(option_label(ini::DEFAULT, "enabled_backends"), why);
         Vec::new()
     });
     add_single_options(options, &stores, draft);
@@ -118,7 +102,7 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
             && let Some(cause) = options.reference_error(group, name)
         {
             let why = format!("{cause}; it is taken as written");
-            draft.report(Severity::Lost, &source, why);
+            draft.lost(&source, why);
         }
         if is_read_elsewhere {
             continue;
@@ -135,18 +119,12 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
 }
 
 fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
-    let (said, why) = if group.starts_with("cors.") {
-        (
-            Severity::Lost,
-            "all origins share the settings of [api.cors]",
-        )
+    let source = option_label(group, name);
+    if group.starts_with("cors.") {
+        draft.lost(source, "all origins share the settings of [api.cors]");
     } else if store_table::find(name).is_some() {
-        (Severity::Dropped, "no enabled store reads it in this group")
+        draft.dropped(source, "no enabled store reads it in this group");
     } else {
-        (
-            Severity::Dropped,
-            "is not an option of Glance in this group",
-        )
-    };
-    draft.report(said, option_label(group, name), why);
+        draft.dropped(source, "is not an option of Glance in this group");
+    }
 }

@@ -33,10 +33,8 @@ impl Options {
         for assignment in ini::parse(text)? {
             self.assignments += 1;
             if self.assignments > MAX_ASSIGNMENTS {
-                return Err(IniError {
-                    line: assignment.line,
-                    reason: "the files set more than 5000 options",
-                });
+                let reason = "the files set more than 5000 options";
+                return Err(IniError::new(assignment.line, reason));
             }
             let group = normalize_group(assignment.group);
             let (age, group, name) = table::current_name(&group, assignment.name);
@@ -109,12 +107,8 @@ impl Options {
 
     /// Returns the names that are set in a group.
     pub(super) fn names(&self, group: &str) -> Vec<String> {
-        let names = self
-            .groups
-            .get(&normalize_group(group))
-            .into_iter()
-            .flatten();
-        names.map(|(name, _)| name.clone()).collect()
+        let names = self.groups.get(&normalize_group(group));
+        names.map_or_else(Vec::new, |names| names.keys().cloned().collect())
     }
 
     /// Whether an option is set, even if to an empty value.
@@ -137,6 +131,12 @@ impl Options {
     /// Returns an option's last value, unless that is empty.
     pub(super) fn non_empty(&self, group: &str, name: &str) -> Option<String> {
         self.get(group, name).filter(|value| !value.is_empty())
+    }
+
+    /// Returns an option's last value, or `default` if that is empty or not set.
+    pub(super) fn get_or(&self, group: &str, name: &str, default: &str) -> String {
+        let value = self.non_empty(group, name);
+        value.unwrap_or_else(|| default.to_owned())
     }
 
     /// Whether a boolean option is set to true.

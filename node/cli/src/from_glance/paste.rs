@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, path::Path};
 use super::{
     account::AUTHTOKEN_GROUP,
     configparser::Sections,
-    draft::{Draft, Severity, option_label},
+    draft::{Draft, option_label},
     files::{FileLocator, file_name},
     ini::DEFAULT,
     options::Options,
@@ -94,7 +94,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
     let mut give_up = |source: String, why: &str, draft: &mut Draft| {
         assumed.needs_tokens = true;
         let why = format!("{why}, so the pipeline is not carried and tokens are required");
-        draft.report(Severity::Lost, source, why);
+        draft.lost(source, why);
     };
     if let Some(path) = files.find(wanted).or_else(|| files.find(base_name)) {
         let found = Sections::read(&path).and_then(|file| {
@@ -113,7 +113,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
         give_up(option_label(GROUP, "config_file"), why, draft);
     } else if name.is_some() {
         let why = "the file was not found, so the pipeline that Glance ships is assumed";
-        draft.report(Severity::Note, option_label(GROUP, "config_file"), why);
+        draft.note(option_label(GROUP, "config_file"), why);
     }
     assumed
 }
@@ -152,10 +152,8 @@ fn reachable_sections(
             let names = file.get(&section, key).unwrap_or_default();
             let mut names = names.split_whitespace().map(str::to_owned);
             let app = names.next_back();
-            pending.push((
-                APP,
-                app.ok_or_else(|| format!("[{section}] lacks {key:?}"))?,
-            ));
+            let app = app.ok_or_else(|| format!("[{section}] lacks {key:?}"))?;
+            pending.push((APP, app));
             pending.extend(names.map(|name| (FILTER, name)));
         } else if factory == "glance.api:rootappfactory" || factory.contains("urlmap") {
             let keys = file.keys(&section).into_iter();
@@ -163,7 +161,7 @@ fn reachable_sections(
                 pending.extend(file.get(&section, path).map(|name| (APP, name)));
                 if !matches!(path, "/" | "/v1" | "/v2" | "/healthcheck") {
                     let why = "the node does not serve this path";
-                    draft.report(Severity::Lost, option_label(&section, path), why);
+                    draft.lost(option_label(&section, path), why);
                 }
             }
         } else {
@@ -179,13 +177,10 @@ fn is_factory_key(key: &str) -> bool {
 
 /// Returns the name of a section's factory, in lower case and without underscores.
 fn factory(file: &Sections, section: &str) -> String {
-    let key = file
-        .keys(section)
-        .into_iter()
-        .find(|key| is_factory_key(key));
-    let name = key
-        .and_then(|key| file.get(section, key))
-        .unwrap_or_default();
+    let keys = file.keys(section);
+    let key = keys.iter().find(|key| is_factory_key(key));
+    let name = key.and_then(|key| file.get(section, key));
+    let name = name.unwrap_or_default();
     let name = name.trim_start_matches("egg:").trim_start_matches("call:");
     name.to_lowercase().replace('_', "")
 }
@@ -212,7 +207,7 @@ fn apply(
             Some(Role::NoTokens | Role::CacheManagement | Role::BuiltIn) => {}
             None => {
                 let why = "the node cannot run this part of the pipeline, and requires tokens";
-                draft.report(Severity::Lost, format!("[{section}]"), why);
+                draft.lost(format!("[{section}]"), why);
             }
         }
         roles.push(role);
@@ -223,14 +218,14 @@ fn apply(
             for name in options.names(group) {
                 options.remove(group, &name);
                 let why = "no middleware of the pipeline reads it";
-                draft.report(Severity::Dropped, option_label(group, &name), why);
+                draft.dropped(option_label(group, &name), why);
             }
         }
     }
     let checks_tokens = has(Role::Configured(AUTHTOKEN_GROUP));
     if !checks_tokens && !has(Role::NoTokens) {
         let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
-        draft.report(Severity::Lost, option_label(GROUP, "flavor"), why);
+        draft.lost(option_label(GROUP, "flavor"), why);
     }
     Pipeline {
         needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
@@ -257,13 +252,13 @@ fn copy_settings(
         let value = file.get(section, key).unwrap_or_default();
         if key == "oslo_config_file" || key.contains(' ') || value.contains("%(") {
             let why = "oslo_config_file, set, get and nested or unknown %(name)s are not supported";
-            draft.report(Severity::Lost, option_label(section, key), why);
+            draft.lost(option_label(section, key), why);
             continue;
         }
         let (_, group, name) = table::current_name(group, key);
         if options.get(group, name).is_some_and(|old| old != value) {
             let why = format!("[{section}] of the paste file overrides it");
-            draft.report(Severity::Note, option_label(group, name), why);
+            draft.note(option_label(group, name), why);
         }
         options.set_literal(group, name, vec![value]);
     }

@@ -7,7 +7,7 @@ use toml::Value;
 
 use super::{
     converters::with_scheme,
-    draft::{Draft, Severity, option_label},
+    draft::{Draft, option_label},
     files::FileLocator,
     ini::{self, DEFAULT},
     options::Options,
@@ -66,9 +66,7 @@ pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, &'static str> 
     let backends = options.get(DEFAULT, "enabled_backends");
     let mut pairs = types::dictionary(&backends.unwrap_or_default())?;
     let has_backends = !pairs.is_empty();
-    let mut default = options
-        .get(STORE_GROUP, "default_backend")
-        .unwrap_or_default();
+    let mut default = options.get_or(STORE_GROUP, "default_backend", "");
     if !has_backends {
         let named = options.non_empty(STORE_GROUP, "default_store");
         default = store_type(named.as_deref().unwrap_or("file")).to_owned();
@@ -97,10 +95,8 @@ pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, &'static str> 
 /// Returns the store type for a URL scheme or a class name such as `glance.store.rbd.Store`.
 fn store_type(name: &str) -> &str {
     let module = name.strip_suffix(".Store");
-    match module
-        .and_then(|path| path.rsplit('.').next())
-        .unwrap_or(name)
-    {
+    let module = module.and_then(|path| path.rsplit('.').next());
+    match module.unwrap_or(name) {
         "filesystem" => "file",
         "https" => "http",
         "s3+http" | "s3+https" => "s3",
@@ -128,11 +124,11 @@ pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
             options.remove(DEFAULT, &old);
             let why =
                 "Glance 33 ignores it in this group; move it to [glance_store] if it should apply";
-            draft.report(Severity::Lost, option_label(DEFAULT, &old), why);
+            draft.lost(option_label(DEFAULT, &old), why);
         } else if !options.has(STORE_GROUP, name) {
             options.rename((DEFAULT, &old), (STORE_GROUP, name));
             let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
-            draft.report(Severity::Note, option_label(DEFAULT, &old), why);
+            draft.note(option_label(DEFAULT, &old), why);
         }
     }
 }
@@ -156,7 +152,7 @@ pub(super) fn add(
                 "stores of type {:?} are not supported ({source})",
                 store.kind
             );
-            draft.report(Severity::Lost, format!("[{}]", store.group), why);
+            draft.lost(format!("[{}]", store.group), why);
             continue;
         }
         options.inherit(&store.group, BACKEND_DEFAULTS_GROUP, |name| {
@@ -196,9 +192,8 @@ fn add_host(options: &Options, group: &str, draft: &mut Draft) {
 
 fn region_of(endpoint: &str) -> Option<&str> {
     let (_, host) = endpoint.split_once("://s3")?;
-    let (before, _) = host
-        .strip_prefix(['-', '.'])?
-        .split_once(".amazonaws.com")?;
+    let host = host.strip_prefix(['-', '.'])?;
+    let (before, _) = host.split_once(".amazonaws.com")?;
     before.rsplit('.').next()
 }
 
@@ -236,27 +231,20 @@ fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
     let name = "https_insecure";
     if options.get(group, name).is_none() {
         let why = "certificates of other servers are verified, unless this is set";
-        draft.report(Severity::Note, option_label(group, name), why);
+        draft.note(option_label(group, name), why);
     }
     let name = "http_proxy_information";
-    let proxies = match types::dictionary(&options.get(group, name).unwrap_or_default()) {
+    let source = option_label(group, name);
+    let proxies = match types::dictionary(&options.get_or(group, name, "")) {
         Ok(proxies) => proxies,
-        Err(why) => return draft.report(Severity::Lost, option_label(group, name), why),
+        Err(why) => return draft.lost(source, why),
     };
     for (scheme, proxy) in proxies {
-        match scheme.as_str() {
-            "http" | "https" => {
-                draft.set(
-                    &format!("outbound.{scheme}_proxy"),
-                    with_scheme("http", &proxy),
-                    &option_label(group, name),
-                );
-            }
-            _ => draft.report(
-                Severity::Lost,
-                option_label(group, name),
-                "only http and https are fetched through proxies",
-            ),
+        if matches!(scheme.as_str(), "http" | "https") {
+            let key = format!("outbound.{scheme}_proxy");
+            draft.set(&key, with_scheme("http", &proxy), &source);
+        } else {
+            draft.lost(&source, "only http and https are fetched through proxies");
         }
     }
 }
@@ -269,7 +257,7 @@ fn note_files(path: &Path, group: &str, draft: &mut Draft) {
             "there are files in the directory of this store; an empty file {MARKER} in it lets the \
              node take it with them"
         );
-        draft.report(Severity::Note, format!("[{group}]"), why);
+        draft.note(format!("[{group}]"), why);
     }
 }
 

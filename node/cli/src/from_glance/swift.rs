@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 use super::{
     configparser::Sections,
     converters::with_scheme,
-    draft::{Draft, Severity, option_label},
+    draft::{Draft, option_label},
     files::FileLocator,
     options::Options,
     types,
@@ -32,34 +32,31 @@ impl Accounts {
         group: &str,
         draft: &mut Draft,
     ) {
-        let reference = options.non_empty(group, REFERENCE).unwrap_or("ref1".into());
-        draft.set_store_key(
-            "swift.reference",
-            &*reference,
-            &option_label(group, REFERENCE),
-        );
+        let reference = options.get_or(group, REFERENCE, "ref1");
+        let source = option_label(group, REFERENCE);
+        draft.set_store_key("swift.reference", &*reference, &source);
         let single = |name: &str| options.non_empty(group, &format!("swift_store_{name}"));
         let Some(file) = options.non_empty(group, FILE) else {
             return add_login(single, group, draft);
         };
         let references = match self.read(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.report(Severity::Lost, option_label(group, FILE), why),
+            Err(why) => return draft.lost(option_label(group, FILE), why),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()
             .chain(APPLICATION);
         for name in singles.filter(|name| single(name).is_some()) {
             let option = option_label(group, &format!("swift_store_{name}"));
-            draft.report(Severity::Dropped, option, format!("{FILE} has the account"));
+            draft.dropped(option, format!("{FILE} has the account"));
         }
-        let said = |name: &str| match references.get(&reference, name) {
+        let lookup = |name: &str| match references.get(&reference, name) {
             Some(value) if !value.is_empty() => {
                 Some(types::unquote(&value).unwrap_or(&value).to_owned())
             }
             _ => single(name).filter(|_| name == "auth_version"),
         };
-        add_login(said, group, draft);
+        add_login(lookup, group, draft);
     }
 
     /// Reads a references file, and fails if it does not define `reference`.
@@ -89,45 +86,42 @@ impl Accounts {
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
             let why = "no store has this account; images in it need one of their own";
-            draft.report(Severity::Lost, format!("[{name}] of {FILE}"), why);
+            draft.lost(format!("[{name}] of {FILE}"), why);
         }
     }
 }
 
-/// Adds an account's credentials to the draft's most recent store. `said` looks up a value by its key in the references
+/// Adds an account's credentials to the draft's most recent store. `lookup` finds a value by its key in the references
 /// file.
-fn add_login(said: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
+fn add_login(lookup: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
     let source = option_label(group, REFERENCE);
-    let address = said("auth_address").unwrap_or_default();
+    let address = lookup("auth_address").unwrap_or_default();
     // Current Glance supports only version 3, so a file may have a stale version next to a `/v3` address.
-    if let Some(version) = said("auth_version")
+    if let Some(version) = lookup("auth_version")
         && !address.trim_end_matches('/').ends_with("/v3")
     {
         let version = version.trim_start_matches('v').trim_end_matches(".0");
         // A non-numeric version becomes 0, which validation rejects like any other unknown version.
-        draft.set_store_key(
-            "swift.auth_version",
-            version.parse().unwrap_or(0_u8),
-            &source,
-        );
+        let version = version.parse().unwrap_or(0_u8);
+        draft.set_store_key("swift.auth_version", version, &source);
     }
     draft.set_store_key("swift.auth_url", with_scheme("https", &address), &source);
-    let mut carry = |name: &str, key: &str| {
-        let value = said(name)?;
+    let mut copy = |name: &str, key: &str| {
+        let value = lookup(name)?;
         draft.set_store_key(&format!("swift.{key}"), value, &source);
         Some(())
     };
-    let [who, secret] = match APPLICATION.map(&said) {
+    let [identity, secret] = match APPLICATION.map(&lookup) {
         [Some(_), Some(_)] => APPLICATION,
         _ => ["user", "key"],
     };
-    carry(who, who);
-    carry(secret, "key");
+    copy(identity, identity);
+    copy(secret, "key");
     for [id, name] in [
         ["user_domain_id", "user_domain_name"],
         ["project_domain_id", "project_domain_name"],
     ] {
         // If both are set, Glance uses the ID but Glimpse would use the name, so copy only one.
-        carry(id, id).or_else(|| carry(name, name));
+        copy(id, id).or_else(|| copy(name, name));
     }
 }

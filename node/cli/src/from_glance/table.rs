@@ -1,13 +1,17 @@
 //! The table of all Glance options, which defines how each one is converted.
 
+use std::sync::LazyLock;
+
 use toml::Value;
 
+use self::Conversion::{Combined, Dropped, Key, Lost, Removed};
 use super::{
+    account::LOGIN_OPTIONS,
     converters::{
         ValueConverter, assignments, boolean, bracketed, bytes, hours, integer, list,
         negated_boolean, ports, quota, seconds, storage_quota, text,
     },
-    draft::{Draft, Severity},
+    draft::Draft,
     store_table, types,
 };
 
@@ -62,11 +66,11 @@ impl OptionRow {
         match self.conversion {
             Combined if is_boolean => {
                 if let Err(why) = boolean(value) {
-                    draft.report(Severity::Lost, source, why);
+                    draft.lost(source, why);
                 }
             }
             Combined => {}
-            Removed => draft.report(Severity::Dropped, source, super::REMOVED),
+            Removed => draft.dropped(source, REMOVED),
             Key(..) | Dropped(_) | Lost(_) if is_default => {}
             Key(key, write) => match write(value) {
                 Ok(value) if write(self.default).is_ok_and(|default| default == value) => {}
@@ -78,13 +82,13 @@ impl OptionRow {
                         true => format!("{why}; it is carried as if it had them"),
                         false => why,
                     };
-                    draft.report(Severity::Lost, source, why);
+                    draft.lost(source, why);
                     return list.ok().map(|list| (key, list));
                 }
-                Err(why) => draft.report(Severity::Lost, source, why),
+                Err(why) => draft.lost(source, why),
             },
-            Dropped(why) => draft.report(Severity::Dropped, source, why),
-            Lost(why) => draft.report(Severity::Lost, source, why),
+            Dropped(why) => draft.dropped(source, why),
+            Lost(why) => draft.lost(source, why),
         }
         None
     }
@@ -101,19 +105,19 @@ pub(super) const fn row(
     group: &'static str,
     name: &'static str,
     default: &'static str,
-    fate: Conversion,
+    conversion: Conversion,
 ) -> OptionRow {
     OptionRow {
         group,
         name,
         default,
-        conversion: fate,
+        conversion,
     }
 }
 
 /// Iterates over all rows, including those for per-store options.
 pub(super) fn all() -> impl Iterator<Item = &'static OptionRow> {
-    TABLE.iter().chain(store_table::TABLE)
+    ROWS.iter().chain(store_table::TABLE)
 }
 
 /// Returns the row for an option, preferring an exact match to a wildcard.
@@ -125,7 +129,7 @@ pub(super) fn find(group: &str, name: &str) -> Option<&'static OptionRow> {
 
 /// Returns true if Glance defines a group with this name. Store groups are named by the operator and do not count.
 pub(super) fn has_group(group: &str) -> bool {
-    TABLE.iter().any(|row| row.group == group)
+    ROWS.iter().any(|row| row.group == group)
 }
 
 /// Resolves a possibly deprecated option name to a rank and the current group and name. The rank is 0 for a current
@@ -170,21 +174,48 @@ const RENAMED: &[(OptionName, OptionName)] = &[
     (("image_import_opts", "image_import_plugin"), ("image_import_opts", "image_import_plugins")),
 ];
 
-const LOG: Conversion =
-    Conversion::Dropped("the log goes to standard error; what runs the node keeps it");
-const SCRUB: Conversion =
-    Conversion::Dropped("data of deleted images is removed by [workers.reaper]");
-const TOKENS: Conversion = Conversion::Dropped("tokens are remembered in the process itself");
-const POOL: Conversion = Conversion::Dropped("the cache is a pool of chunks with a hard bound");
-const NO_NOTE: Conversion = Conversion::Dropped("nothing is sent");
-const DATABASE: Conversion = Conversion::Dropped("the node has its own settings in [registry]");
-const KEYS: Conversion = Conversion::Dropped("keys are not made here");
-const CATALOG: Conversion =
-    Conversion::Dropped("the catalog is asked for at auth.keystone.auth_url");
+const REMOVED: &str = "is no longer an option, and Glance ignores it too";
+const LOG: Conversion = Dropped("the log goes to standard error; what runs the node keeps it");
+const SCRUB: Conversion = Dropped("data of deleted images is removed by [workers.reaper]");
+const TOKENS: Conversion = Dropped("tokens are remembered in the process itself");
+const POOL: Conversion = Dropped("the cache is a pool of chunks with a hard bound");
+const NO_NOTE: Conversion = Dropped("nothing is sent");
+const DATABASE: Conversion = Dropped("the node has its own settings in [registry]");
+const KEYS: Conversion = Dropped("keys are not made here");
+const CATALOG: Conversion = Dropped("the catalog is asked for at auth.keystone.auth_url");
 
-use Conversion::{Combined, Dropped, Key, Lost, Removed};
+/// Glance's logging options that have no default.
+const LOG_OPTIONS: &str = "log_config_append log_config log_file logfile log_dir logdir use_stderr log_color log_date_format \
+    log_format logging_* default_log_levels instance_* rate_limit_*";
 
-/// The rows for all options except per-store ones.
+/// The options that older releases of Glance had in `[DEFAULT]`.
+const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle client_socket_timeout http_keepalive max_header_line enable_* \
+    owner_is_tenant admin_role data_api location_strategy registry_* use_user_token \
+    send_identity_headers allow_additional_image_properties default_store";
+
+/// The options that older releases of Glance had in `[keystone_authtoken]`.
+const REMOVED_AUTHTOKEN_OPTIONS: &str = "identity_uri admin_* auth_host auth_port auth_protocol signing_dir check_revocations_for_cached \
+    hash_algorithms";
+
+/// The rows for all options except per-store ones: `TABLE`, and the lists of options that are all converted alike.
+static ROWS: LazyLock<Vec<OptionRow>> = LazyLock::new(|| {
+    let mut rows = TABLE.to_vec();
+    for (group, names, conversion) in [
+        ("DEFAULT", LOG_OPTIONS, LOG),
+        ("DEFAULT", REMOVED_OPTIONS, Removed),
+        ("keystone_authtoken", LOGIN_OPTIONS, Combined),
+        ("keystone_authtoken", REMOVED_AUTHTOKEN_OPTIONS, Removed),
+    ] {
+        rows.extend(
+            names
+                .split(' ')
+                .map(|name| row(group, name, "", conversion)),
+        );
+    }
+    rows
+});
+
+/// The options that have a row of their own.
 // Keep each option on one line.
 #[rustfmt::skip]
 const TABLE: &[OptionRow] = &[
@@ -247,33 +278,18 @@ const TABLE: &[OptionRow] = &[
     row("oslo_messaging_kafka", "*", "", NO_NOTE),
     // Logging.
     row("DEFAULT", "debug", "false", Combined),
-    row("DEFAULT", "verbose", "", Removed),
     row("DEFAULT", "use_json", "false", Combined),
-    row("DEFAULT", "log_config_append", "", LOG),
-    row("DEFAULT", "log_config", "", LOG),
-    row("DEFAULT", "log_file", "", LOG),
-    row("DEFAULT", "logfile", "", LOG),
-    row("DEFAULT", "log_dir", "", LOG),
-    row("DEFAULT", "logdir", "", LOG),
     row("DEFAULT", "watch_log_file", "false", LOG),
     row("DEFAULT", "use_syslog", "false", LOG),
     row("DEFAULT", "syslog_log_facility", "LOG_USER", LOG),
     row("DEFAULT", "use_journal", "false", LOG),
     row("DEFAULT", "use_eventlog", "false", LOG),
-    row("DEFAULT", "use_stderr", "", LOG),
-    row("DEFAULT", "log_color", "", LOG),
-    row("DEFAULT", "log_date_format", "", LOG),
-    row("DEFAULT", "log_format", "", LOG),
-    row("DEFAULT", "logging_*", "", LOG),
-    row("DEFAULT", "default_log_levels", "", LOG),
     row("DEFAULT", "log_rotate_interval", "1", LOG),
     row("DEFAULT", "log_rotate_interval_type", "days", LOG),
     row("DEFAULT", "log_rotation_type", "none", LOG),
     row("DEFAULT", "max_logfile_count", "30", LOG),
     row("DEFAULT", "max_logfile_size_mb", "200", LOG),
     row("DEFAULT", "publish_errors", "false", LOG),
-    row("DEFAULT", "instance_*", "", LOG),
-    row("DEFAULT", "rate_limit_*", "", LOG),
     row("DEFAULT", "fatal_deprecations", "false", LOG),
     row("DEFAULT", "pydev_worker_debug_*", "", Dropped("is for who works on the reference")),
     // Secrets.
@@ -324,27 +340,7 @@ const TABLE: &[OptionRow] = &[
     row("database", "*", "", DATABASE),
     // Identity.
     row("keystone_authtoken", "www_authenticate_uri", "", Key("auth.keystone.www_authenticate_uri", text)),
-    row("keystone_authtoken", "auth_url", "", Combined),
     row("keystone_authtoken", "auth_type", "password", Combined),
-    row("keystone_authtoken", "auth_section", "", Combined),
-    row("keystone_authtoken", "username", "", Combined),
-    row("keystone_authtoken", "user_id", "", Combined),
-    row("keystone_authtoken", "password", "", Combined),
-    row("keystone_authtoken", "project_name", "", Combined),
-    row("keystone_authtoken", "project_id", "", Combined),
-    row("keystone_authtoken", "user_domain_name", "", Combined),
-    row("keystone_authtoken", "user_domain_id", "", Combined),
-    row("keystone_authtoken", "project_domain_name", "", Combined),
-    row("keystone_authtoken", "project_domain_id", "", Combined),
-    row("keystone_authtoken", "default_domain_id", "", Combined),
-    row("keystone_authtoken", "default_domain_name", "", Combined),
-    row("keystone_authtoken", "application_credential_id", "", Combined),
-    row("keystone_authtoken", "application_credential_name", "", Combined),
-    row("keystone_authtoken", "application_credential_secret", "", Combined),
-    row("keystone_authtoken", "system_scope", "", Combined),
-    row("keystone_authtoken", "domain_id", "", Combined),
-    row("keystone_authtoken", "domain_name", "", Combined),
-    row("keystone_authtoken", "trust_id", "", Combined),
     row("keystone_authtoken", "interface", "internal", Dropped("the identity service is asked at auth_url itself")),
     row("keystone_authtoken", "region_name", "", Dropped("the identity service is asked at auth_url itself")),
     row("keystone_authtoken", "cafile", "", Key("auth.keystone.cafile", text)),
@@ -366,14 +362,6 @@ const TABLE: &[OptionRow] = &[
     row("keystone_authtoken", "service_type", "image", Key("auth.keystone.service_type", text)),
     row("keystone_authtoken", "delay_auth_decision", "true", Dropped("anonymous callers are let in by allow_anonymous_access alone")),
     row("keystone_authtoken", "auth_version", "", Dropped("version 3 is spoken")),
-    row("keystone_authtoken", "identity_uri", "", Removed),
-    row("keystone_authtoken", "admin_*", "", Removed),
-    row("keystone_authtoken", "auth_host", "", Removed),
-    row("keystone_authtoken", "auth_port", "", Removed),
-    row("keystone_authtoken", "auth_protocol", "", Removed),
-    row("keystone_authtoken", "signing_dir", "", Removed),
-    row("keystone_authtoken", "check_revocations_for_cached", "", Removed),
-    row("keystone_authtoken", "hash_algorithms", "", Removed),
     // Policy and limits.
     row("oslo_policy", "policy_file", "policy.yaml", Combined),
     row("oslo_policy", "policy_dirs", "policy.d", Combined),
@@ -427,21 +415,5 @@ const TABLE: &[OptionRow] = &[
     row("oslo_concurrency", "*", "", Dropped("no locks in files are taken")),
     row("oslo_reports", "*", "", Dropped("the admin listener reports")),
     // Options that appear only in old configuration files.
-    row("DEFAULT", "workers", "", Removed),
-    row("DEFAULT", "backlog", "", Removed),
-    row("DEFAULT", "tcp_keepidle", "", Removed),
-    row("DEFAULT", "client_socket_timeout", "", Removed),
-    row("DEFAULT", "http_keepalive", "", Removed),
-    row("DEFAULT", "max_header_line", "", Removed),
-    row("DEFAULT", "enable_*", "", Removed),
-    row("DEFAULT", "owner_is_tenant", "", Removed),
-    row("DEFAULT", "admin_role", "", Removed),
-    row("DEFAULT", "data_api", "", Removed),
-    row("DEFAULT", "location_strategy", "", Removed),
-    row("DEFAULT", "registry_*", "", Removed),
-    row("DEFAULT", "use_user_token", "", Removed),
-    row("DEFAULT", "send_identity_headers", "", Removed),
-    row("DEFAULT", "allow_additional_image_properties", "", Removed),
-    row("DEFAULT", "default_store", "", Removed),
     row("store_type_location_strategy", "*", "", Removed),
 ];

@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use glimpse_client::{
-    Client,
+    Client, header_text,
     transfer::{Attempts, Hashes, STALL_TIMEOUT, TransferError, read_piece},
 };
 use glimpse_host::terminal::escape_inline;
@@ -24,7 +24,7 @@ use super::{
     find::{find, id},
 };
 use crate::{
-    output::{CommandError, Output, print, print_json},
+    output::{CommandError, CommandResult, Output},
     progress,
 };
 
@@ -38,15 +38,11 @@ pub(super) struct Download {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    patience: RetryArgs,
+    retry: RetryArgs,
 }
 
 impl Download {
-    pub(super) async fn run(
-        &self,
-        client: &Client,
-        output: Output,
-    ) -> Result<ExitCode, CommandError> {
+    pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         if self.file.as_os_str() == "-" {
             let image = find(client, &self.image).await?;
             let mut hashes = Hashes::start(&image)?;
@@ -87,13 +83,9 @@ impl Download {
         self.check_target()?;
         std::fs::rename(&part, &self.file).map_err(in_part)?;
         let path = self.file.display().to_string();
-        Ok(match output {
-            Output::Json => {
-                let told = json!({"image": id(&image), "file": path, "size": image["size"]});
-                print_json(&told, 0)
-            }
-            Output::Table => print(format!("written  {}\n", escape_inline(&path)).as_bytes(), 0),
-        })
+        let report = json!({"image": id(&image), "file": path, "size": image["size"]});
+        let line = || format!("written  {}\n", escape_inline(&path));
+        Ok(output.print(&report, 0, line))
     }
 
     /// Fails if the target is not a regular file, or if it exists and `--force` is not given.
@@ -101,7 +93,7 @@ impl Download {
         let path = self.file.display();
         match std::fs::metadata(&self.file) {
             // The rename would replace a device node instead of writing to it.
-            Ok(there) if !there.is_file() => Err(CommandError::Usage(format!(
+            Ok(metadata) if !metadata.is_file() => Err(CommandError::Usage(format!(
                 "{path}: it is there, and no file"
             ))),
             Ok(_) if !self.force => Err(CommandError::Failed(format!(
@@ -122,23 +114,20 @@ impl Download {
         let size = image["size"].as_u64();
         let path = format!("/v2/images/{}/file", id(image));
         let bar = progress::bytes_bar(size);
-        let mut attempts = self.patience.start_attempts();
+        let mut attempts = self.retry.start_attempts();
         while hashes.offset == 0 || size != Some(hashes.offset) {
             match fetch_once(client, &path, out, hashes, &mut attempts, &bar).await {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
                 Ok(()) => return Err(format!("the server has {} bytes of it", hashes.offset)),
-                Err(broken) => {
+                Err(error) => {
                     bar.set_message("(cut, trying again)");
-                    attempts
-                        .wait_for_retry(broken)
-                        .await
-                        .map_err(TransferError::cause)?;
+                    let waited = attempts.wait_for_retry(error).await;
+                    waited.map_err(TransferError::cause)?;
                     bar.set_message("");
                 }
             }
         }
-        out.flush().await.map_err(|cause| cause.to_string())?;
-        Ok(())
+        out.flush().await.map_err(|cause| cause.to_string())
     }
 }
 
@@ -183,13 +172,10 @@ async fn fetch_once(
     let opened = timeout(STALL_TIMEOUT, opened).await.map_err(stalled)?;
     let mut response = opened.map_err(TransferError::Cut)?;
     // The number of bytes to skip if the server ignored the `Range` header.
-    let mut known = match response.status() {
+    let mut to_skip = match response.status() {
         StatusCode::OK => usize::try_from(from).unwrap_or(usize::MAX),
         StatusCode::PARTIAL_CONTENT => {
-            let range = response.headers().get(header::CONTENT_RANGE);
-            let range = range
-                .and_then(|range| range.to_str().ok())
-                .unwrap_or_default();
+            let range = header_text(response.headers(), "content-range").unwrap_or_default();
             if !range.starts_with(&format!("bytes {from}-")) {
                 let cause = format!("the server sent another range: {}", escape_inline(range));
                 return Err(TransferError::Refused(cause));
@@ -202,24 +188,20 @@ async fn fetch_once(
         _ => return Err(TransferError::from_response(response).await),
     };
     loop {
-        let next = timeout(STALL_TIMEOUT, response.chunk())
-            .await
-            .map_err(stalled)?;
-        let Some(mut piece) = next.map_err(TransferError::interrupted)? else {
+        let next = timeout(STALL_TIMEOUT, response.chunk()).await;
+        let Some(mut piece) = next.map_err(stalled)?.map_err(TransferError::interrupted)? else {
             return Ok(());
         };
-        let skipped = known.min(piece.len());
-        known -= skipped;
+        let skipped = to_skip.min(piece.len());
+        to_skip -= skipped;
         drop(piece.split_to(skipped));
         if piece.is_empty() {
             continue;
         }
         let written = out.write_all(&piece).await;
         written.map_err(|cause| TransferError::Refused(cause.to_string()))?;
-        hashes
-            .update(&piece)
-            .await
-            .map_err(TransferError::Refused)?;
+        let hashed = hashes.update(&piece).await;
+        hashed.map_err(TransferError::Refused)?;
         bar.set_position(hashes.offset);
         attempts.record_progress();
     }

@@ -1,18 +1,18 @@
 //! `glimpse image import`: starts an import with any method, and optionally waits for its task to finish.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use clap::Args;
 use glimpse_client::Client;
 use reqwest::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{
     find::{find, id},
     upload,
 };
 use crate::{
-    output::{CommandError, Output, show},
+    output::{CommandError, CommandResult, Output, show},
     task,
 };
 
@@ -59,11 +59,7 @@ pub(super) struct Import {
 }
 
 impl Import {
-    pub(super) async fn run(
-        &self,
-        client: &Client,
-        output: Output,
-    ) -> Result<ExitCode, CommandError> {
+    pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         let image = find(client, &self.image).await?;
         let path = format!("/v2/images/{}", id(&image));
         if let Some(file) = &self.file {
@@ -102,8 +98,7 @@ impl Import {
             None if has_data => "copy-image",
             None => "glance-direct",
         };
-        let mut named = Map::new();
-        named.insert("name".to_owned(), method.into());
+        let mut body = json!({"method": {"name": method}});
         for (key, value) in [
             ("uri", &self.uri),
             ("glance_image_id", &self.remote_image),
@@ -111,10 +106,9 @@ impl Import {
             ("glance_service_interface", &self.remote_interface),
         ] {
             if let Some(value) = value {
-                named.insert(key.to_owned(), value.as_str().into());
+                body["method"][key] = value.as_str().into();
             }
         }
-        let mut body = json!({"method": named});
         if !self.stores.is_empty() {
             body["stores"] = self.stores.as_slice().into();
         }

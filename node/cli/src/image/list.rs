@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use glimpse_client::{Client, escape};
+use glimpse_client::Client;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 
-use crate::output::{CommandError, Output, columns, print, print_json};
+use crate::output::{CommandResult, Output, columns_with_header};
 
 /// The requested page size. Servers may return fewer images.
 const PAGE_SIZE: usize = 1000;
@@ -55,13 +55,11 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
 impl ListFilter {
     fn path(&self) -> String {
         let page = self.limit.unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
-        let mut path = format!("/v2/images?limit={page}");
-        let mut add = |name: &str, value: &str| {
-            path.push_str(&format!("&{}={}", escape(name), escape(value)));
-        };
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.append_pair("limit", &page.to_string());
         if let Some(name) = &self.name {
             // Without `eq:`, a colon in the name would be parsed as a filter operator.
-            add("name", &format!("eq:{name}"));
+            query.append_pair("name", &format!("eq:{name}"));
         }
         for (name, value) in [
             ("status", &self.status),
@@ -70,37 +68,26 @@ impl ListFilter {
             ("sort", &self.sort),
         ] {
             if let Some(value) = value {
-                add(name, value);
+                query.append_pair(name, value);
             }
         }
-        for tag in &self.tags {
-            add("tag", tag);
-        }
-        for (name, value) in &self.properties {
-            add(name, value);
-        }
+        query.extend_pairs(self.tags.iter().map(|tag| ("tag", tag)));
+        query.extend_pairs(&self.properties);
         if self.hidden {
-            add("os_hidden", "true");
+            query.append_pair("os_hidden", "true");
         }
-        path
+        format!("/v2/images?{}", query.finish())
     }
 }
 
-pub(super) async fn run(
-    client: &Client,
-    filter: &ListFilter,
-    output: Output,
-) -> Result<ExitCode, CommandError> {
-    let most = filter.limit.unwrap_or(usize::MAX);
-    let images = client.list(&filter.path(), "images", most).await?;
+pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) -> CommandResult {
+    let limit = filter.limit.unwrap_or(usize::MAX);
+    let images = client.list(&filter.path(), "images", limit).await?;
     let keys = ["id", "name", "status", "visibility", "size"];
     Ok(show(&images, &keys, output))
 }
 
-pub(super) async fn list_deleted(
-    client: &Client,
-    output: Output,
-) -> Result<ExitCode, CommandError> {
+pub(super) async fn list_deleted(client: &Client, output: Output) -> CommandResult {
     let path = format!("/v2/deleted_images?limit={PAGE_SIZE}");
     let images = client.list(&path, "images", usize::MAX).await?;
     let keys = ["id", "name", "owner", "size", "deleted_at", "kept_until"];
@@ -109,16 +96,13 @@ pub(super) async fn list_deleted(
 
 /// Prints images as JSON, or as a table with one column per key.
 fn show(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
-    if output == Output::Json {
-        return print_json(&images, 0);
-    }
-    let mut rows = vec![Vec::from_iter(keys.iter().map(|key| key.to_uppercase()))];
-    for image in images {
+    let rows = images.iter().map(|image| {
         let cell = |key: &&str| match image[*key].as_u64() {
             Some(size) => BinaryBytes(size).to_string(),
             None => image[*key].as_str().unwrap_or("-").to_owned(),
         };
-        rows.push(keys.iter().map(cell).collect());
-    }
-    print(columns(&rows).as_bytes(), 0)
+        Vec::from_iter(keys.iter().map(cell))
+    });
+    let header = keys.join(" ").to_uppercase();
+    output.print(&images, 0, || columns_with_header(&header, rows))
 }

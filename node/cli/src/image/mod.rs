@@ -12,19 +12,16 @@ mod source;
 mod upload;
 mod upload_state;
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use glimpse_registry::image::ImageId;
 use reqwest::Method;
 
 use crate::{
     client::ServerOptions,
-    output::{run_each, show},
+    output::{CommandResult, run_each, show},
 };
 
-pub use find::find;
-pub use find::id;
+pub use find::{find, id};
 
 /// The arguments of `glimpse image`.
 #[derive(Debug, Args)]
@@ -69,34 +66,30 @@ enum ImageAction {
 }
 
 /// Runs `glimpse image`.
-pub fn run(command: &ImageCommand) -> ExitCode {
-    let output = command.server.output.output;
-    command
-        .server
-        .with_client(async |client| match &command.task {
-            ImageAction::List(filter) => list::run(client, filter, output).await,
-            ImageAction::Show { image } => Ok(show(&find(client, image).await?, output)),
-            ImageAction::Create(record) => {
-                Ok(show(&record.create(client, None, None).await?, output))
-            }
-            ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
-            ImageAction::Download(download) => download.run(client, output).await,
-            ImageAction::Import(import) => import.run(client, output).await,
-            ImageAction::Delete { images } => {
-                Ok(run_each(images, "deleted", output, async |image| {
-                    let path = format!("/v2/images/{}", id(&find(client, image).await?));
-                    client.change(Method::DELETE, &path, None).await.map(drop)
-                })
-                .await)
-            }
-            ImageAction::Deleted => list::list_deleted(client, output).await,
-            ImageAction::Restore { images } => {
-                Ok(run_each(images, "restored", output, async |image| {
-                    let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
-                    let path = format!("/v2/images/{id}/actions/restore");
-                    client.change(Method::POST, &path, None).await.map(drop)
-                })
-                .await)
-            }
-        })
+pub fn run(command: &ImageCommand) -> CommandResult {
+    let (server, output) = (&command.server, command.server.output());
+    server.with_client(async |client| match &command.task {
+        ImageAction::List(filter) => list::run(client, filter, output).await,
+        ImageAction::Show { image } => Ok(show(&find(client, image).await?, output)),
+        ImageAction::Create(record) => Ok(show(&record.create(client, None, None).await?, output)),
+        ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
+        ImageAction::Download(download) => download.run(client, output).await,
+        ImageAction::Import(import) => import.run(client, output).await,
+        ImageAction::Delete { images } => {
+            let delete = async |image: &str| {
+                let path = format!("/v2/images/{}", id(&find(client, image).await?));
+                client.change(Method::DELETE, &path, None).await.map(drop)
+            };
+            run_each(images, "deleted", output, delete).await
+        }
+        ImageAction::Deleted => list::list_deleted(client, output).await,
+        ImageAction::Restore { images } => {
+            let restore = async |image: &str| {
+                let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
+                let path = format!("/v2/images/{id}/actions/restore");
+                client.change(Method::POST, &path, None).await.map(drop)
+            };
+            run_each(images, "restored", output, restore).await
+        }
+    })
 }

@@ -42,15 +42,14 @@ impl<'a> Resumable<'a> {
         let mut limits = limit
             .split(',')
             .filter_map(|limit| limit.trim().split_once('='));
-        let most = limits.find(|(name, _)| *name == "max-append-size");
+        let max = limits.find(|(name, _)| *name == "max-append-size");
+        let max = max.and_then(|(_, bytes)| bytes.parse().ok());
         Ok(Some(Self {
             client,
             path,
             is_open: image["status"] == "saving",
             size,
-            max_request_bytes: most
-                .and_then(|(_, most)| most.parse().ok())
-                .unwrap_or(u64::MAX),
+            max_request_bytes: max.unwrap_or(u64::MAX),
         }))
     }
 
@@ -61,9 +60,9 @@ impl<'a> Resumable<'a> {
         source: &mut UploadSource,
         hashes: &mut Hashes,
         bar: &ProgressBar,
-        patience: &RetryArgs,
+        retry: &RetryArgs,
     ) -> Result<(), TransferError> {
-        let mut attempts = patience.start_attempts();
+        let mut attempts = retry.start_attempts();
         loop {
             let sent = async {
                 // After the first attempt, always query the offset: the upload may have been created even if the
@@ -85,9 +84,9 @@ impl<'a> Resumable<'a> {
             match sent.await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(broken) => {
+                Err(error) => {
                     bar.set_message("(cut, trying again)");
-                    attempts.wait_for_retry(broken).await?;
+                    attempts.wait_for_retry(error).await?;
                     bar.set_message("");
                 }
             }
@@ -97,25 +96,24 @@ impl<'a> Resumable<'a> {
     /// Returns the number of bytes that the server has received, or `None` if there is no upload.
     async fn offset(&self) -> Result<Option<u64>, TransferError> {
         let current = format!("{}/uploads/current", self.path);
-        let there = self.client.call(Method::HEAD, &current, |request| request);
-        let there = there.await.map_err(TransferError::Cut)?;
-        if there.status == StatusCode::NOT_FOUND {
+        let answer = self.client.call(Method::HEAD, &current, |request| request);
+        let answer = answer.await.map_err(TransferError::Cut)?;
+        if answer.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        if !there.status.is_success() {
-            return Err(TransferError::from_status(there.status, &there.body));
+        if !answer.status.is_success() {
+            return Err(TransferError::from_status(answer.status, &answer.body));
         }
-        let number = |name: &str| header_text(&there.headers, name)?.parse().ok();
+        let number = |name: &str| header_text(&answer.headers, name)?.parse().ok();
         if number("upload-length").is_some_and(|length: u64| length != self.size) {
             let cause = "an upload of other data to this image is under way";
             return Err(TransferError::Refused(cause.to_owned()));
         }
-        match number("upload-offset").filter(|at| *at <= self.size) {
-            Some(at) => Ok(Some(at)),
-            None => Err(TransferError::Refused(
-                "the server does not say what it has".to_owned(),
-            )),
-        }
+        let Some(at) = number("upload-offset").filter(|at| *at <= self.size) else {
+            let cause = "the server does not say what it has";
+            return Err(TransferError::Refused(cause.to_owned()));
+        };
+        Ok(Some(at))
     }
 
     /// Creates the upload with an empty request.
@@ -162,12 +160,12 @@ impl<'a> Resumable<'a> {
             return Ok(is_over);
         }
         Err(match (TransferError::from_response(answer).await, status) {
-            (broken, _) if is_over => TransferError::Refused(broken.cause()),
+            (error, _) if is_over => TransferError::Refused(error.cause()),
             // Another request was in progress or the token expired, so query the offset and retry.
-            (broken, StatusCode::CONFLICT | StatusCode::UNAUTHORIZED) => {
-                TransferError::Cut(broken.cause())
+            (error, StatusCode::CONFLICT | StatusCode::UNAUTHORIZED) => {
+                TransferError::Cut(error.cause())
             }
-            (broken, _) => broken,
+            (error, _) => error,
         })
     }
 }

@@ -31,24 +31,13 @@ impl UploadSource {
         }
         let failed = |cause| format!("{}: {cause}", path.display());
         let file = File::open(path).await.map_err(failed)?;
-        let about = file.metadata().await.map_err(failed)?;
-        if about.is_dir() {
+        let metadata = file.metadata().await.map_err(failed)?;
+        if metadata.is_dir() {
             return Err(format!("{}: it is a directory", path.display()));
         }
         // The metadata of a device does not give its size.
-        let size = about.is_file().then_some(about.len());
+        let size = metadata.is_file().then_some(metadata.len());
         Ok(Self { file, size })
-    }
-
-    /// Sends a request with the whole input as its body.
-    pub(super) async fn send(
-        &mut self,
-        request: RequestBuilder,
-        hashes: &mut Hashes,
-        bar: &ProgressBar,
-    ) -> Result<Response, TransferError> {
-        let all = 0..self.size.unwrap_or(u64::MAX);
-        self.send_range(request, all, hashes, bar).await
     }
 
     /// Sends a request with a range of the input as its body. All earlier bytes must already be hashed. The server may
@@ -63,10 +52,10 @@ impl UploadSource {
         if self.size.is_some() {
             request = request.header(header::CONTENT_LENGTH, range.end - range.start);
         }
-        let (pieces, taken) = mpsc::channel(1);
-        let body = futures_util::stream::unfold(taken, |mut taken| async {
-            let piece: std::io::Result<Bytes> = taken.recv().await?;
-            Some((piece, taken))
+        let (pieces, receiver) = mpsc::channel(1);
+        let body = futures_util::stream::unfold(receiver, |mut receiver| async {
+            let piece: std::io::Result<Bytes> = receiver.recv().await?;
+            Some((piece, receiver))
         });
         let mut answer = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
         let stop = CancellationToken::new();
@@ -118,8 +107,8 @@ impl UploadSource {
                 hashes.update(&piece.slice(known..)).await?;
             }
             at += piece.len() as u64;
-            let taken = stop.run_until_cancelled(pieces.send(Ok(piece))).await;
-            if !matches!(taken, Some(Ok(()))) {
+            let sent = stop.run_until_cancelled(pieces.send(Ok(piece))).await;
+            if !matches!(sent, Some(Ok(()))) {
                 return Ok(());
             }
             bar.set_position(at);
@@ -152,11 +141,11 @@ impl UploadSource {
 
     /// Reads the next buffer, which is empty at the end of the input. Fails if a regular file ends before its expected
     /// size.
-    async fn read(&mut self, most: u64) -> Result<Bytes, String> {
+    async fn read(&mut self, max_bytes: u64) -> Result<Bytes, String> {
         let mut piece = read_piece(&mut self.file)
             .await
             .map_err(|cause| format!("the data cannot be read: {cause}"))?;
-        piece.truncate(usize::try_from(most).unwrap_or(usize::MAX));
+        piece.truncate(usize::try_from(max_bytes).unwrap_or(usize::MAX));
         match (self.size, piece.is_empty()) {
             (Some(_), true) => Err("the file has become shorter meanwhile".to_owned()),
             _ => Ok(piece),

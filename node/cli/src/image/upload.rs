@@ -23,7 +23,7 @@ use super::{
     source::{UploadSource, is_stdin},
     upload_state::UploadStateFile,
 };
-use crate::{output::CommandError, progress};
+use crate::{json::text, output::CommandError, progress};
 
 #[derive(Debug, Args)]
 pub(super) struct Upload {
@@ -38,7 +38,7 @@ pub(super) struct Upload {
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
-    patience: RetryArgs,
+    retry: RetryArgs,
 }
 
 impl Upload {
@@ -65,17 +65,16 @@ impl Upload {
         let path = format!("/v2/images/{}", id(&image));
         let verified = match sent {
             Ok(()) => {
-                let image = client.get(&path).await.map_err(|cause| {
-                    let hint = "the data is there, and not verified";
-                    CommandError::Failed(format!("{cause} ({hint})"))
-                })?;
+                let image = client.get(&path).await;
+                let hint = "the data is there, and not verified";
+                let image = image.map_err(|cause| format!("{cause} ({hint})"))?;
                 verify(hashes, &image).await.map(|()| image)
             }
             Err(TransferError::Cut(cause)) if marker.is_some() => {
                 let hint = "the same command goes on from there";
                 return Err(CommandError::Failed(format!("{cause} ({hint})")));
             }
-            Err(broken) => Err(broken.cause()),
+            Err(error) => Err(error.cause()),
         };
         if verified.is_err() && self.image.is_none() {
             // The image was created only for this upload, so delete it.
@@ -124,8 +123,7 @@ impl Upload {
                 if let Some(marker) = marker {
                     marker.record_image(id(image));
                 }
-                let patience = &self.patience;
-                return upload.send(store, source, hashes, bar, patience).await;
+                return upload.send(store, source, hashes, bar, &self.retry).await;
             }
         }
         if let Some(marker) = marker.take() {
@@ -138,8 +136,8 @@ impl Upload {
     /// destination and the image attributes.
     fn key(&self, client: &Client) -> Option<String> {
         let path = self.file.canonicalize().ok()?;
-        let about = path.metadata().ok().filter(|about| about.is_file())?;
-        let (size, changed) = (about.len(), about.modified().ok()?);
+        let metadata = path.metadata().ok().filter(|metadata| metadata.is_file())?;
+        let (size, changed) = (metadata.len(), metadata.modified().ok()?);
         let (base, record, store) = (client.base(), &self.record, &self.store);
         Some(format!(
             "{base} {path:?} {size} {changed:?} {record:?} {store:?}"
@@ -156,13 +154,8 @@ async fn image_of_earlier_run(
         return Ok(None);
     };
     let image = client.find(&format!("/v2/images/{id}")).await?;
-    let is_ours = |image: &Value| {
-        matches!(
-            image["status"].as_str(),
-            Some("queued" | "saving" | "active")
-        )
-    };
-    Ok(image.filter(is_ours))
+    let usable = ["queued", "saving", "active"];
+    Ok(image.filter(|image| usable.contains(&text(&image["status"]))))
 }
 
 /// Stages a file for import.
@@ -190,7 +183,8 @@ async fn put(
     if let Some(store) = store {
         request = request.header("x-image-meta-store", store);
     }
-    let answer = source.send(request, hashes, bar).await?;
+    let all = 0..source.size.unwrap_or(u64::MAX);
+    let answer = source.send_range(request, all, hashes, bar).await?;
     match answer.status().is_success() {
         true => Ok(()),
         false => Err(TransferError::from_response(answer).await),

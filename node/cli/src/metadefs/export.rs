@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 use glimpse_client::Client;
 use serde_json::{Map, Value};
 
-use super::{NamespaceResult, path};
+use super::{NamespaceResult, READ_ONLY, path};
 
 /// Writes each namespace that is visible to the caller to its own file.
 pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<NamespaceResult>, String> {
@@ -22,16 +22,8 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Namespa
             // The namespace was deleted after it was listed.
             None => continue,
         };
-        let (result, cause) = match written {
-            Ok(()) => ("written", String::new()),
-            Err(cause) => ("failed", cause),
-        };
-        lines.push(NamespaceResult {
-            file: file.display().to_string(),
-            namespace: name,
-            result,
-            cause,
-        });
+        let outcome = written.map(|()| "written");
+        lines.push(NamespaceResult::new(&file, name, outcome));
     }
     Ok(lines)
 }
@@ -64,12 +56,11 @@ fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
 
 /// Writes a namespace to a file atomically, without its server-generated fields.
 fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), String> {
-    const COMPUTED: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
-    namespace.retain(|name, _| !COMPUTED.contains(&name.as_str()));
+    namespace.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
     for part in ["objects", "resource_type_associations"] {
         let items = namespace.get_mut(part).and_then(Value::as_array_mut);
         for item in items.into_iter().flatten().filter_map(Value::as_object_mut) {
-            item.retain(|name, _| !COMPUTED.contains(&name.as_str()));
+            item.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
         }
     }
     // The API lists tags newest first, so reverse them into creation order.

@@ -48,11 +48,11 @@ impl ReplicateFilter {
             wanted.is_empty() || wanted.iter().any(|one| image.text(name) == Some(one))
         };
         let size = image.size().unwrap_or_default();
-        let made = image.text("created_at").and_then(timestamp::parse);
-        let made = made
+        let created = image.text("created_at").and_then(timestamp::parse);
+        let created = created
             .and_then(|micros| u64::try_from(micros).ok())
             .unwrap_or_default();
-        let age = SystemTime::now().duration_since(UNIX_EPOCH + Duration::from_micros(made));
+        let age = SystemTime::now().duration_since(UNIX_EPOCH + Duration::from_micros(created));
         let age = age.unwrap_or_default();
         (self.ids.is_empty() || self.ids.contains(&image.id))
             && is_among("owner", &self.projects)
@@ -61,10 +61,10 @@ impl ReplicateFilter {
                 .properties
                 .iter()
                 .all(|(name, value)| image.image[name] == *value)
-            && self.min_size.is_none_or(|least| size >= least)
-            && self.max_size.is_none_or(|most| size <= most)
-            && self.min_age.is_none_or(|least| age >= least)
-            && self.max_age.is_none_or(|most| age <= most)
+            && self.min_size.is_none_or(|min| size >= min)
+            && self.max_size.is_none_or(|max| size <= max)
+            && self.min_age.is_none_or(|min| age >= min)
+            && self.max_age.is_none_or(|max| age <= max)
     }
 
     /// Returns true if an image could match the filter, judging by its ID alone.

@@ -7,7 +7,6 @@ use std::{
     io::{IsTerminal as _, Write as _, stderr},
     num::NonZeroUsize,
     path::PathBuf,
-    process::ExitCode,
     time::Duration,
 };
 
@@ -29,7 +28,7 @@ use self::filter::ReplicateFilter;
 use crate::{
     arguments::OutputFormat,
     client::block_on,
-    output::{CommandError, print_cloud_warnings, print_message},
+    output::{CommandError, CommandResult, print_cloud_warnings, print_message},
 };
 
 /// A site is the name of a cloud in clouds.yaml, or the URL of an Image API that asks for no login.
@@ -222,15 +221,15 @@ impl CommonArgs {
     async fn with_retries<T>(
         &self,
         subject: &str,
-        ask: impl AsyncFn() -> Result<T, TransferError>,
+        request: impl AsyncFn() -> Result<T, TransferError>,
     ) -> Result<T, String> {
         let mut tries = RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
         loop {
-            let again = match ask().await {
+            let again = match request().await {
                 Ok(answer) => return Ok(answer),
-                Err(broken) => tries.wait_for_retry(broken).await,
+                Err(error) => tries.wait_for_retry(error).await,
             };
-            again.map_err(|broken| format!("{subject}: {}", broken.cause()))?;
+            again.map_err(|error| format!("{subject}: {}", error.cause()))?;
         }
     }
 
@@ -254,7 +253,7 @@ impl CopyArgs {
 }
 
 /// Runs `glimpse replicate`.
-pub fn run(command: &ReplicateCommand) -> ExitCode {
+pub fn run(command: &ReplicateCommand) -> CommandResult {
     block_on(async {
         match command {
             ReplicateCommand::Size { source, scope } => run::size(source, scope).await,
@@ -268,12 +267,11 @@ pub fn run(command: &ReplicateCommand) -> ExitCode {
                 pace,
                 scope,
             } => {
-                let proof = if *size_only {
-                    VerifyMode::Size
-                } else {
-                    VerifyMode::Hash
+                let mode = match size_only {
+                    true => VerifyMode::Size,
+                    false => VerifyMode::Hash,
                 };
-                run::dump(source, directory, proof, pace, scope).await
+                run::dump(source, directory, mode, pace, scope).await
             }
             ReplicateCommand::Load {
                 directory,

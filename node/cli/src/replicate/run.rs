@@ -22,28 +22,24 @@ use tokio::time::timeout;
 
 use super::{CommonArgs, CopyArgs, RateArgs, Sites, UploadArgs};
 use crate::{
-    output::{CommandError, Output, columns, print, print_json, show},
+    output::{CommandError, CommandResult, Output, columns, print, print_json, show},
     progress,
 };
 
 /// How often the progress bar is updated.
 const TICK: Duration = Duration::from_millis(200);
 
-pub(super) async fn size(source: &str, scope: &CommonArgs) -> Result<ExitCode, CommandError> {
+pub(super) async fn size(source: &str, scope: &CommonArgs) -> CommandResult {
     let images = selected_images(&scope.connect(source).await?, scope).await?;
     let sizes = images
         .iter()
         .filter(|image| image.has_data())
         .filter_map(Record::size);
-    let told = json!({"images": images.len(), "bytes": sizes.fold(0, u64::saturating_add)});
-    Ok(show(&told, scope.output.output))
+    let summary = json!({"images": images.len(), "bytes": sizes.fold(0, u64::saturating_add)});
+    Ok(show(&summary, scope.output.output))
 }
 
-pub(super) async fn compare(
-    sites: &Sites,
-    form: &CopyArgs,
-    scope: &CommonArgs,
-) -> Result<ExitCode, CommandError> {
+pub(super) async fn compare(sites: &Sites, form: &CopyArgs, scope: &CommonArgs) -> CommandResult {
     let mut uploads = UploadArgs::default();
     uploads.pace.dry_run = true;
     let (mut lines, _, others) = sync_sites(sites, form, &uploads, 0, scope).await?;
@@ -58,7 +54,7 @@ pub(super) async fn livecopy(
     uploads: &UploadArgs,
     chunks: usize,
     scope: &CommonArgs,
-) -> Result<ExitCode, CommandError> {
+) -> CommandResult {
     let (lines, moved, _) = sync_sites(sites, form, uploads, chunks, scope).await?;
     Ok(report(lines, moved, scope, is_failure))
 }
@@ -66,23 +62,21 @@ pub(super) async fn livecopy(
 pub(super) async fn dump(
     source: &str,
     directory: &Path,
-    proof: VerifyMode,
+    mode: VerifyMode,
     pace: &RateArgs,
     scope: &CommonArgs,
-) -> Result<ExitCode, CommandError> {
+) -> CommandResult {
     let (source, dump) = (scope.connect(source).await?, Dump(directory.to_owned()));
     let images = selected_images(&source, scope).await?;
     let claim = (!pace.dry_run).then(|| dump.lock());
     let _claim = claim.transpose().map_err(TransferError::cause)?;
-    let (meter, manner) = (
-        Meter::new(pace.rate.unwrap_or_default()),
-        scope.run_options(pace),
-    );
-    let keep = async |image: Record| {
-        dump.sync_image(&source, &image, &meter, manner, proof)
+    let meter = Meter::new(pace.rate.unwrap_or_default());
+    let options = scope.run_options(pace);
+    let sync = async |image: Record| {
+        dump.sync_image(&source, &image, &meter, options, mode)
             .await
     };
-    let lines = process_images(images, Some(&source), &meter, scope, keep).await;
+    let lines = process_images(images, Some(&source), &meter, scope, sync).await;
     Ok(report(lines, meter.transferred(), scope, is_failure))
 }
 
@@ -92,22 +86,21 @@ pub(super) async fn load(
     form: &CopyArgs,
     uploads: &UploadArgs,
     scope: &CommonArgs,
-) -> Result<ExitCode, CommandError> {
+) -> CommandResult {
     let dump = Dump(directory.to_owned());
     let (mut images, mut lines) = dump.list().await.map_err(TransferError::cause)?;
     images.retain(|image| scope.filter.matches(image));
     lines.retain(|line| scope.filter.may_match(&line.id));
     let target = scope.connect(target).await?;
-    let there = list_site(&target, "target", scope).await?;
+    let at_target = list_site(&target, "target", scope).await?;
     let copier = Copier::new(target, form.copy_options(), &uploads.transfer_limits(0));
-    let keep = async |mut image: Record| {
+    let sync = async |mut image: Record| {
         image.members = image.members.filter(|_| scope.members);
-        let there = there.get(&image.id).cloned();
-        copier
-            .sync_image(&dump, &image, there, scope.run_options(&uploads.pace))
-            .await
+        let existing = at_target.get(&image.id).cloned();
+        let options = scope.run_options(&uploads.pace);
+        copier.sync_image(&dump, &image, existing, options).await
     };
-    lines.extend(process_images(images, None, &copier.meter, scope, keep).await);
+    lines.extend(process_images(images, None, &copier.meter, scope, sync).await);
     Ok(report(lines, copier.meter.transferred(), scope, is_failure))
 }
 
@@ -122,35 +115,28 @@ async fn sync_sites(
 ) -> Result<(Vec<ImageReport>, u64, BTreeMap<ImageId, Record>), CommandError> {
     let source = scope.connect(&sites.source).await?;
     let target = scope.connect(&sites.target).await?;
-    let here = list_site(&source, "source", scope).await?;
-    let there = list_site(&target, "target", scope).await?;
-    let (there, others): (BTreeMap<_, _>, _) =
-        there.into_iter().partition(|(id, _)| here.contains_key(id));
-    let images = Vec::from_iter(
-        here.into_values()
-            .filter(|image| scope.filter.matches(image)),
-    );
-    let copier = Copier::new(
-        target,
-        form.copy_options(),
-        &uploads.transfer_limits(chunks),
-    );
-    let keep = async |image: Record| {
-        let there = there.get(&image.id).cloned();
-        copier
-            .sync_image(&source, &image, there, scope.run_options(&uploads.pace))
-            .await
+    let at_source = list_site(&source, "source", scope).await?;
+    let at_target = list_site(&target, "target", scope).await?;
+    let (at_target, others): (BTreeMap<_, _>, _) = at_target
+        .into_iter()
+        .partition(|(id, _)| at_source.contains_key(id));
+    let mut images = Vec::from_iter(at_source.into_values());
+    images.retain(|image| scope.filter.matches(image));
+    let limits = uploads.transfer_limits(chunks);
+    let copier = Copier::new(target, form.copy_options(), &limits);
+    let sync = async |image: Record| {
+        let existing = at_target.get(&image.id).cloned();
+        let options = scope.run_options(&uploads.pace);
+        copier.sync_image(&source, &image, existing, options).await
     };
-    let lines = process_images(images, Some(&source), &copier.meter, scope, keep).await;
+    let lines = process_images(images, Some(&source), &copier.meter, scope, sync).await;
     Ok((lines, copier.meter.transferred(), others))
 }
 
 async fn selected_images(source: &Endpoint, scope: &CommonArgs) -> Result<Vec<Record>, String> {
-    let all = list_site(source, "source", scope).await?;
-    Ok(all
-        .into_values()
-        .filter(|image| scope.filter.matches(image))
-        .collect())
+    let mut images = Vec::from_iter(list_site(source, "source", scope).await?.into_values());
+    images.retain(|image| scope.filter.matches(image));
+    Ok(images)
 }
 
 async fn list_site(
@@ -171,7 +157,7 @@ async fn process_images(
     source: Option<&Endpoint>,
     meter: &Meter,
     scope: &CommonArgs,
-    keep: impl AsyncFn(Record) -> ImageReport,
+    sync: impl AsyncFn(Record) -> ImageReport,
 ) -> Vec<ImageReport> {
     let unknown = |id: &ImageId| ImageReport {
         id: id.to_string(),
@@ -196,7 +182,7 @@ async fn process_images(
                 Err(cause) => return ImageReport::new(&image, Outcome::Failed, cause),
             }
         }
-        keep(image).await
+        sync(image).await
     };
     let (bar, all) = (progress::bytes_bar(None), lines.len() + images.len());
     let running = stream::iter(images).map(&one);
@@ -229,31 +215,21 @@ fn report(
     lines.retain(|line| line.result != Outcome::Equal);
     lines.sort_by(|a, b| (a.result, &a.id).cmp(&(b.result, &b.id)));
     if scope.output.output == Output::Json {
-        return print_json(
-            &json!({"counts": counts, "bytes_moved": moved, "images": lines}),
-            code,
-        );
+        let report = json!({"counts": counts, "bytes_moved": moved, "images": lines});
+        return print_json(&report, code);
     }
     if counts.is_empty() {
-        return print(b"no images\n", code);
+        return print("no images\n", code);
     }
     let word = |outcome: Outcome| format!("{outcome:?}").to_lowercase();
     let row = |line: ImageReport| {
-        vec![
-            word(line.result),
-            line.id,
-            line.name.unwrap_or_default(),
-            line.detail,
-        ]
+        let name = line.name.unwrap_or_default();
+        vec![word(line.result), line.id, name, line.detail]
     };
     let rows = columns(&Vec::from_iter(lines.into_iter().map(row)));
     let counts = counts
         .into_iter()
         .map(|(outcome, count)| format!("{count} {}, ", word(outcome)));
-    let text = format!(
-        "{rows}{}{} moved\n",
-        String::from_iter(counts),
-        BinaryBytes(moved)
-    );
-    print(text.as_bytes(), code)
+    let (counts, moved) = (String::from_iter(counts), BinaryBytes(moved));
+    print(&format!("{rows}{counts}{moved} moved\n"), code)
 }

@@ -10,10 +10,7 @@ use std::{
 };
 
 use glimpse_cli::output::print_message;
-use glimpse_config::{
-    ClusterTls,
-    peer_tls::{certificate_warning as doubt_tls, check as check_tls},
-};
+use glimpse_config::{ClusterTls, peer_tls};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -35,7 +32,7 @@ pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 /// files are kept, in which case `dir` need not exist.
 pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), String> {
     let (cert_file, key_file) = (dir.join(CERT), dir.join(KEY));
-    if check_tls(files).is_ok() && doubt_tls(files, name).is_none() {
+    if peer_tls::check(files).is_ok() && peer_tls::certificate_warning(files, name).is_none() {
         return match !cert_file.exists() || read(&cert_file)? == read(&files.ca)? {
             true => Ok(()),
             false => Err(format!(
@@ -50,12 +47,8 @@ pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> 
     }
     let authority = read(&cert_file)?;
     let mut params = CertificateParams::default();
-    params.distinguished_name = subject(&authority).ok_or_else(|| {
-        path_error(
-            &cert_file,
-            "no certificate in PEM form whose subject can be taken",
-        )
-    })?;
+    let cause = "no certificate in PEM form whose subject can be taken";
+    params.distinguished_name = subject(&authority).ok_or_else(|| path_error(&cert_file, cause))?;
     let issuer = Issuer::new(params, read_key(&key_file)?);
     let (cert, key) = issue(name, &issuer).map_err(|cause| path_error(&key_file, cause))?;
     for (path, text, mode) in [
@@ -66,11 +59,9 @@ pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> 
         let written = write_temp_file(path, text, mode)?.persist(path);
         written.map_err(|cause| path_error(path, cause.error))?;
     }
-    if let Some(doubt) = doubt_tls(files, name) {
-        return Err(path_error(
-            dir,
-            format!("{CERT} and {KEY} are no authority: {doubt}"),
-        ));
+    if let Some(warning) = peer_tls::certificate_warning(files, name) {
+        let cause = format!("{CERT} and {KEY} are no authority: {warning}");
+        return Err(path_error(dir, cause));
     }
     print_message(&format!("issued {}", files.cert.display()));
     Ok(())

@@ -8,9 +8,9 @@ use glimpse_cache::Mappings;
 use glimpse_cli::{
     client::ServerOptions,
     image::{find, id},
-    output::{CommandError, Output, print, print_json},
+    output::{CommandError, CommandResult},
 };
-use glimpse_client::{Client, escape};
+use glimpse_client::escape;
 use glimpse_config::{Limits, NbdLimits};
 use glimpse_edge::nbd::{self, Counters, Disk as _, Listener, RemoteDisk};
 use glimpse_http::serve::SocketFile;
@@ -43,12 +43,8 @@ pub(in crate::cli) struct Export {
 }
 
 impl Export {
-    pub(super) fn run(&self) -> ExitCode {
-        self.server
-            .with_owned_client(async |client| self.serve(client).await)
-    }
-
-    async fn serve(&self, client: Client) -> Result<ExitCode, CommandError> {
+    pub(super) async fn serve(&self) -> CommandResult {
+        let client = self.server.client_at(None).await?;
         let listens = |kind| signal(kind).map_err(|cause| format!("signals: {cause}"));
         let (listener, uri) = self.bind().await?;
         let image = find(&client, &self.image).await?;
@@ -56,19 +52,14 @@ impl Export {
         let Some((id, size @ 1..)) = id.zip(image["size"].as_u64()) else {
             return Err(format!("image {} has no data", self.image).into());
         };
-        let patience = Duration::from_secs(self.retry_for);
-        let source = Arc::new(RemoteDisk::new(client, id, size, patience).await);
+        let retry_for = Duration::from_secs(self.retry_for);
+        let source = Arc::new(RemoteDisk::new(client, id, size, retry_for).await);
         source.check().await.map_err(|cause| cause.to_string())?;
         let mut terminate = listens(SignalKind::terminate())?;
         let mut interrupt = listens(SignalKind::interrupt())?;
+        let report = json!({"image": id.to_string(), "size": size, "uri": uri});
         // Keep serving even if standard output is closed.
-        let _ = match self.server.output.output {
-            Output::Json => print_json(
-                &json!({"image": id.to_string(), "size": size, "uri": uri}),
-                0,
-            ),
-            Output::Table => print(format!("{uri}\n").as_bytes(), 0),
-        };
+        let _ = self.server.output().print(&report, 0, || uri + "\n");
         let server = nbd::Server::<Arc<RemoteDisk>> {
             source,
             image: Some(id),

@@ -9,10 +9,9 @@ use std::{
 
 use clap::Args;
 use glimpse_cli::{
-    arguments::EXIT_USAGE,
     client::block_on,
-    edge::status::{items, text},
-    output::{CommandError, fail, print_cloud_warnings, print_message},
+    json::{items, text},
+    output::{CommandError, CommandResult, print_cloud_warnings, print_message},
 };
 use glimpse_client::{Client, Login, NO_IMAGE_API, StallPolicy};
 use glimpse_config::{
@@ -80,26 +79,25 @@ pub(in crate::cli) struct Up {
     no_start: bool,
 }
 
-pub(super) fn run(up: &Up) -> ExitCode {
-    let prepared = block_on(async { up.prepare().await.map(|()| ExitCode::SUCCESS) });
-    if prepared != ExitCode::SUCCESS || up.no_start {
-        return prepared;
+pub(super) fn run(up: &Up) -> CommandResult {
+    block_on(up.prepare())?;
+    if up.no_start {
+        return Ok(ExitCode::SUCCESS);
     }
-    match Config::load(Some(&up.config), std::env::vars_os()) {
-        Ok(config) => serve(config),
-        Err(error) => fail(EXIT_USAGE, &error),
-    }
+    Ok(serve(Config::load(Some(&up.config), std::env::vars_os())?))
 }
 
 impl Up {
     async fn prepare(&self) -> Result<(), CommandError> {
         let (upstream, ca_file) = self.upstream().await?;
-        let (file, site) = (absolute_path(&self.config)?, self.site_files()?);
+        let file = absolute_path(&self.config)?;
+        let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
+        let site = ClusterTls { cert, key, ca };
         let settings = self.settings(upstream.base(), ca_file, &site)?;
         let is_known = is_written(&file, &settings)?;
         // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
         // and it may already be running.
-        let judge = |cause: String| match is_known {
+        let warn_or_fail = |cause: String| match is_known {
             true => {
                 print_message(&format!("warning: {cause}"));
                 Ok(())
@@ -108,21 +106,17 @@ impl Up {
         };
         match check_upstream(&upstream).await {
             Ok(kind) => print_message(&format!("{} is {kind}", upstream.base())),
-            Err(cause) => judge(format!("upstream {}: {cause}", upstream.base()))?,
+            Err(cause) => warn_or_fail(format!("upstream {}: {cause}", upstream.base()))?,
         }
         if let Some(dir) = &self.site_ca {
-            authority::ensure_certificate(
-                &absolute_path(dir)?,
-                &EdgeSiteConfig::default().name,
-                &site,
-            )?;
+            let name = EdgeSiteConfig::default().name;
+            authority::ensure_certificate(&absolute_path(dir)?, &name, &site)?;
         }
         let written = write_temp_file(&file, &format!("{HEADING}{settings}"), PUBLIC_FILE_MODE)?;
-        let config = Config::load(Some(written.path()), std::env::vars_os());
-        let config = config.map_err(|error| CommandError::Usage(error.to_string()))?;
-        let obstacles = startup_problems(&config);
-        if !obstacles.is_empty() {
-            judge(obstacles.join("\n"))?;
+        let config = Config::load(Some(written.path()), std::env::vars_os())?;
+        let problems = startup_problems(&config);
+        if !problems.is_empty() {
+            warn_or_fail(problems.join("\n"))?;
         }
         if !is_known {
             let kept = written.persist_noclobber(&file);
@@ -172,20 +166,9 @@ impl Up {
             .map(|path| absolute_path_string(Path::new(path)))
             .transpose()?;
         trust.set("cacert", ca_file.as_deref().unwrap_or_default());
-        let client = Client::new(
-            &trust,
-            Login::Ready(None),
-            Some(url),
-            StallPolicy::Disconnect,
-        )
-        .await?;
+        let login = Login::Ready(None);
+        let client = Client::new(&trust, login, Some(url), StallPolicy::Disconnect).await?;
         Ok((client, ca_file))
-    }
-
-    fn site_files(&self) -> Result<ClusterTls, String> {
-        let file = absolute_path(&self.config)?;
-        let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
-        Ok(ClusterTls { cert, key, ca })
     }
 
     fn settings(

@@ -32,19 +32,15 @@ fn closed_finding(why: Option<String>) -> Option<Finding> {
     why.map(|why| Finding::new("the registry", format!("it is closed: {why}")))
 }
 
-pub(super) async fn check(scene: &CommandContext) -> Result<CommandOutput> {
-    let (config, scratch) = (&scene.config, ScratchDir::new(&scene.config)?);
-    if let Some(database) = scene.configured_database()? {
-        let findings = glimpse_sql::check(
-            &database,
-            scratch.mirror()?,
-            Arc::new(SystemClock::default()),
-        );
-        let mut findings = findings.await?;
+pub(super) async fn check(context: &CommandContext) -> Result<CommandOutput> {
+    let (config, scratch) = (&context.config, ScratchDir::new(&context.config)?);
+    if let Some(database) = context.configured_database()? {
+        let clock = Arc::new(SystemClock::default());
+        let mut findings = glimpse_sql::check(&database, scratch.mirror()?, clock).await?;
         findings.extend(closed_finding(glimpse_sql::closed(&database).await?));
         return Ok(CommandOutput::Findings(findings, "findings"));
     }
-    let (_, copy) = scene.connect_node()?.snapshot(&scratch)?;
+    let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
     let stores = config.stores.iter().map(|store| store.name.clone());
     let mut audit = Audit::new(
         &copy.view(),
@@ -60,31 +56,29 @@ pub(super) async fn check(scene: &CommandContext) -> Result<CommandOutput> {
     }
 }
 
-pub(super) async fn stats(scene: &CommandContext) -> Result<CommandOutput> {
-    if let Some(database) = scene.configured_database()? {
-        return Ok(CommandOutput::Record(object(
-            glimpse_sql::stats(&database).await?,
-        )));
+pub(super) async fn stats(context: &CommandContext) -> Result<CommandOutput> {
+    if let Some(database) = context.configured_database()? {
+        let stats = glimpse_sql::stats(&database).await?;
+        return Ok(CommandOutput::Record(object(stats)));
     }
-    let scratch = ScratchDir::new(&scene.config)?;
-    let (_, copy) = scene.connect_node()?.snapshot(&scratch)?;
+    let scratch = ScratchDir::new(&context.config)?;
+    let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
     let changes = [("changes", copy.applied())].into_iter();
-    Ok(CommandOutput::Record(object(
-        changes.chain(glimpse_sql::counts(&copy.view())?),
-    )))
+    let stats = changes.chain(glimpse_sql::counts(&copy.view())?);
+    Ok(CommandOutput::Record(object(stats)))
 }
 
-pub(super) async fn backup(scene: &CommandContext, file: &Path) -> Result<CommandOutput> {
+pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<CommandOutput> {
     if file.exists() {
         return Err(Error::Refused(format!("{} exists already", file.display())));
     }
-    let (node, scratch) = (&scene.config.node, ScratchDir::new(&scene.config)?);
-    let (cluster_id, copy) = match scene.configured_database()? {
+    let (node, scratch) = (&context.config.node, ScratchDir::new(&context.config)?);
+    let (cluster_id, copy) = match context.configured_database()? {
         Some(database) => (
             glimpse_sql::identify(&database).await?,
             read(&database, &scratch).await?.0,
         ),
-        None => scene.connect_node()?.snapshot(&scratch)?,
+        None => context.connect_node()?.snapshot(&scratch)?,
     };
     if let Some(why) = copy.view().note(CLOSED)? {
         // Fail, so that a forgotten scheduled job does not keep writing useless backups.
@@ -96,11 +90,9 @@ pub(super) async fn backup(scene: &CommandContext, file: &Path) -> Result<Comman
     let (view, stores) = (copy.view(), read_store_roots(&node.data_dir)?);
     let written = backup::write(file, &cluster_id, &node.name, stores, &view);
     let bytes = written.map_err(|error| Error::Refused(error.to_string()))?;
-    Ok(CommandOutput::Record(object(
-        [("bytes", bytes)]
-            .into_iter()
-            .chain(glimpse_sql::counts(&view)?),
-    )))
+    let bytes = [("bytes", bytes)].into_iter();
+    let stats = bytes.chain(glimpse_sql::counts(&view)?);
+    Ok(CommandOutput::Record(object(stats)))
 }
 
 /// One side of a comparison.
@@ -110,17 +102,17 @@ enum Side {
 }
 
 fn open_side(
-    scene: &CommandContext,
-    said: &str,
+    context: &CommandContext,
+    name: &str,
     secrets: &Secrets,
     scratch: &ScratchDir,
 ) -> Result<Side> {
-    Ok(match (said, scene.configured_database()?) {
+    Ok(match (name, context.configured_database()?) {
         ("this", Some(database)) => Side::Database(Box::new(database)),
-        ("this", None) => Side::Copy(scene.connect_node()?.snapshot(scratch)?.1),
-        _ if said.contains("://") => Side::Database(Box::new(scene.database_at(said, secrets)?)),
+        ("this", None) => Side::Copy(context.connect_node()?.snapshot(scratch)?.1),
+        _ if name.contains("://") => Side::Database(Box::new(context.database_at(name, secrets)?)),
         _ => {
-            let opened = backup::open(Path::new(said));
+            let opened = backup::open(Path::new(name));
             let (_, mut snapshot) = opened.map_err(|error| Error::Refused(error.to_string()))?;
             let mut copy = scratch.mirror()?;
             copy.load(&mut snapshot)?;
@@ -130,14 +122,14 @@ fn open_side(
 }
 
 pub(super) async fn compare(
-    scene: &CommandContext,
+    context: &CommandContext,
     [a, b]: [&String; 2],
     secrets: &Secrets,
 ) -> Result<CommandOutput> {
-    let scratch = ScratchDir::new(&scene.config)?;
+    let scratch = ScratchDir::new(&context.config)?;
     let (copy, rows, names) = match (
-        open_side(scene, a, secrets, &scratch)?,
-        open_side(scene, b, secrets, &scratch)?,
+        open_side(context, a, secrets, &scratch)?,
+        open_side(context, b, secrets, &scratch)?,
     ) {
         (Side::Copy(a), Side::Copy(b)) => {
             let found = glimpse_sql::differences([&a.view(), &b.view()], ["A", "B"])?;

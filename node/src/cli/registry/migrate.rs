@@ -48,40 +48,37 @@ pub(super) struct ExportArgs {
 }
 
 fn seconds(times: Vec<(&'static str, Duration)>) -> Value {
-    object(
-        times
-            .into_iter()
-            .map(|(step, took)| (step, took.as_millis() as f64 / 1000.0)),
-    )
+    let seconds = |took: Duration| took.as_millis() as f64 / 1000.0;
+    object(times.into_iter().map(|(step, took)| (step, seconds(took))))
 }
 
 fn lines(flaws: &[Finding]) -> Vec<String> {
     flaws.iter().map(line).collect()
 }
 
-pub(super) async fn import(scene: &CommandContext, args: &ImportArgs) -> Result<CommandOutput> {
-    let from = scene.database_at(&args.from, &args.secrets)?;
+pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Result<CommandOutput> {
+    let from = context.database_at(&args.from, &args.secrets)?;
     if args.dry_run {
-        let scratch = ScratchDir::new(&scene.config)?;
+        let scratch = ScratchDir::new(&context.config)?;
         let (copy, mut flaws) = inspection::read(&from, &scratch).await?;
         if let Err(cause) = glimpse_sql::require_trigger_privilege(&from).await {
             flaws.push(Finding::new("triggers", cause.to_string()));
         }
-        flaws.extend(import::unreachable_stores(&scene.config, &copy.view())?);
+        flaws.extend(import::unreachable_stores(&context.config, &copy.view())?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(CommandOutput::Record(
             json!({"carried": object(glimpse_sql::counts(&copy.view())?), "flaws": lines(&flaws), "next": next}),
         ));
     }
-    if !scene.config.cluster.bootstrap.is_empty() {
+    if !context.config.cluster.bootstrap.is_empty() {
         let why = "cluster.bootstrap must be empty: this node begins alone, and the others join it";
         return Err(Error::Refused(why.to_owned()));
     }
-    let wishes = ImportOptions {
+    let options = ImportOptions {
         cut_over: args.cut_over,
         accept_flaws: args.accept_flaws,
     };
-    let done = import::run(&scene.config, &from, wishes).await?;
+    let done = import::run(&context.config, &from, options).await?;
     let next = match done.is_cut_over {
         true => {
             "the database is closed and this node has the registry: start it unless it was waiting, and have the others join it"
@@ -95,17 +92,15 @@ pub(super) async fn import(scene: &CommandContext, args: &ImportArgs) -> Result<
     })))
 }
 
-pub(super) async fn export(scene: &CommandContext, args: &ExportArgs) -> Result<CommandOutput> {
-    let (to, scratch) = (
-        scene.database_at(&args.to, &args.secrets)?,
-        ScratchDir::new(&scene.config)?,
-    );
+pub(super) async fn export(context: &CommandContext, args: &ExportArgs) -> Result<CommandOutput> {
+    let to = context.database_at(&args.to, &args.secrets)?;
+    let scratch = ScratchDir::new(&context.config)?;
     let until = match (args.dry_run, args.cut_over) {
         (true, _) => ExportStage::Checked,
         (false, false) => ExportStage::Copied,
         (false, true) => ExportStage::CutOver,
     };
-    let done = export::run(scene.connect_node()?, &to, &scratch, until).await?;
+    let done = export::run(context.connect_node()?, &to, &scratch, until).await?;
     let next = match (done.is_cut_over, args.dry_run) {
         (true, _) => {
             "the database has the registry: START GLANCE NOW if it is wanted, and start each node again on that database"
@@ -121,11 +116,11 @@ pub(super) async fn export(scene: &CommandContext, args: &ExportArgs) -> Result<
     })))
 }
 
-pub(super) async fn reopen(scene: &CommandContext) -> Result<CommandOutput> {
-    match scene.configured_database()? {
-        None => scene.connect_node()?.set_closed(None)?,
+pub(super) async fn reopen(context: &CommandContext) -> Result<CommandOutput> {
+    match context.configured_database()? {
+        None => context.connect_node()?.set_closed(None)?,
         Some(database) => {
-            let scratch = ScratchDir::new(&scene.config)?;
+            let scratch = ScratchDir::new(&context.config)?;
             let (path, memory) = scratch.allocate_path();
             glimpse_sql::reopen(&database, (&path, memory), Arc::new(SystemClock::default()))
                 .await?;

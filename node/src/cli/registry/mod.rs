@@ -7,15 +7,16 @@ use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode, sync::Arc, time
 
 use clap::{Args, Subcommand};
 use glimpse_cli::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, fail, print, print_json, print_message, show},
+    arguments::ConfigAndOutput,
+    client::runtime,
+    output::{CommandError, CommandResult, Output, print, print_json, print_message, show},
     progress,
 };
 use glimpse_config::{Config, database::throttled_progress};
 use glimpse_host::{terminal::escape_inline, values::parse_duration};
-use glimpse_sql::{Config as Database, Finding, Migrated};
+use glimpse_sql::{Config as Database, Finding};
 use indicatif::ProgressBar;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::backup;
 use crate::migration::{Error, Result, socket::Client};
@@ -28,9 +29,7 @@ pub(super) struct RegistryCommand {
     #[arg(long, global = true, default_value = "2m", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    config: ConfigFile,
-    #[command(flatten)]
-    output: OutputFormat,
+    common: ConfigAndOutput,
 }
 
 /// What a database that is named by its URL needs besides.
@@ -146,10 +145,8 @@ impl CommandContext {
 
     /// Returns the settings for a database given by URL on the command line.
     fn database_at(&self, url: &str, secrets: &Secrets) -> Result<Database> {
-        let (password, key) = (
-            secrets.password_file.as_ref(),
-            secrets.encryption_key_file.as_ref(),
-        );
+        let password = secrets.password_file.as_ref();
+        let key = secrets.encryption_key_file.as_ref();
         let database = self.config.registry.database_at(url, password, key);
         Ok(self.with_progress(database.map_err(|problem| Error::Refused(problem.to_string()))?))
     }
@@ -159,12 +156,9 @@ impl CommandContext {
     }
 }
 
-pub(super) fn run(command: &RegistryCommand) -> ExitCode {
-    let config = match command.config.load() {
-        Ok(config) => config,
-        Err(error) => return fail(EXIT_USAGE, &error),
-    };
-    let misfit = match (&command.action, config.registry.is_database()) {
+pub(super) fn run(command: &RegistryCommand) -> CommandResult {
+    let config = command.common.config.load()?;
+    let mismatch = match (&command.action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
             "\"replicated\", which has no database"
         }
@@ -173,107 +167,90 @@ pub(super) fn run(command: &RegistryCommand) -> ExitCode {
         }
         _ => "",
     };
-    if !misfit.is_empty() {
-        return fail(EXIT_USAGE, &format!("registry.type is {misfit}"));
+    if !mismatch.is_empty() {
+        return Err(CommandError::Usage(format!("registry.type is {mismatch}")));
     }
     let (timeout, bar) = (command.timeout, progress::spinner());
-    let scene = CommandContext {
+    let context = CommandContext {
         config,
         timeout,
         bar,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let said = (runtime.map_err(Error::from))
-        .and_then(|it| it.block_on(run_action(&command.action, &scene)));
-    scene.bar.finish_and_clear();
-    let output = command.output.output;
-    match said {
-        Ok(CommandOutput::Record(thing)) => show(&thing, output),
-        Ok(CommandOutput::Findings(findings, called)) => print_findings(&findings, called, output),
-        Ok(CommandOutput::Nothing) => ExitCode::SUCCESS,
+    let result = runtime()
+        .map_err(Error::from)
+        .and_then(|it| it.block_on(run_action(&command.action, &context)));
+    context.bar.finish_and_clear();
+    let output = command.common.output();
+    let message = match result {
+        Ok(CommandOutput::Record(record)) => return Ok(show(&record, output)),
+        Ok(CommandOutput::Findings(all, noun)) => return Ok(print_findings(&all, noun, output)),
+        Ok(CommandOutput::Nothing) => return Ok(ExitCode::SUCCESS),
         Err(Error::Findings(findings, advice)) => {
             print_findings(&findings, "findings", output);
-            fail(1, &advice)
+            advice.to_owned()
         }
-        Err(Error::Database(cause)) if cause.lacks_password() => fail(
-            1,
-            &format!("{cause}; see --password-file, and registry.password_file"),
-        ),
-        Err(Error::Database(cause)) => match (&command.action, scene.configured_database()) {
+        Err(Error::Database(cause)) if cause.lacks_password() => {
+            format!("{cause}; see --password-file, and registry.password_file")
+        }
+        Err(Error::Database(cause)) => match (&command.action, context.configured_database()) {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
-                fail(1, &format!("the database: {cause}"))
+                format!("the database: {cause}")
             }
-            (_, Ok(Some(own))) => fail(1, &format!("{}: {cause}", own.target)),
+            (_, Ok(Some(own))) => format!("{}: {cause}", own.target),
         },
-        Err(error) => fail(1, &error),
-    }
+        Err(error) => error.to_string(),
+    };
+    Err(CommandError::Failed(message))
 }
 
-async fn run_action(action: &Action, scene: &CommandContext) -> Result<CommandOutput> {
+async fn run_action(action: &Action, context: &CommandContext) -> Result<CommandOutput> {
     let database = || {
-        scene
+        context
             .configured_database()?
             .ok_or_else(|| Error::Refused("there is no database".to_owned()))
     };
     match action {
         Action::Migrate { again } => {
-            let Migrated {
-                made_schema,
-                triggers,
-                to_adopt,
-            } = glimpse_sql::migrate(&database()?, *again).await?;
-            let done = json!({"made_glance_schema": made_schema, "triggers_made": triggers, "to_take_over": to_adopt.unwrap_or(0)});
+            let done = glimpse_sql::migrate(&database()?, *again).await?;
+            let done = json!({"made_glance_schema": done.made_schema, "triggers_made": done.triggers, "to_take_over": done.to_adopt.unwrap_or(0)});
             Ok(CommandOutput::Record(done))
         }
         Action::Unmigrate { .. } => {
             glimpse_sql::remove(&database()?).await?;
             Ok(CommandOutput::Record(json!({"removed": true})))
         }
-        Action::Import(args) => migrate::import(scene, args).await,
-        Action::Export(args) => migrate::export(scene, args).await,
-        Action::Reopen { .. } => migrate::reopen(scene).await,
-        Action::Compare { a, b, secrets } => inspection::compare(scene, [a, b], secrets).await,
-        Action::Backup { file } => inspection::backup(scene, file).await,
+        Action::Import(args) => migrate::import(context, args).await,
+        Action::Export(args) => migrate::export(context, args).await,
+        Action::Reopen { .. } => migrate::reopen(context).await,
+        Action::Compare { a, b, secrets } => inspection::compare(context, [a, b], secrets).await,
+        Action::Backup { file } => inspection::backup(context, file).await,
         Action::Restore { file } => {
-            let restored =
-                backup::restore(&scene.config, scene.configured_database()?.as_ref(), file).await;
-            restored
-                .map(|()| CommandOutput::Nothing)
-                .map_err(Error::Refused)
+            let database = context.configured_database()?;
+            let restored = backup::restore(&context.config, database.as_ref(), file).await;
+            restored.map_err(Error::Refused)?;
+            Ok(CommandOutput::Nothing)
         }
-        Action::Check => inspection::check(scene).await,
-        Action::Stats => inspection::stats(scene).await,
+        Action::Check => inspection::check(context).await,
+        Action::Stats => inspection::stats(context).await,
     }
 }
 
 fn object<T: Into<Value>>(members: impl IntoIterator<Item = (&'static str, T)>) -> Value {
-    let members = members
-        .into_iter()
-        .map(|(name, it)| (name.to_owned(), it.into()));
-    Value::Object(Map::from_iter(members))
+    Value::from_iter(members)
 }
 
-fn print_findings(findings: &[Finding], called: &str, output: Output) -> ExitCode {
+fn print_findings(findings: &[Finding], noun: &str, output: Output) -> ExitCode {
     let code = u8::from(!findings.is_empty());
     if output == Output::Json {
         let each = findings
             .iter()
             .map(|it| json!({"subject": it.subject, "wrong": it.wrong}));
-        return print_json(&json!({called: Vec::from_iter(each)}), code);
+        return print_json(&json!({noun: Vec::from_iter(each)}), code);
     }
     let lines: String = findings.iter().map(|it| line(it) + "\n").collect();
-    print(
-        format!("{lines}{} {called}\n", findings.len()).as_bytes(),
-        code,
-    )
+    print(&format!("{lines}{} {noun}\n", findings.len()), code)
 }
 
 fn line(finding: &Finding) -> String {
-    format!(
-        "{}: {}",
-        escape_inline(&finding.subject),
-        escape_inline(&finding.wrong)
-    )
+    escape_inline(&format!("{}: {}", finding.subject, finding.wrong))
 }

@@ -5,7 +5,7 @@ use std::{io, process::ExitCode};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_cli::output::{Output, fail, print, print_json, print_message};
+use glimpse_cli::output::{Output, fail, print_message};
 use glimpse_config::StoreConfig;
 use glimpse_host::terminal::escape_inline;
 use glimpse_store::{Result, Store, StoreError, buffer::BLOCK};
@@ -54,20 +54,15 @@ pub(super) async fn run(places: &[OpenedStore], output: Output) -> ExitCode {
     let checks = tokio::select! {
         // Install the signal handlers before anything is written.
         biased;
-        told = wait_for_second_signal(&stop) => return match told {
+        signalled = wait_for_second_signal(&stop) => return match signalled {
             Ok(()) => fail(1, &"broken off: objects with \"-check-\" in their names may be left"),
             Err(cause) => fail(1, &cause),
         },
         checks = join_all(places.iter().map(|place| StoreCheck::new(place, &stop))) => checks,
     };
     let code = u8::from(checks.iter().any(|check| !check.ok));
-    match output {
-        Output::Json => print_json(&checks, code),
-        Output::Table => print(
-            String::from_iter(checks.iter().map(StoreCheck::text)).as_bytes(),
-            code,
-        ),
-    }
+    let text = || String::from_iter(checks.iter().map(StoreCheck::text));
+    output.print(&checks, code, text)
 }
 
 /// Handles SIGINT and SIGTERM. The first signal cancels `stop`, so that no further step starts, and the second makes
@@ -134,10 +129,9 @@ impl<'a> StoreCheck<'a> {
             let delete = async {
                 small.delete().await?;
                 if has_parts {
-                    large.delete().await
-                } else {
-                    Ok(())
+                    large.delete().await?;
                 }
+                Ok(())
             };
             self.step(Step::Delete, delete).await;
         }
@@ -155,8 +149,8 @@ impl<'a> StoreCheck<'a> {
             let write = probe.begin().await?;
             // Other stores find their unfinished uploads without a separate listing call.
             if store.capabilities().one_server {
-                let patience = self.config.timeout.unwrap_or_default();
-                self.step(Step::ListUnfinished, probe.find_unfinished(patience))
+                let timeout = self.config.timeout.unwrap_or_default();
+                self.step(Step::ListUnfinished, probe.find_unfinished(timeout))
                     .await;
             }
             probe.abort(write).await

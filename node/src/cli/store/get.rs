@@ -1,26 +1,22 @@
 //! `glimpse store get`: copies an object to a file, whether or not an image refers to it.
 
-use std::{path::Path, process::ExitCode};
+use std::path::Path;
 
 use futures_util::TryStreamExt as _;
-use glimpse_cli::output::fail;
 use glimpse_store::{Store, StoreError};
 use tokio::io::AsyncWriteExt as _;
 
 /// Writes the `size` bytes at `url` to a new file, which only its owner can read. Removes the file if that fails.
-pub(super) async fn run(store: &dyn Store, url: &str, size: u64, path: &Path) -> ExitCode {
+pub(super) async fn run(
+    store: &dyn Store,
+    url: &str,
+    size: u64,
+    path: &Path,
+) -> Result<(), String> {
     let in_file = |cause: std::io::Error| format!("{}: {cause}", path.display());
     let mut options = tokio::fs::OpenOptions::new();
-    let mut file = match options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
-        .await
-    {
-        Ok(file) => file,
-        Err(cause) => return fail(1, &in_file(cause)),
-    };
+    options.write(true).create_new(true).mode(0o600);
+    let mut file = options.open(path).await.map_err(in_file)?;
     let copied = async {
         let in_store = |error: StoreError| error.to_string();
         let mut pieces = store.get(url, 0..size).await.map_err(in_store)?;
@@ -30,11 +26,9 @@ pub(super) async fn run(store: &dyn Store, url: &str, size: u64, path: &Path) ->
         file.flush().await.map_err(in_file)?;
         file.sync_all().await.map_err(in_file)
     };
-    match copied.await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(cause) => {
-            drop(tokio::fs::remove_file(path).await);
-            fail(1, &cause)
-        }
+    let copied = copied.await;
+    if copied.is_err() {
+        drop(tokio::fs::remove_file(path).await);
     }
+    copied
 }

@@ -12,12 +12,14 @@ use std::{cmp::Reverse, path::PathBuf, process::ExitCode};
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use glimpse_cli::{
-    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
-    output::{Output, columns, fail, print, print_json, show},
+    arguments::ConfigAndOutput,
+    output::{CommandError, CommandResult, Output, columns_with_header, show},
 };
+use glimpse_config::{Config, StoreConfig};
 use glimpse_store::{Capabilities, Store, StoreError};
 use serde::Serialize;
 use serde_json::json;
+use tokio::runtime::Runtime;
 
 use self::opened_store::OpenedStore;
 
@@ -26,9 +28,7 @@ pub(super) struct StoreCommand {
     #[command(subcommand)]
     action: Action,
     #[command(flatten)]
-    config: ConfigFile,
-    #[command(flatten)]
-    output: OutputFormat,
+    common: ConfigAndOutput,
 }
 
 #[derive(Debug, Subcommand)]
@@ -58,52 +58,50 @@ enum Action {
     },
 }
 
-pub(super) fn run(command: &StoreCommand) -> ExitCode {
-    let config = match command.config.load() {
-        Ok(config) => config,
-        Err(error) => return fail(EXIT_USAGE, &error),
-    };
+pub(super) fn run(command: &StoreCommand) -> CommandResult {
+    let config = command.common.config.load()?;
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));
     if let Action::Check { name: Some(name) } = &command.action {
         let all = Vec::from_iter(stores.iter().map(|store| &*store.name)).join(", ");
         stores.retain(|store| store.name == *name);
         if stores.is_empty() {
-            return fail(
-                EXIT_USAGE,
-                &format!("there is no store {name:?}, only {all}"),
-            );
+            let message = format!("there is no store {name:?}, only {all}");
+            return Err(CommandError::Usage(message));
         }
     }
-    let runtime = match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime,
-        Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
-    };
-    let code = runtime.block_on(async {
-        let mut places = Vec::from_iter(stores.iter().flat_map(|store| OpenedStore::open_all(&config, store)));
-        let output = command.output.output;
-        match &command.action {
-            Action::List => list(&places, output).await,
-            Action::Check { .. } => check::run(&places, output).await,
-            Action::Stat { url } => match find(&places, url).await {
-                Ok((OpenedStore { config, description: shown, .. }, _, size, clones)) => {
-                    let found = json!({"store": config.name, "type": config.kind, "where": shown, "size": size, "clones": clones});
-                    show(&found, output)
-                }
-                Err(cause) => fail(1, &cause),
-            },
-            Action::Get { url, file } => {
-                places.push(OpenedStore::staging(&config));
-                match find(&places, url).await {
-                    Ok((_, store, size, _)) => get::run(store, url, size, file).await,
-                    Err(cause) => fail(1, &cause),
-                }
-            }
-        }
-    });
+    let runtime = Runtime::new().map_err(|cause| format!("cannot start threads: {cause}"))?;
+    let result = runtime.block_on(run_action(command, &config, &stores));
     // Do not wait for blocking calls, because a call to a hung disk or storage cluster may never return.
     runtime.shutdown_background();
-    code
+    result
+}
+
+async fn run_action(
+    command: &StoreCommand,
+    config: &Config,
+    stores: &[&StoreConfig],
+) -> CommandResult {
+    let mut places = Vec::new();
+    for store in stores {
+        places.extend(OpenedStore::open_all(config, store));
+    }
+    let output = command.common.output();
+    match &command.action {
+        Action::List => Ok(list(&places, output).await),
+        Action::Check { .. } => Ok(check::run(&places, output).await),
+        Action::Stat { url } => {
+            let (place, _, size, clones) = find(&places, url).await?;
+            let found = json!({"store": place.config.name, "type": place.config.kind, "where": place.description, "size": size, "clones": clones});
+            Ok(show(&found, output))
+        }
+        Action::Get { url, file } => {
+            places.push(OpenedStore::staging(config));
+            let (_, store, size, _) = find(&places, url).await?;
+            get::run(store, url, size, file).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+    }
 }
 
 /// One row of `glimpse store list`.
@@ -170,13 +168,9 @@ fn capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
 
 async fn list(places: &[OpenedStore], output: Output) -> ExitCode {
     let listed = join_all(places.iter().map(StoreRow::new)).await;
-    if output == Output::Json {
-        return print_json(&listed, 0);
-    }
-    let head = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE ANSWERS".split(' ');
-    let mut rows = vec![head.map(str::to_owned).collect()];
-    rows.extend(listed.iter().map(StoreRow::row));
-    print(columns(&rows).as_bytes(), 0)
+    let header = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE ANSWERS";
+    let rows = listed.iter().map(StoreRow::row);
+    output.print(&listed, 0, || columns_with_header(header, rows))
 }
 
 /// Finds the store that holds the object at `url`, and returns it with the object's size and whether it has clones. The
@@ -185,14 +179,14 @@ async fn find<'a>(
     places: &'a [OpenedStore],
     url: &str,
 ) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), String> {
-    let look =
+    let stat =
         async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
-    let (mut failed, mut unasked) = (Vec::new(), String::new());
+    let (mut failed, mut skipped) = (Vec::new(), String::new());
     for place in places {
         let name = &place.config.name;
         match &place.store {
-            Err(error) => unasked += &format!("\nstore {name:?} was not asked: {error}"),
-            Ok(store) => match look(store.as_ref()).await {
+            Err(error) => skipped += &format!("\nstore {name:?} was not asked: {error}"),
+            Ok(store) => match stat(store.as_ref()).await {
                 Ok((size, clones)) => return Ok((place, store.as_ref(), size, clones)),
                 Err(StoreError::BadLocation) => {}
                 // Keep looking, because pools in two different clusters can have the same name.
@@ -201,7 +195,7 @@ async fn find<'a>(
         }
     }
     match failed.is_empty() {
-        true => Err(format!("no store takes this location{unasked}")),
+        true => Err(format!("no store takes this location{skipped}")),
         false => Err(failed.join("\n")),
     }
 }

@@ -34,12 +34,12 @@ impl OpenedStore {
             parallel_parts: 1,
             ..store.clone()
         };
-        let place = |shown, opened| Self {
+        let place = |description, opened| Self {
             config: store.clone(),
-            description: shown,
+            description,
             store: opened,
         };
-        let on_server = |shown| vec![place(shown, server::open(store, OWNER))];
+        let on_server = |description| vec![place(description, server::open(store, OWNER))];
         let StoreConfig { rbd, s3, swift, .. } = store;
         match store.kind.as_str() {
             "rbd" if rbd.ceph_conf.is_empty() => on_server(format!("pool {}", rbd.pool)),
@@ -84,10 +84,10 @@ impl OpenedStore {
     /// Probes whether the store responds. Returns `None` for a read-only store, which has no server or directory of its
     /// own.
     pub(super) async fn probe(&self) -> Option<Result<(), StoreError>> {
-        let patience = self.config.timeout.unwrap_or_default();
+        let timeout = self.config.timeout.unwrap_or_default();
         match &self.store {
             Ok(store) if !store.capabilities().writable => None,
-            Ok(store) => Some(health::probe(store.as_ref(), patience).await),
+            Ok(store) => Some(health::probe(store.as_ref(), timeout).await),
             Err(error) => Some(Err(error.clone())),
         }
     }

@@ -79,16 +79,16 @@ impl<'a> ProbeObject<'a> {
         rest.is_empty().then_some(()).ok_or_else(differs)
     }
 
-    pub(super) async fn find(&self, patience: Duration) -> Result<()> {
-        until_listed(patience, async || {
+    pub(super) async fn find(&self, timeout: Duration) -> Result<()> {
+        until_listed(timeout, async || {
             let all = self.store.list().await?;
             all.try_any(|one| ready(one.key == self.key)).await
         })
         .await
     }
 
-    pub(super) async fn find_unfinished(&self, patience: Duration) -> Result<()> {
-        until_listed(patience, async || {
+    pub(super) async fn find_unfinished(&self, timeout: Duration) -> Result<()> {
+        until_listed(timeout, async || {
             Ok(!self.store.attempts(Some(&self.key)).await?.is_empty())
         })
         .await
@@ -131,12 +131,12 @@ impl<'a> ProbeObject<'a> {
     }
 }
 
-async fn until_listed(patience: Duration, is_listed: impl AsyncFn() -> Result<bool>) -> Result<()> {
+async fn until_listed(timeout: Duration, is_listed: impl AsyncFn() -> Result<bool>) -> Result<()> {
     let since = Instant::now();
     while !is_listed().await? {
-        if since.elapsed() >= patience {
+        if since.elapsed() >= timeout {
             return Err(StoreError::Unavailable(format!(
-                "it does not list what was written {patience:?} ago"
+                "it does not list what was written {timeout:?} ago"
             )));
         }
         sleep(POLL_INTERVAL).await;
