@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use glimpse_keystone::login::{Domain, Identity, LoginScope, Reference};
 use glimpse_tls::Trust;
 use http::HeaderValue;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cloud::Cloud;
 
@@ -15,29 +16,30 @@ pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
     Ok(token)
 }
 
-fn user(cloud: &Cloud, kind: &str) -> Option<Value> {
+fn user<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
     if let Some(id) = cloud.text(&["user_id"]) {
-        return Some(json!({"id": id}));
+        return Some(Reference::Id(id));
     }
     let name = cloud.text(&["username", "user_name"])?;
-    Some(json!({"name": name, "domain": domain_of("user", cloud, kind)}))
+    Some(Reference::Name(name, domain_of("user", cloud, kind)))
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
-fn scope(cloud: &Cloud, kind: &str) -> Result<Option<Value>, String> {
+fn scope<'c>(cloud: &'c Cloud, kind: &str) -> Result<Option<LoginScope<'c>>, String> {
     let get = |name: &str| cloud.text(&[name]);
     let project_or_domain = if let Some(id) = get("project_id") {
-        Some(json!({"project": {"id": id}}))
+        Some(LoginScope::Project(Reference::Id(id)))
     } else if let Some(name) = get("project_name") {
-        Some(json!({"project": {"name": name, "domain": domain_of("project", cloud, kind)}}))
+        let domain = domain_of("project", cloud, kind);
+        Some(LoginScope::Project(Reference::Name(name, domain)))
     } else if let Some(id) = get("domain_id") {
-        Some(json!({"domain": {"id": id}}))
+        Some(LoginScope::Domain(Domain::Id(id)))
     } else {
-        get("domain_name").map(|name| json!({"domain": {"name": name}}))
+        get("domain_name").map(|name| LoginScope::Domain(Domain::Name(name)))
     };
-    let trust = get("trust_id").map(|id| json!({"OS-TRUST:trust": {"id": id}}));
+    let trust = get("trust_id").map(LoginScope::Trust);
     let system = match get("system_scope") {
-        Some("all") => Some(json!({"system": {"all": true}})),
+        Some("all") => Some(LoginScope::System),
         Some(_) => return Err("system_scope must be all".to_owned()),
         None => None,
     };
@@ -53,7 +55,7 @@ fn scope(cloud: &Cloud, kind: &str) -> Result<Option<Value>, String> {
 /// Returns the domain of `owner`, which is "user" or "project". As in keystoneauth, any id overrides any name. The
 /// candidates from the second `domain_id` onward apply only where keystoneauth would send no domain, which Keystone
 /// rejects.
-fn domain_of(owner: &str, cloud: &Cloud, kind: &str) -> Value {
+fn domain_of<'c>(owner: &str, cloud: &'c Cloud, kind: &str) -> Domain<'c> {
     let has_project = cloud.text(&["project_id", "project_name"]).is_some();
     let has_default = matches!(kind, "password" | "token");
     let (own_id, own_name) = (format!("{owner}_domain_id"), format!("{owner}_domain_name"));
@@ -73,12 +75,12 @@ fn domain_of(owner: &str, cloud: &Cloud, kind: &str) -> Value {
     for (setting, applies) in candidates {
         if applies && let Some(value) = cloud.text(&[setting]) {
             return match setting.ends_with("_name") {
-                true => json!({"name": value}),
-                false => json!({"id": value}),
+                true => Domain::Name(value),
+                false => Domain::Id(value),
             };
         }
     }
-    json!({"id": "default"})
+    Domain::Id("default")
 }
 
 fn expand_home(path: &str) -> PathBuf {
@@ -118,7 +120,7 @@ impl Credentials {
         };
         let given = token.map(token_header).transpose()?;
         let need = |name: &str| {
-            let value = cloud.text(&[name]).map(str::to_owned);
+            let value = cloud.text(&[name]);
             value.ok_or_else(|| format!("{name} is not set, which a login by {kind} needs"))
         };
         let identity = match kind {
@@ -130,24 +132,21 @@ impl Credentials {
                     return Ok(Self::Token(given));
                 }
                 // Without a scope, the token is used as it is.
-                scope(cloud, kind)?.map(|_| json!({"methods": ["token"], "token": {"id": token}}))
+                scope(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {
-                let mut user = user(cloud, kind).ok_or("username is not set, nor user_id")?;
-                user["password"] = need("password")?.into();
-                Some(json!({"methods": ["password"], "password": {"user": user}}))
+                let user = user(cloud, kind).ok_or("username is not set, nor user_id")?;
+                Some(Identity::Password(user, need("password")?))
             }
             "v3applicationcredential" => {
-                let mut credential = json!({"secret": need("application_credential_secret")?});
+                let secret = need("application_credential_secret")?;
                 if let Some(id) = cloud.text(&["application_credential_id"]) {
-                    credential["id"] = id.into();
+                    Some(Identity::Credential(id, secret))
                 } else {
-                    credential["name"] = need("application_credential_name")?.into();
-                    credential["user"] =
-                        user(cloud, kind).ok_or("user_id is not set, nor username")?;
+                    let name = need("application_credential_name")?;
+                    let user = user(cloud, kind).ok_or("user_id is not set, nor username")?;
+                    Some(Identity::NamedCredential(user, name, secret))
                 }
-                let methods = ["application_credential"];
-                Some(json!({"methods": methods, "application_credential": credential}))
             }
             other => {
                 return Err(format!(
@@ -164,16 +163,12 @@ impl Credentials {
             "v3applicationcredential" => None,
             _ => scope(cloud, kind)?,
         };
-        let request = identity.map(|identity| match scope {
-            Some(scope) => json!({"identity": identity, "scope": scope}),
-            None => json!({"identity": identity}),
-        });
         Ok(Self::Keystone {
             url: match url.ends_with("/v3") {
                 true => url.to_owned(),
                 false => format!("{url}/v3"),
             },
-            request: request.map(|request| json!({"auth": request})),
+            request: identity.map(|identity| identity.request(scope)),
             given,
         })
     }
@@ -212,6 +207,8 @@ pub fn tls_config(cloud: &Cloud, url: &str) -> Result<rustls::ClientConfig, Stri
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     /// Returns the `auth` member of the request for a token.
