@@ -219,11 +219,11 @@ impl BitmapDelta {
 
 impl AddedAndRemoved {
     fn push(&mut self, row: u32, is_in: bool) {
-        let (there, gone) = match is_in {
+        let (into, from) = match is_in {
             true => (&mut self.added, &mut self.removed),
             false => (&mut self.removed, &mut self.added),
         };
-        gone.remove(row);
-        there.insert(row);
+        from.remove(row);
+        into.insert(row);
     }
 }

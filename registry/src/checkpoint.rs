@@ -8,9 +8,10 @@ use crate::{
     changes::{ALL, Changes},
     encoding::fault,
     postings::{decode_rows, encode_rows},
-    tables::{self, POSTINGS},
+    tables::{self, POSTINGS, TableSpec},
 };
 
+const OPENING: &str = "opening a table";
 const WRITING: &str = "writing the tables";
 
 type Table<'t> = redb::Table<'t, &'static [u8], &'static [u8]>;
@@ -21,13 +22,13 @@ pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault>
     for table in tables::ALL {
         let mut rows = changes.rows(table, ALL).peekable();
         if rows.peek().is_some() {
-            let mut stored = open(&transaction, table)?;
+            let mut stored = open(&transaction, table, OPENING)?;
             for (key, value) in rows {
                 put(&mut stored, key, value.as_deref())?;
             }
         }
     }
-    let mut stored = open(&transaction, POSTINGS)?;
+    let mut stored = open(&transaction, POSTINGS, OPENING)?;
     for (key, moves) in changes.with_bit_slices().deltas(ALL) {
         let before = stored.get(&**key).map_err(fault(WRITING))?;
         let before = before.map(|rows| decode_rows(rows.value())).transpose()?;
@@ -43,9 +44,14 @@ pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault>
     commit(transaction)
 }
 
-fn open(transaction: &WriteTransaction, table: tables::TableSpec) -> Result<Table<'_>, Fault> {
+/// Opens a table for writing. `what` describes the operation in a fault.
+pub(crate) fn open<'t>(
+    transaction: &'t WriteTransaction,
+    table: TableSpec,
+    what: &'static str,
+) -> Result<Table<'t>, Fault> {
     let stored = transaction.open_table(table.redb_definition());
-    stored.map_err(fault("opening a table"))
+    stored.map_err(fault(what))
 }
 
 fn put(stored: &mut Table<'_>, key: &[u8], value: Option<&[u8]>) -> Result<(), Fault> {

@@ -156,8 +156,7 @@ impl Image {
 
     /// Returns true if workers may change the image's copies: it has data, is not deleted, and is not locked by a task.
     pub fn is_at_rest(&self) -> bool {
-        matches!(self.status, Status::Active | Status::Deactivated)
-            && self.import.as_ref().is_none_or(|it| it.task.is_none())
+        matches!(self.status, Status::Active | Status::Deactivated) && self.lock_holder().is_none()
     }
 
     /// Returns true if the image has copies and all of them are marked as defective.

@@ -146,11 +146,8 @@ impl DedupIndex {
         let meta = state.meta_mut();
         meta.remembered += newest.commands.len() as u64;
         meta.remembered_bytes += row_bytes(&value);
-        state.put(
-            DEDUP_HISTORY,
-            &newest.group_number.to_be_bytes(),
-            Some(value),
-        );
+        let key = newest.group_number.to_be_bytes();
+        state.put(DEDUP_HISTORY, &key, Some(value));
         while state.meta().remembered > self.limits.entries
             || state.meta().remembered_bytes > self.limits.bytes
         {

@@ -126,16 +126,9 @@ fn between(
     let check_high = high < u64::MAX;
     let mut above = RoaringBitmap::new();
     let mut below = RoaringBitmap::new();
-    let mut at_low = if check_low {
-        present.clone()
-    } else {
-        RoaringBitmap::new()
-    };
-    let mut at_high = if check_high {
-        present.clone()
-    } else {
-        RoaringBitmap::new()
-    };
+    let undecided = |is_checked: bool| is_checked.then(|| present.clone());
+    let mut at_low = undecided(check_low).unwrap_or_default();
+    let mut at_high = undecided(check_high).unwrap_or_default();
     for bit in (0..64).rev() {
         if at_low.is_empty() && at_high.is_empty() {
             break;
@@ -199,11 +192,8 @@ impl<'v> Candidates<'v> {
         if let Some(rows) = self.cached.borrow().get(&chunk) {
             return Ok(Rc::clone(rows));
         }
-        let all = self
-            .view
-            .state()
-            .bitmap(&Posting::from_kind(Kind::All), chunk)?
-            .rows()?;
+        let listed = Posting::from_kind(Kind::All);
+        let all = self.view.state().bitmap(&listed, chunk)?.rows()?;
         let rows = Rc::new(self.expr.eval(self.view, chunk, &all)?);
         self.cached.borrow_mut().insert(chunk, Rc::clone(&rows));
         Ok(rows)

@@ -9,7 +9,11 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{query::Scope, status::Status, task::Import};
+use crate::{
+    query::Scope,
+    status::Status,
+    task::{Import, TaskId},
+};
 
 /// The id of an image: a UUID, stored as 16 bytes. It is parsed case-insensitively and displayed in lower case with
 /// hyphens.
@@ -65,10 +69,8 @@ impl Timestamp {
 
     /// Adds a duration, saturating at the largest timestamp.
     pub fn plus(self, time: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(time.as_micros().try_into().unwrap_or(u64::MAX)),
-        )
+        let micros = time.as_micros().try_into().unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(micros))
     }
 
     /// Subtracts a duration, saturating at the epoch.
@@ -285,6 +287,11 @@ impl Image {
     /// Returns true if the image is in `pending_delete`. It still has its data, but clients cannot see it.
     pub fn is_deleted(&self) -> bool {
         self.status == Status::PendingDelete
+    }
+
+    /// Returns the task that holds the image's lock.
+    pub(crate) fn lock_holder(&self) -> Option<TaskId> {
+        self.import.as_ref()?.task
     }
 
     /// Returns true if the image has a copy in the named store.

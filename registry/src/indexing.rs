@@ -60,56 +60,29 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     if a.protected && !b.is_some_and(|b| b.protected) {
         all.push(Posting::from_kind(Kind::Protected));
     }
-    for (kind, differs) in [
-        (
-            Kind::Status,
-            other.is_none_or(|other| other.status != image.status),
-        ),
-        (Kind::Name, b.is_none_or(|b| b.name != a.name)),
-        (
-            Kind::DiskFormat,
-            b.is_none_or(|b| b.disk_format != a.disk_format),
-        ),
-        (
-            Kind::ContainerFormat,
-            b.is_none_or(|b| b.container_format != a.container_format),
-        ),
-        (
-            Kind::Size,
-            other.is_none_or(|other| other.size != image.size),
-        ),
-        (
-            Kind::UpdatedAt,
-            other.is_none_or(|other| other.updated_at != image.updated_at),
-        ),
-    ] {
-        if differs {
+    let mut sort_key = |kind, is_same: Option<bool>| {
+        if is_same != Some(true) {
             all.push(sort_posting(kind, image));
         }
-    }
-    for (column, value, before) in [
-        (
-            TextColumn::Checksum,
-            &image.checksum,
-            other.map(|other| &other.checksum),
-        ),
-        (
-            TextColumn::OsHashAlgo,
-            &image.os_hash_algo,
-            other.map(|other| &other.os_hash_algo),
-        ),
-        (
-            TextColumn::OsHashValue,
-            &image.os_hash_value,
-            other.map(|other| &other.os_hash_value),
-        ),
-    ] {
-        if let Some(text) = value
-            && before != Some(value)
+    };
+    sort_key(Kind::Status, other.map(|it| it.status == image.status));
+    sort_key(Kind::Name, b.map(|b| b.name == a.name));
+    sort_key(Kind::DiskFormat, b.map(|b| b.disk_format == a.disk_format));
+    let same_container = b.map(|b| b.container_format == a.container_format);
+    sort_key(Kind::ContainerFormat, same_container);
+    sort_key(Kind::Size, other.map(|it| it.size == image.size));
+    let same_time = other.map(|it| it.updated_at == image.updated_at);
+    sort_key(Kind::UpdatedAt, same_time);
+    let mut text_column = |column, value: fn(&Image) -> Option<&str>| {
+        if let Some(text) = value(image)
+            && other.and_then(value) != Some(text)
         {
             all.push(Posting::text(column, text));
         }
-    }
+    };
+    text_column(TextColumn::Checksum, |it| it.checksum.as_deref());
+    text_column(TextColumn::OsHashAlgo, |it| it.os_hash_algo.as_deref());
+    text_column(TextColumn::OsHashValue, |it| it.os_hash_value.as_deref());
     let tags = a
         .tags
         .iter()
@@ -128,7 +101,9 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
 /// Returns the image's numbers that are indexed as bit slices. Bit [`PRESENT_BIT`] is set for a nullable number that is not
 /// null.
 pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
-    let always = |number: fn(&Image) -> u64| image.map_or(0, |image| number(image).into());
+    let min_disk = image.map_or(0, |image| image.attributes.min_disk);
+    let min_ram = image.map_or(0, |image| image.attributes.min_ram);
+    let updated_at = image.map_or(0, |image| seconds(image.updated_at));
     let nullable = |number: fn(&Image) -> Option<u64>| {
         let number = image.and_then(number);
         number.map_or(0, |number| u128::from(number) | 1 << PRESENT_BIT)
@@ -136,17 +111,8 @@ pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
     [
         (Kind::SizeBits, nullable(|image| image.size)),
         (Kind::VirtualSizeBits, nullable(|image| image.virtual_size)),
-        (
-            Kind::MinDiskBits,
-            always(|image| image.attributes.min_disk.into()),
-        ),
-        (
-            Kind::MinRamBits,
-            always(|image| image.attributes.min_ram.into()),
-        ),
-        (
-            Kind::UpdatedAtBits,
-            always(|image| seconds(image.updated_at)),
-        ),
+        (Kind::MinDiskBits, min_disk.into()),
+        (Kind::MinRamBits, min_ram.into()),
+        (Kind::UpdatedAtBits, updated_at.into()),
     ]
 }

@@ -134,6 +134,20 @@ pub enum OpenError {
     },
 }
 
+impl OpenError {
+    /// Returns a closure that attributes an I/O error to `path`.
+    fn io(path: &std::path::Path) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |error| Self::Io {
+            path: path.to_owned(),
+            error,
+        }
+    }
+
+    fn tables(error: impl std::fmt::Display) -> Self {
+        Self::Tables(error.to_string())
+    }
+}
+
 /// Encodes a command as a log entry, for callers that drive a [`store::Store`] without a [`Registry`].
 pub fn encode_command(envelope: &command::Envelope) -> Result<Vec<u8>, Fault> {
     encoding::encode_envelope(envelope)

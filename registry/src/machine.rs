@@ -27,7 +27,7 @@ use crate::{
     cluster::{Cluster, ClusterCommand},
     command::{Bounds, Command, CommandId, Envelope},
     encoding::fault,
-    image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload},
+    image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload, Version},
     moving::CLOSED,
     outcome::{CountedThing, Outcome, Rejection, Remembered},
     status::Status,
@@ -168,43 +168,26 @@ pub fn decide(
         changes: Vec::new(),
         usages: BTreeMap::new(),
     };
-    let held = match envelope.only_at {
-        _ if view
-            .closed()
-            .is_some_and(|why| !is_allowed_when_closed(&envelope.command, why)) =>
-        {
-            Err(Rejection::Closed.into())
+    let outcome = match draft.run_checked(envelope) {
+        Ok(outcome) => outcome,
+        Err(CommandError::Rejected(rejection)) => {
+            draft.changes.clear();
+            draft.usages.clear();
+            draft.counters = Counters {
+                time: draft.now,
+                ..view.counters()
+            };
+            Outcome::Rejected(rejection)
         }
-        Some((image, version)) => draft.image_at_version(image, version).map(drop),
-        None => Ok(()),
+        Err(CommandError::Fault(fault)) => return Err(fault),
     };
-    let done = held.and_then(|()| draft.run(&envelope.command));
-    let outcome =
-        match done.and_then(|outcome| draft.check_limits(envelope.bounds).map(|()| outcome)) {
-            Ok(outcome) => outcome,
-            Err(CommandError::Rejected(rejection)) => {
-                draft.changes.clear();
-                draft.usages.clear();
-                draft.counters = Counters {
-                    time: draft.now,
-                    ..view.counters()
-                };
-                Outcome::Rejected(rejection)
-            }
-            Err(CommandError::Fault(fault)) => return Err(fault),
-        };
-    let CommandContext {
-        mut changes,
-        counters,
-        usages,
-        ..
-    } = draft;
-    for (owner, (before, usage)) in usages {
+    let mut changes = draft.changes;
+    for (owner, (before, usage)) in draft.usages {
         if usage != before {
             changes.push(Change::PutUsage(owner, usage));
         }
     }
-    changes.push(Change::PutCounters(counters));
+    changes.push(Change::PutCounters(draft.counters));
     changes.push(Change::Remember(envelope.id, Remembered::of(&outcome)));
     Ok((changes, outcome))
 }
@@ -231,60 +214,40 @@ fn image_outcome(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
 
 /// Builds the outcome of a repeated command: the current state of the item that the first attempt changed.
 fn repeated_outcome(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault> {
-    Ok(match remembered {
+    let current = match remembered {
         Remembered::Image(id) => match view.image(id)? {
-            Some(image) => {
-                let mut image = Image::clone(&image);
-                if image.status.has_upload() {
-                    image.upload = view.upload(id)?.map(|state| state.upload);
-                }
-                Outcome::Image(Arc::new(image))
+            Some(image) if image.status.has_upload() => {
+                let upload = view.upload(id)?.map(|state| state.upload);
+                Some(image_outcome(image, upload))
             }
-            None => Outcome::Done,
+            image => image.map(Outcome::Image),
         },
         Remembered::Member(id, member) => match view.image(id)? {
-            Some(image) => view
-                .member(image.row, &member)?
-                .map_or(Outcome::Done, Outcome::Member),
-            None => Outcome::Done,
+            Some(image) => view.member(image.row, &member)?.map(Outcome::Member),
+            None => None,
         },
-        Remembered::Namespace(id) => view
-            .metadefs()
-            .namespace(id)?
-            .map_or(Outcome::Done, |namespace| {
-                Outcome::Namespace(Box::new(namespace))
-            }),
-        Remembered::Definition(id, kind, name) => view
-            .metadefs()
-            .definition(id, kind, &name)?
-            .map_or(Outcome::Done, |definition| {
-                Outcome::Definition(id, kind, Box::new(definition))
-            }),
-        Remembered::Done => Outcome::Done,
-        Remembered::Rejected(rejection) => Outcome::Rejected(rejection),
-        Remembered::Task(id) => match view.task(id)? {
-            Some(task) => Outcome::Task(Box::new(task)),
-            None => Outcome::Done,
-        },
-    })
+        Remembered::Namespace(id) => {
+            let namespace = view.metadefs().namespace(id)?;
+            namespace.map(Box::new).map(Outcome::Namespace)
+        }
+        Remembered::Definition(id, kind, name) => {
+            let definition = view.metadefs().definition(id, kind, &name)?;
+            definition.map(|definition| Outcome::Definition(id, kind, Box::new(definition)))
+        }
+        Remembered::Done => None,
+        Remembered::Rejected(rejection) => Some(Outcome::Rejected(rejection)),
+        Remembered::Task(id) => view.task(id)?.map(Box::new).map(Outcome::Task),
+    };
+    Ok(current.unwrap_or(Outcome::Done))
 }
 
 /// The reason why a command stopped early.
+#[derive(Debug, thiserror::Error)]
 enum CommandError {
-    Rejected(Rejection),
-    Fault(Fault),
-}
-
-impl From<Rejection> for CommandError {
-    fn from(rejection: Rejection) -> Self {
-        Self::Rejected(rejection)
-    }
-}
-
-impl From<Fault> for CommandError {
-    fn from(fault: Fault) -> Self {
-        Self::Fault(fault)
-    }
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error(transparent)]
+    Fault(#[from] Fault),
 }
 
 type Step<T = Outcome> = Result<T, CommandError>;
@@ -301,6 +264,20 @@ struct CommandContext<'v, V> {
 }
 
 impl<V: StateView> CommandContext<'_, V> {
+    /// Checks the envelope's preconditions, runs its command, and checks the resulting usage against its limits.
+    fn run_checked(&mut self, envelope: &Envelope) -> Step {
+        let closed = self.view.closed();
+        if closed.is_some_and(|why| !is_allowed_when_closed(&envelope.command, why)) {
+            return Err(Rejection::Closed.into());
+        }
+        if let Some((image, version)) = envelope.only_at {
+            self.image_at_version(image, version)?;
+        }
+        let outcome = self.run(&envelope.command)?;
+        self.check_limits(envelope.bounds)?;
+        Ok(outcome)
+    }
+
     fn run(&mut self, command: &Command) -> Step {
         match command {
             Command::CreateImage { id, attributes } => self.create_image(*id, attributes),
@@ -331,7 +308,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 lease_until,
             } => self.begin_upload(
                 *id,
-                crate::image::Upload {
+                Upload {
                     id: *upload,
                     node: *node,
                     incarnation: *incarnation,
@@ -369,11 +346,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 quota,
             } => self.set_data(*id, *expected, attributes, data, *quota, None),
             Command::DataReaped { sequences } => {
-                self.changes.extend(
-                    sequences
-                        .iter()
-                        .map(|sequence| Change::RemovePendingDelete(*sequence)),
-                );
+                let removals = sequences.iter().copied().map(Change::RemovePendingDelete);
+                self.changes.extend(removals);
                 Ok(Outcome::Done)
             }
             Command::Task { id, command } => self.apply_task(*id, command),
@@ -406,11 +380,9 @@ impl<V: StateView> CommandContext<'_, V> {
     /// Queues each copy of a location for the reaper.
     fn queue_delete(&mut self, image_id: ImageId, location: &Location) -> Step<()> {
         for location in location.copies() {
-            self.counters.last_sequence = self
-                .counters
-                .last_sequence
-                .checked_add(1)
-                .ok_or_else(|| fault("queueing a delete")("out of sequence numbers"))?;
+            let next = self.counters.last_sequence.checked_add(1);
+            self.counters.last_sequence =
+                next.ok_or_else(|| fault("queueing a delete")("out of sequence numbers"))?;
             self.changes.push(Change::PutPendingDelete(PendingDelete {
                 sequence: self.counters.last_sequence,
                 image_id,
@@ -440,13 +412,8 @@ impl<V: StateView> CommandContext<'_, V> {
     fn recount(&mut self, before: Option<&Image>, after: Option<&Image>) -> Step<()> {
         let counted = |image: &Image| {
             let transfers = u64::from(image.status.transfers() || is_being_copied(image));
-            (!image.is_deleted()).then(|| {
-                (
-                    image.attributes.owner.clone(),
-                    transfers,
-                    staged_bytes(image),
-                )
-            })
+            let owner = &image.attributes.owner;
+            (!image.is_deleted()).then(|| (owner.clone(), transfers, staged_bytes(image)))
         };
         let (before, after) = (before.and_then(counted), after.and_then(counted));
         if before == after {
@@ -472,39 +439,66 @@ impl<V: StateView> CommandContext<'_, V> {
     /// Rejects the command if it raises an owner's usage and the result exceeds `bounds`. Existing usage above a limit
     /// is tolerated, and images without an owner are exempt.
     fn check_limits(&self, bounds: Bounds) -> Step<()> {
+        use CountedThing::{Image, StagedByte, Transfer};
+        let check = |what, before: u64, after: u64, limit: Option<u64>| {
+            check_limit(what, after, limit.filter(|_| after > before))
+        };
         let owners = self.usages.iter().filter(|(owner, _)| owner.is_some());
-        for (_, (before, after)) in owners {
-            for (what, before, after, bound) in [
-                (
-                    CountedThing::Image,
-                    before.images,
-                    after.images,
-                    bounds.images,
-                ),
-                (
-                    CountedThing::Transfer,
-                    before.transfers,
-                    after.transfers,
-                    bounds.transfers,
-                ),
-                (
-                    CountedThing::StagedByte,
-                    before.staged,
-                    after.staged,
-                    bounds.staged,
-                ),
-            ] {
-                if let Some(limit) = bound.filter(|limit| after > before && after > *limit) {
-                    return Err(Rejection::CountQuota {
-                        what,
-                        attempted: after,
-                        limit,
-                    }
-                    .into());
-                }
-            }
+        for (_, (old, new)) in owners {
+            check(Image, old.images, new.images, bounds.images)?;
+            check(Transfer, old.transfers, new.transfers, bounds.transfers)?;
+            check(StagedByte, old.staged, new.staged, bounds.staged)?;
         }
         Ok(())
+    }
+
+    /// Rejects the command if `requested` more bytes would exceed the owner's storage quota. The `released` bytes that
+    /// the command frees do not count as used.
+    fn check_storage(
+        &self,
+        owner: Option<&str>,
+        released: u64,
+        requested: u64,
+        quota: Option<u64>,
+    ) -> Step<()> {
+        let used = self.view.usage(owner)?.used().saturating_sub(released);
+        match quota {
+            Some(limit) if used.saturating_add(requested) > limit => Err(Rejection::StorageQuota {
+                used,
+                requested,
+                limit,
+            }
+            .into()),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Replaces `from` of an owner's reserved bytes with `to`.
+    fn change_reserved(&mut self, owner: Option<&str>, from: u64, to: u64) -> Step<()> {
+        self.put_usage(owner, |usage| {
+            usage.reserved = usage.reserved.saturating_sub(from).saturating_add(to);
+        })
+    }
+}
+
+/// Rejects the command if a resulting count would exceed its limit.
+fn check_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Step<()> {
+    match limit {
+        Some(limit) if attempted > limit => Err(Rejection::CountQuota {
+            what,
+            attempted,
+            limit,
+        }
+        .into()),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Rejects the command if it expects a version other than `current`.
+fn check_version(expected: Option<Version>, current: Version) -> Step<()> {
+    match expected {
+        Some(expected) if expected != current => Err(Rejection::VersionConflict { current }.into()),
+        _ => Ok(()),
     }
 }
 

@@ -7,22 +7,19 @@ use crate::{
     machine::{MetadefChange, MetadefView},
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     state::State,
-    tables,
+    tables::TableSpec,
 };
 
 const READING: &str = "reading metadata definitions";
 
 /// Namespace name → namespace id (16 bytes) and a checksum.
-pub(crate) const NAMES: tables::TableSpec = tables::TableSpec::new(10, "metadef_names", READING);
+pub(crate) const NAMES: TableSpec = TableSpec::new(10, "metadef_names", READING);
 /// Namespace id → [`Namespace`].
-pub(crate) const NAMESPACES: tables::TableSpec =
-    tables::TableSpec::new(11, "metadef_namespaces", READING);
+pub(crate) const NAMESPACES: TableSpec = TableSpec::new(11, "metadef_namespaces", READING);
 /// Namespace id, kind, name → [`Definition`].
-pub(crate) const DEFINITIONS: tables::TableSpec =
-    tables::TableSpec::new(12, "metadef_definitions", READING);
+pub(crate) const DEFINITIONS: TableSpec = TableSpec::new(12, "metadef_definitions", READING);
 /// Resource type name → [`ResourceType`].
-pub(crate) const RESOURCE_TYPES: tables::TableSpec =
-    tables::TableSpec::new(13, "metadef_resource_types", READING);
+pub(crate) const RESOURCE_TYPES: TableSpec = TableSpec::new(13, "metadef_resource_types", READING);
 
 impl MetadefView for State {
     fn namespace_named(&self, name: &str) -> Result<Option<NamespaceId>, Fault> {

@@ -91,15 +91,11 @@ impl Posting {
 
     /// Returns the posting for a nullable value. Null sorts first.
     pub(crate) fn nullable(kind: Kind, value: Option<&[u8]>) -> Self {
-        value.map_or_else(
-            || Self::value(kind, &[]),
-            |value| {
-                // This marker byte distinguishes a value from null, which has none.
-                let mut marked = Self::from_kind(kind);
-                marked.0.push(1);
-                marked.append_part(value)
-            },
-        )
+        let Some(value) = value else {
+            return Self::value(kind, &[]);
+        };
+        // This marker byte distinguishes a value from null, which has none.
+        Self(Key::from_slice(&[kind as u8, 1])).append_part(value)
     }
 
     /// Returns the posting for a custom property with this value.

@@ -226,10 +226,8 @@ impl State {
         &self,
         wanted: impl Fn(Timestamp) -> bool,
     ) -> Result<RoaringBitmap, Fault> {
-        let (first, last) = (
-            tables::out_of_order_key(0),
-            tables::out_of_order_key(u32::MAX),
-        );
+        let first = tables::out_of_order_key(0);
+        let last = tables::out_of_order_key(u32::MAX);
         let span = (Bound::Included(&*first), Bound::Included(&*last));
         let mut rows = RoaringBitmap::new();
         for entry in self.rows(tables::META, span, Direction::Ascending)? {

@@ -48,7 +48,7 @@ pub struct Registry {
     election_timeout: Duration,
 }
 
-/// A confirmed read position: every write acknowledged before `asked` is at or below `index` in the log, and this node
+/// A confirmed read position: every write acknowledged before `requested_at` is at or below `index` in the log, and this node
 /// has applied it.
 #[derive(Debug, Clone, Copy)]
 pub struct Confirmed {

@@ -14,6 +14,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMet
 
 use crate::{
     changes::ALL,
+    checkpoint,
     encoding::{append_checksum, decode, encode, fault, verify_checksum},
     image::{Image, ImageId, Member, PendingDelete},
     postings::Posting,
@@ -72,9 +73,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
                     "the position in the log is damaged too",
                 ));
             }
-            let mut stored = transaction
-                .open_table(table.redb_definition())
-                .map_err(fault(FAULT_CONTEXT))?;
+            let mut stored = checkpoint::open(transaction, table, FAULT_CONTEXT)?;
             for (key, value) in rows {
                 if let Some(key) = expected_key(table, key, &value, &mut rows_by_id) {
                     stored

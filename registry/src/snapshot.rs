@@ -12,13 +12,13 @@
 use std::{io, ops::Bound, os::unix::fs::OpenOptionsExt as _, path::Path, sync::Arc};
 
 use glimpse_replication::{
-    Fault, LogIndex, StateMachine as _, disk::RealDisk, transport::Snapshot,
+    Fault, LogIndex, StartError, StateMachine as _, disk::RealDisk, transport::Snapshot,
 };
 use redb::{ReadableTable as _, WriteTransaction};
 
 pub use crate::rescue::RescueLosses;
 use crate::{
-    OpenError,
+    OpenError, checkpoint,
     cluster::Cluster,
     encoding::{decode, encode, fault},
     image::{Location, PendingDelete, Timestamp},
@@ -99,9 +99,7 @@ impl Export {
         let length = u32::try_from(content.len()).map_err(fault(EXPORT))?;
         let sum = crc32fast::hash(content);
         let head = [length.to_le_bytes(), sum.to_le_bytes()].concat();
-        for (place, byte) in out.iter_mut().zip(head) {
-            *place = byte;
-        }
+        out[..PIECE_HEADER_BYTES].copy_from_slice(&head);
         if self.is_finished && length > 0 {
             out.extend([0; PIECE_HEADER_BYTES]);
         }
@@ -141,11 +139,8 @@ impl io::Read for Export {
             self.at = 0;
             self.next_piece().map_err(io::Error::other)?;
         }
-        let rest = self.out.get(self.at..).unwrap_or_default();
-        let count = rest.len().min(into.len());
-        for (place, byte) in into.iter_mut().zip(rest) {
-            *place = *byte;
-        }
+        let mut rest = self.out.get(self.at..).unwrap_or_default();
+        let count = io::Read::read(&mut rest, into)?;
         self.at += count;
         Ok(count)
     }
@@ -266,9 +261,7 @@ pub(crate) fn import(
         end.close().map_err(fault(IMPORT))?;
     }
     pieces.expect_end()?;
-    let mut table = transaction
-        .open_table(META.redb_definition())
-        .map_err(fault(IMPORT))?;
+    let mut table = checkpoint::open(transaction, META, IMPORT)?;
     let mut meta: Meta = {
         let value = table.get(META_KEY).map_err(fault(IMPORT))?;
         let value = value.ok_or_else(|| fault(IMPORT)("it has no state"))?;
@@ -291,14 +284,10 @@ pub(crate) fn import(
 /// Removes the state that ties a registry to its previous backend: the mirror's mark and reports of invalid rows, the
 /// closed marker and all singleton task leases. Unless `stay` is true, also marks all nodes as removed.
 pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
-    let mut table = transaction
-        .open_table(META.redb_definition())
-        .map_err(fault(IMPORT))?;
-    let known: Option<Cluster> = {
-        let value = table.get(CLUSTER_KEY).map_err(fault(IMPORT))?;
-        value
-            .map(|value| decode(IMPORT, value.value()))
-            .transpose()?
+    let mut table = checkpoint::open(transaction, META, IMPORT)?;
+    let mut known: Cluster = match table.get(CLUSTER_KEY).map_err(fault(IMPORT))? {
+        Some(value) => decode(IMPORT, value.value())?,
+        None => Cluster::default(),
     };
     for key in [MARK_KEY, &note_key(CLOSED)] {
         table.remove(key).map_err(fault(IMPORT))?;
@@ -306,7 +295,6 @@ pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) ->
     // UTF-8 never contains 0xff, so this range covers every key with the prefix.
     let (first, last) = (note_key(FLAW), [note_key(FLAW), vec![0xff]].concat());
     (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
-    let mut known = known.unwrap_or_default();
     known.duties.clear();
     for node in &mut known.nodes {
         node.removed |= !stay;
@@ -320,11 +308,7 @@ pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) ->
 /// Empties the queue of pending deletes and returns them. The old cluster kept running after the snapshot was taken, so
 /// these locations may hold new data by now.
 pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
-    let open = |table: TableSpec| {
-        transaction
-            .open_table(table.redb_definition())
-            .map_err(fault(IMPORT))
-    };
+    let open = |table| checkpoint::open(transaction, table, IMPORT);
     open(DELETES_BY_IMAGE)?
         .retain(|_, _| false)
         .map_err(fault(IMPORT))?;
@@ -394,10 +378,7 @@ pub fn restore(
     from: &mut dyn io::Read,
     seen: &mut dyn FnMut(&Location),
 ) -> Result<Vec<PendingDelete>, OpenError> {
-    let failed = |error| OpenError::Io {
-        path: dir.to_owned(),
-        error,
-    };
+    let failed = OpenError::io(dir);
     let path = dir.join(crate::TABLES);
     if path.exists() {
         return Err(failed(io::ErrorKind::AlreadyExists.into()));
@@ -405,22 +386,16 @@ pub fn restore(
     std::fs::create_dir_all(dir).map_err(failed)?;
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
     let begun = store.restore_as_new_cluster(from);
-    let (index, deletes) = begun.map_err(|fault| OpenError::Tables(fault.to_string()))?;
-    each_location(&store.reader().view(), seen)
-        .map_err(|error| OpenError::Tables(error.to_string()))?;
+    let (index, deletes) = begun.map_err(OpenError::tables)?;
+    for page in store.reader().view().pages(IMAGES_PER_BATCH) {
+        for image in page.map_err(OpenError::tables)? {
+            image.locations.iter().for_each(&mut *seen);
+        }
+    }
     drop(store);
     let log = RealDisk::new(dir.join("log")).map_err(failed)?;
     glimpse_replication::begin_at(Arc::new(log), raft_id, index, id)?;
     Ok(deletes)
-}
-
-fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), crate::Error> {
-    for page in view.pages(IMAGES_PER_BATCH) {
-        for image in page? {
-            image.locations.iter().for_each(&mut *seen);
-        }
-    }
-    Ok(())
 }
 
 /// Recovers the state of a stopped node by copying its tables to `copy` and replaying its log there. The node's own
@@ -440,30 +415,22 @@ pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
 pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLosses), OpenError> {
     let damaged = scratch.join("damaged");
     copy_tables(dir, &damaged)?;
-    let mut store = Store::open(
-        &scratch.join(crate::TABLES),
-        OFFLINE_CACHE_BYTES,
-        Remember::STANDARD,
-    )?;
-    let left_out = rescue::rescue(&damaged, &mut store)
-        .map_err(|fault| OpenError::Tables(fault.to_string()))?;
+    let path = scratch.join(crate::TABLES);
+    let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
+    let left_out = rescue::rescue(&damaged, &mut store).map_err(OpenError::tables)?;
     replay(dir, &mut store)?;
     rescue::release_ids(&mut store, &left_out);
     Ok((Salvaged::new(store)?, left_out))
 }
 
 fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
-    let failed = |path: &Path| {
-        let path = path.to_owned();
-        move |error| OpenError::Io { path, error }
-    };
     let path = dir.join(crate::TABLES);
-    let mut tables = std::fs::File::open(&path).map_err(failed(&path))?;
+    let mut tables = std::fs::File::open(&path).map_err(OpenError::io(&path))?;
     let mut options = std::fs::OpenOptions::new();
     // Restrict the file to its owner, because locations may contain secrets.
     let made = options.write(true).create_new(true).mode(0o600).open(copy);
     let copied = made.and_then(|mut made| io::copy(&mut tables, &mut made));
-    copied.map(drop).map_err(failed(copy))
+    copied.map(drop).map_err(OpenError::io(copy))
 }
 
 /// Applies to `store` the entries of the log in `dir` that it lacks.
@@ -475,10 +442,8 @@ fn replay(dir: &Path, store: &mut Store) -> Result<(), OpenError> {
 }
 
 fn checkpoint(store: &mut Store) -> Result<(), OpenError> {
-    let written = store.checkpoint();
-    Ok(written
-        .map(drop)
-        .map_err(glimpse_replication::StartError::from)?)
+    store.checkpoint().map_err(StartError::from)?;
+    Ok(())
 }
 
 /// The state recovered from a stopped node, readable as a snapshot.

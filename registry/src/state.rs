@@ -123,12 +123,8 @@ impl State {
         self.put(META, META_KEY, Some(meta));
         let newest = Arc::clone(&self.open_dedup_group);
         if !newest.commands.is_empty() {
-            let commands = encode(&newest.commands)?;
-            self.put(
-                DEDUP_HISTORY,
-                &newest.group_number.to_be_bytes(),
-                Some(commands),
-            );
+            let key = newest.group_number.to_be_bytes();
+            self.put(DEDUP_HISTORY, &key, Some(encode(&newest.commands)?));
         }
         Ok(())
     }
@@ -263,10 +259,8 @@ impl State {
         chunks: RangeInclusive<u16>,
         direction: Direction,
     ) -> Result<Layers<'_, LayeredBitmap<'_>>, Fault> {
-        let (first, last) = (
-            posting.chunk_key(*chunks.start()),
-            posting.chunk_key(*chunks.end()),
-        );
+        let first = posting.chunk_key(*chunks.start());
+        let last = posting.chunk_key(*chunks.end());
         self.bitmaps((Bound::Included(&first), Bound::Included(&last)), direction)
     }
 
@@ -278,20 +272,16 @@ impl State {
     ) -> Result<Layers<'_, LayeredBitmap<'_>>, Fault> {
         let written = self.base.rows(POSTINGS, span, direction)?;
         let written: Layer<'_, LayeredBitmap<'_>> = Box::new(written.map(|entry| {
-            entry.map(|(key, value)| {
-                let set = LayeredBitmap {
-                    checkpointed: Some(value),
-                    ..LayeredBitmap::default()
-                };
-                (key, set)
-            })
+            let (key, value) = entry?;
+            let set = LayeredBitmap {
+                checkpointed: Some(value),
+                ..LayeredBitmap::default()
+            };
+            Ok((key, set))
         }));
         let [frozen, changed] = delta_layers([&self.frozen, &self.changes], span, direction);
-        Ok(Layers::new(
-            [written, frozen, changed],
-            direction,
-            LayeredBitmap::join,
-        ))
+        let layers = [written, frozen, changed];
+        Ok(Layers::new(layers, direction, LayeredBitmap::join))
     }
 
     /// Iterates over the numbers of one kind that have changed in a chunk since the last checkpoint. A row may appear

@@ -31,8 +31,7 @@ use crate::{
     checkpoint,
     dedup::DedupIndex,
     encoding::{decode_envelope, encode, fault},
-    image::PendingDelete,
-    image::{Image, ImageId, Timestamp},
+    image::{Image, ImageId, PendingDelete, Timestamp},
     layers::Value,
     machine::{Change, decide},
     moving::{CLOSED, ChangedKeys},
@@ -80,7 +79,7 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     /// The current state. It is declared before the database so that its transactions are dropped first.
     current: RwLock<State>,
-    /// The changed keys, tracked while there is a follower. Lock this only while holding the lock on `now`.
+    /// The changed keys, tracked while there is a follower. Lock this only while holding the lock on `current`.
     changed_keys: Mutex<Option<ChangedKeys>>,
     cache: Arc<ReadCache>,
     damage: Damage,
@@ -143,10 +142,8 @@ impl Reader {
         look: impl FnOnce(&mut Option<ChangedKeys>) -> T,
     ) -> (View, T) {
         let now = self.0.current.read();
-        (
-            View::new(now.clone()),
-            look(&mut self.0.changed_keys.lock()),
-        )
+        let view = View::new(now.clone());
+        (view, look(&mut self.0.changed_keys.lock()))
     }
 
     /// Returns true if an internal key-value record exists under `key`. As cheap as [`Reader::image`].
@@ -191,18 +188,15 @@ impl Store {
     /// New tables are renamed to `path` only once they are complete and durable, so a power cut during creation cannot
     /// break a later start.
     pub fn open(path: &Path, memory_bytes: usize, remember: Remember) -> Result<Self, OpenError> {
-        let failed = |error| OpenError::Io {
-            path: path.to_owned(),
-            error,
-        };
+        let failed = OpenError::io(path);
         if !fs::exists(path).map_err(failed)? {
             let new = path.with_extension("new");
             match fs::remove_file(&new) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
                 Err(_) | Ok(()) => {}
             }
-            let database = Database::create(&new).map_err(open_error)?;
-            create_tables(&database).map_err(read_error)?;
+            let database = Database::create(&new).map_err(OpenError::tables)?;
+            create_tables(&database).map_err(OpenError::tables)?;
             drop(database);
             fs::rename(&new, path).map_err(failed)?;
             let directory = path.parent().unwrap_or_else(|| Path::new("."));
@@ -213,7 +207,7 @@ impl Store {
         let open = || {
             let mut options = fs::OpenOptions::new();
             let file = options.read(true).write(true).open(path).map_err(failed)?;
-            let backend = FileBackend::new(file).map_err(open_error)?;
+            let backend = FileBackend::new(file).map_err(OpenError::tables)?;
             let again = options.open(path).map_err(failed)?;
             let hurry = Arc::new(AtomicBool::new(true));
             let backend = PacedBackend::new(backend, again, Arc::clone(&hurry));
@@ -243,18 +237,11 @@ impl Store {
         memory_bytes: usize,
         remember: Remember,
     ) -> Result<Self, OpenError> {
-        let failed = |error| OpenError::Io {
-            path: name.into(),
-            error,
-        };
+        let failed = OpenError::io(Path::new(name));
         let exists = disk.list().map_err(failed)?.iter().any(|n| n == name);
         let new = format!("{name}.new");
-        let file = if exists {
-            disk.open(name, false)
-        } else {
-            disk.open(&new, true)
-        }
-        .map_err(failed)?;
+        let file = disk.open(if exists { name } else { &new }, !exists);
+        let file = file.map_err(failed)?;
         if !exists {
             file.set_len(0).map_err(failed)?;
         }
@@ -281,8 +268,10 @@ impl Store {
         builder.set_check_integrity_on_open(true);
         let damage = Damage::default();
         let backend = VerifyingBackend::new(backend, Arc::clone(&damage));
-        let database = builder.create_with_backend(backend).map_err(open_error)?;
-        match stored_format(&database).map_err(read_error)? {
+        let database = builder
+            .create_with_backend(backend)
+            .map_err(OpenError::tables)?;
+        match stored_format(&database).map_err(OpenError::tables)? {
             Some(TABLE_FORMAT) => {}
             Some(found) => {
                 return Err(OpenError::Format {
@@ -290,15 +279,15 @@ impl Store {
                     known: TABLE_FORMAT,
                 });
             }
-            None => create_tables(&database).map_err(read_error)?,
+            None => create_tables(&database).map_err(OpenError::tables)?,
         }
         let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
-        let mut state = open_state(&database, &cache).map_err(read_error)?;
+        let mut state = open_state(&database, &cache).map_err(OpenError::tables)?;
         if is_planted("an entry is skipped after a restart") && state.meta().applied > 0 {
             state.meta_mut().applied += 1;
         }
         Ok(Self {
-            dedup: DedupIndex::load(&mut state, remember).map_err(read_error)?,
+            dedup: DedupIndex::load(&mut state, remember).map_err(OpenError::tables)?,
             shared: Arc::new(Shared {
                 current: RwLock::new(state),
                 changed_keys: Mutex::default(),
@@ -386,12 +375,8 @@ impl Store {
     /// Waits for the running checkpoint, if any.
     fn wait_for_checkpoint(&mut self) -> Result<(), Fault> {
         const WHAT: &str = "writing the tables";
-        let Some(thread) = self
-            .checkpoint_thread
-            .as_mut()
-            .map_err(|fault| fault.clone())?
-            .take()
-        else {
+        let running = self.checkpoint_thread.as_mut();
+        let Some(thread) = running.map_err(|fault| fault.clone())?.take() else {
             return Ok(());
         };
         self.is_urgent.store(true, Ordering::Relaxed);
@@ -546,14 +531,6 @@ fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Faul
     Ok(state)
 }
 
-fn open_error(error: redb::DatabaseError) -> OpenError {
-    OpenError::Tables(error.to_string())
-}
-
-fn read_error(fault: Fault) -> OpenError {
-    OpenError::Tables(fault.to_string())
-}
-
 /// Returns the format version of the tables, or `None` if the database has no tables yet.
 fn stored_format(database: &Database) -> Result<Option<u32>, Fault> {
     const WHAT: &str = "reading the table format";
@@ -573,19 +550,12 @@ fn create_tables(database: &Database) -> Result<(), Fault> {
     const WHAT: &str = "making the tables";
     let transaction = checkpoint::begin(database)?;
     for table in tables::ALL {
-        let made = transaction.open_table(table.redb_definition());
-        made.map_err(fault(WHAT))?;
+        checkpoint::open(&transaction, table, WHAT)?;
     }
-    {
-        let mut table = transaction
-            .open_table(META.redb_definition())
-            .map_err(fault(WHAT))?;
-        table
-            .insert(FORMAT_KEY, TABLE_FORMAT.to_be_bytes().as_slice())
-            .map_err(fault(WHAT))?;
-        table
-            .insert(META_KEY, encode(&Meta::default())?.as_slice())
-            .map_err(fault(WHAT))?;
-    }
+    let mut table = checkpoint::open(&transaction, META, WHAT)?;
+    let (format, meta) = (TABLE_FORMAT.to_be_bytes(), encode(&Meta::default())?);
+    table.insert(FORMAT_KEY, &format[..]).map_err(fault(WHAT))?;
+    table.insert(META_KEY, &meta[..]).map_err(fault(WHAT))?;
+    drop(table);
     checkpoint::commit(transaction)
 }

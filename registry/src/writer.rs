@@ -24,7 +24,7 @@ use crate::{
 /// Applies one change produced by the log entry at `index`.
 pub(crate) fn apply_change(
     state: &mut State,
-    memory: &mut DedupIndex,
+    dedup: &mut DedupIndex,
     index: LogIndex,
     change: Change,
 ) -> Result<(), Fault> {
@@ -33,11 +33,8 @@ pub(crate) fn apply_change(
             let key = tables::row_key(after.row);
             state.put(tables::RECORDS, &key, Some(encode(&*after)?));
             if before.is_none() {
-                state.put(
-                    tables::IDS,
-                    &after.id.0,
-                    Some(append_checksum(key.to_vec())),
-                );
+                let entry = append_checksum(key.to_vec());
+                state.put(tables::IDS, &after.id.0, Some(entry));
             }
             state
                 .changes_mut()
@@ -115,9 +112,7 @@ pub(crate) fn apply_change(
         Change::Mend(table, key) => repair::repair_row(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta_mut().counters = counters,
-        Change::Remember(id, remembered) => {
-            memory.put(state, index, (id, remembered))?;
-        }
+        Change::Remember(id, remembered) => dedup.put(state, index, (id, remembered))?,
     }
     Ok(())
 }

@@ -252,14 +252,14 @@ impl Audit {
     }
 
     fn report(&mut self, subject: &str, wrong: impl Into<String>, remedy: Remedy) {
-        let told = self.reported.entry(discriminant(&remedy)).or_default();
+        let count = self.reported.entry(discriminant(&remedy)).or_default();
         let flaw = Flaw {
             subject: subject.to_owned(),
             wrong: wrong.into(),
             remedy,
         };
-        if *told < self.terms.max_flaws && !self.findings.iter().any(|known| known.is(&flaw)) {
-            *told += 1;
+        if *count < self.terms.max_flaws && !self.findings.iter().any(|known| known.is(&flaw)) {
+            *count += 1;
             self.findings.push(flaw);
         }
     }

@@ -75,23 +75,16 @@ impl Audit {
     pub(super) fn compare_owners(&mut self) -> bool {
         let Owners { until, sums, .. } = std::mem::take(&mut self.owners);
         let most = self.terms.max_recount;
-        for (
-            owner,
-            Sums {
-                counted,
-                actual: has,
-            },
-        ) in sums
-        {
-            if counted == has {
+        for (owner, Sums { counted, actual }) in sums {
+            if counted == actual {
                 continue;
             }
             let subject = format!("usage of {}", owner.as_deref().unwrap_or("no owner"));
-            let remedy = match has.images <= most {
+            let remedy = match actual.images <= most {
                 true => Remedy::Command(UpkeepCommand::RecountUsage { owner, most }),
                 false => manual_remedy("raise max_recount above the number of its images"),
             };
-            self.report(&subject, format!("{counted:?}, not {has:?}"), remedy);
+            self.report(&subject, format!("{counted:?}, not {actual:?}"), remedy);
         }
         until.map(|next| self.owners.from = next).is_some()
     }

@@ -10,15 +10,11 @@ use crate::{
     recount, repair,
     status::Status,
     tables::{self, UploadState},
-    task::{Task, TaskId},
+    task::Task,
     upkeep::UpkeepCommand,
 };
 
 const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and delete the image");
-
-fn lock_holder(image: &Image) -> Option<TaskId> {
-    image.import.as_ref()?.task
-}
 
 /// Describes the problem if the image is in a state that no command can produce.
 fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
@@ -30,7 +26,7 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
         status if has_upload && !status.has_upload() => Some("but has an upload"),
         Status::Saving if !has_upload => Some("without an upload"),
         Status::Uploading if !has_upload && !is_staged => Some("without an upload or staged data"),
-        Status::Importing if lock_holder(image).is_none() => Some("without a task"),
+        Status::Importing if image.lock_holder().is_none() => Some("without a task"),
         Status::Active | Status::Deactivated if image.locations.is_empty() => {
             Some("without a location")
         }
@@ -68,7 +64,7 @@ impl Audit {
             let wrong = format!("it is {} {why}", image.status.as_str());
             self.report(&subject, wrong, RECREATE_IMAGE);
         }
-        if let Some(holder) = lock_holder(&image)
+        if let Some(holder) = image.lock_holder()
             && !tables::task(&self.state, holder)?.is_some_and(|task| task.is_open())
         {
             let wrong = format!("it is locked by task {holder}, which is not open");
@@ -135,7 +131,7 @@ impl Audit {
         if task.is_open()
             && let Some(row) = self.row_of(task.image)?
             && recount::record(&self.state, row)?
-                .is_some_and(|it| lock_holder(&it) != Some(task.id))
+                .is_some_and(|it| it.lock_holder() != Some(task.id))
         {
             let wrong = "it is open without the lock of its image";
             self.report(&subject, wrong, manual_remedy("cancel the task"));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use glimpse_replication::planted::is_planted;
 
-use super::{Change, CommandContext, StateView, Step, charged_bytes, tasks::lock_holder};
+use super::{Change, CommandContext, StateView, Step, charged_bytes, check_version};
 use crate::{
     command::CopyCommand,
     image::Image,
@@ -34,7 +34,7 @@ impl<V: StateView> CommandContext<'_, V> {
                     return Err(Rejection::ForbiddenMove { from, to }.into());
                 }
                 // A task may delete whatever is stored under the image's key in its target stores.
-                if lock_holder(&before).is_some() {
+                if before.lock_holder().is_some() {
                     return Err(Rejection::ImportLocked.into());
                 }
                 if locations.is_empty() {
@@ -44,11 +44,8 @@ impl<V: StateView> CommandContext<'_, V> {
                     locations: locations.clone(),
                     ..Image::clone(&before)
                 };
-                self.recharge(
-                    &before,
-                    before.attributes.owner.as_deref(),
-                    charged_bytes(&after),
-                )?;
+                let owner = before.attributes.owner.as_deref();
+                self.recharge(&before, owner, charged_bytes(&after))?;
                 for copy in discarded {
                     self.queue_delete(*id, copy)?;
                 }
@@ -62,10 +59,7 @@ impl<V: StateView> CommandContext<'_, V> {
             } => {
                 let kept = self.view.image(*id)?.filter(|image| image.is_deleted());
                 let before = kept.ok_or(Rejection::ImageNotFound)?;
-                if before.version != *expected {
-                    let current = before.version;
-                    return Err(Rejection::VersionConflict { current }.into());
-                }
+                check_version(Some(*expected), before.version)?;
                 if locations.is_empty() {
                     return Err(Rejection::LastLocation.into());
                 }
@@ -91,8 +85,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 if !duties.any(|held| (&held.name, held.incarnation) == (duty, *incarnation)) {
                     return Err(Rejection::DutyHeld.into());
                 }
-                let struck = sequences.iter().copied().map(Change::RemovePendingDelete);
-                self.changes.extend(struck);
+                let removals = sequences.iter().copied().map(Change::RemovePendingDelete);
+                self.changes.extend(removals);
             }
         }
         Ok(Outcome::Done)

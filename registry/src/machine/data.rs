@@ -9,9 +9,7 @@
 //! - Data that no location refers to any more is queued for deletion.
 
 use super::{
-    Change, CommandContext, StateView, Step, UploadState, charged_bytes, image_outcome,
-    tasks::{lock_holder, staged_charge},
-    uploads,
+    Change, CommandContext, StateView, Step, charged_bytes, image_outcome, tasks::staged_charge,
 };
 use crate::{
     command::ImageData,
@@ -43,7 +41,7 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         if from != to {
             // While a task holds the image's lock, only that task may change the status.
-            let holder = lock_holder(&before);
+            let holder = before.lock_holder();
             if holder.is_some() && holder != by {
                 return Err(Rejection::ImportLocked.into());
             }
@@ -76,13 +74,11 @@ impl<V: StateView> CommandContext<'_, V> {
         let bytes = charged_bytes(&after);
         let more = bytes.saturating_sub(charged_bytes(&before));
         if more > 0 {
-            let usage = self.view.usage(attributes.owner.as_deref())?;
-            uploads::check_storage(usage.used(), more, quota)?;
+            self.check_storage(attributes.owner.as_deref(), 0, more, quota)?;
         }
         self.recharge(&before, attributes.owner.as_deref(), bytes)?;
         for location in &before.locations {
-            let kept = |other: &crate::image::Location| other.url == location.url;
-            if !after.locations.iter().any(kept) {
+            if !after.locations.iter().any(|kept| kept.url == location.url) {
                 self.queue_delete(id, location)?;
             }
         }
@@ -105,11 +101,8 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         let upload = self.view.upload(before.id)?;
         let reserved = upload.as_ref().map_or(0, |state| state.upload.reserved);
-        let is_staged = |state: &UploadState| state.upload.store == STAGING;
-        let staged = match upload.as_ref().is_some_and(is_staged) {
-            true => reserved,
-            false => 0,
-        };
+        let staging = upload.as_ref().filter(|it| it.upload.store == STAGING);
+        let staged = staging.map_or(0, |state| state.upload.reserved);
         let reserved = reserved.saturating_add(staged_charge(before));
         self.put_usage(old_owner, |usage| {
             usage.live = usage.live.saturating_sub(old_bytes);

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::{
-    Change, CommandContext, StateView, Step, charged_bytes, image_outcome, tasks::staged_charge,
+    Change, CommandContext, StateView, Step, charged_bytes, check_limit, check_version,
+    image_outcome, tasks::staged_charge,
 };
 use crate::{
     encoding::fault,
@@ -70,11 +71,8 @@ impl<V: StateView> CommandContext<'_, V> {
     /// Returns the image, or rejects the command if the image is not at version `expected`.
     pub(super) fn image_at_version(&self, id: ImageId, expected: Version) -> Step<Arc<Image>> {
         let image = self.image(id)?;
-        if image.version == expected {
-            return Ok(image);
-        }
-        let current = image.version;
-        Err(Rejection::VersionConflict { current }.into())
+        check_version(Some(expected), image.version)?;
+        Ok(image)
     }
 
     /// Deletes an image. Its upload record, if any, is kept so that the uploaded bytes can still be found and removed.
@@ -110,10 +108,8 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Returns the image if it is not protected and is at the expected version, if one is given.
     fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Step<Arc<Image>> {
-        let image = match expected {
-            Some(version) => self.image_at_version(id, version)?,
-            None => self.image(id)?,
-        };
+        let image = self.image(id)?;
+        check_version(expected, image.version)?;
         match image.attributes.protected {
             true => Err(Rejection::Protected.into()),
             false => Ok(image),
@@ -127,28 +123,27 @@ impl<V: StateView> CommandContext<'_, V> {
         if before.status != Status::Active {
             return self.delete_image(id, expected);
         }
-        self.set_pending_status(before, Status::PendingDelete)
+        self.change_status(before, Status::PendingDelete)?;
+        Ok(Outcome::Done)
     }
 
     pub(super) fn restore_image(&mut self, id: ImageId) -> Step {
         let deleted = self.view.image(id)?.filter(|image| image.is_deleted());
         let before = deleted.ok_or(Rejection::ImageNotFound)?;
-        self.set_pending_status(before, Status::Active)
+        self.change_status(before, Status::Active)?;
+        Ok(Outcome::Done)
     }
 
-    fn set_pending_status(&mut self, before: Arc<Image>, to: Status) -> Step {
+    /// Changes only the status of an image, and updates what the image counts against its owner's quota.
+    fn change_status(&mut self, before: Arc<Image>, to: Status) -> Step<Arc<Image>> {
         self.check_transition(before.status, to)?;
         let after = Image {
             status: to,
             ..Image::clone(&before)
         };
-        self.recharge(
-            &before,
-            before.attributes.owner.as_deref(),
-            charged_bytes(&after),
-        )?;
-        self.put_image(before, after)?;
-        Ok(Outcome::Done)
+        let owner = before.attributes.owner.as_deref();
+        self.recharge(&before, owner, charged_bytes(&after))?;
+        self.put_image(before, after)
     }
 
     pub(super) fn set_status(&mut self, id: ImageId, to: Status) -> Step {
@@ -161,13 +156,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if from == to {
             return Ok(Outcome::Image(before));
         }
-        self.check_transition(from, to)?;
-        let after = Image {
-            status: to,
-            ..Image::clone(&before)
-        };
-        let after = self.put_image(before, after)?;
-        Ok(Outcome::Image(after))
+        self.change_status(before, to).map(Outcome::Image)
     }
 
     pub(super) fn add_tag(&mut self, id: ImageId, tag: &str, quota: Option<u64>) -> Step {
@@ -175,7 +164,8 @@ impl<V: StateView> CommandContext<'_, V> {
         if before.attributes.tags.contains(tag) {
             return Ok(Outcome::Done);
         }
-        check_count(CountedThing::Tag, before.attributes.tags.len() + 1, quota)?;
+        let count = before.attributes.tags.len() as u64 + 1;
+        check_limit(CountedThing::Tag, count, quota)?;
         let mut after = Image::clone(&before);
         after.attributes.tags.insert(tag.to_owned());
         self.put_image(before, after)?;
@@ -213,19 +203,5 @@ pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Step<()>
     {
         true => Err(Rejection::FormatsFrozen.into()),
         false => Ok(()),
-    }
-}
-
-/// Rejects the command if the resulting count would exceed the quota.
-pub(super) fn check_count(what: CountedThing, would_be: usize, quota: Option<u64>) -> Step<()> {
-    let attempted = u64::try_from(would_be).unwrap_or(u64::MAX);
-    match quota {
-        Some(limit) if attempted > limit => Err(Rejection::CountQuota {
-            what,
-            attempted,
-            limit,
-        }
-        .into()),
-        Some(_) | None => Ok(()),
     }
 }

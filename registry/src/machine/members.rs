@@ -1,6 +1,6 @@
 //! Applies the commands that change an image's members. They never modify the image record.
 
-use super::{Change, CommandContext, StateView, Step, images::check_count};
+use super::{Change, CommandContext, StateView, Step, check_limit};
 use crate::{
     image::{ImageId, Member, MemberStatus, Visibility},
     outcome::{CountedThing, Outcome, Rejection},
@@ -16,7 +16,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if members.iter().any(|known| known.member_id == member) {
             return Err(Rejection::MemberExists.into());
         }
-        check_count(CountedThing::Member, members.len() + 1, quota)?;
+        check_limit(CountedThing::Member, members.len() as u64 + 1, quota)?;
         let after = Member {
             image_id: id,
             member_id: member.to_owned(),
@@ -60,10 +60,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     fn member(&self, id: ImageId, member: &str) -> Step<(u32, Member)> {
         let image = self.image(id)?;
-        let member = self
-            .view
-            .member(image.row, member)?
-            .ok_or(Rejection::MemberNotFound)?;
-        Ok((image.row, member))
+        let member = self.view.member(image.row, member)?;
+        Ok((image.row, member.ok_or(Rejection::MemberNotFound)?))
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use glimpse_replication::Fault;
 
-use super::{Change, CommandContext, StateView, Step};
+use super::{Change, CommandContext, StateView, Step, check_limit, check_version};
 use crate::{
     image::Version,
     metadef::{
@@ -152,11 +152,8 @@ impl<V: StateView> CommandContext<'_, V> {
         if metadefs.namespace_named(&attributes.name)?.is_some() {
             return Err(Rejection::NamespaceExists.into());
         }
-        check_limit(
-            CountedThing::Namespace,
-            metadefs.namespace_count()? + 1,
-            bounds.namespaces,
-        )?;
+        let count = metadefs.namespace_count()? + 1;
+        check_limit(CountedThing::Namespace, count, Some(bounds.namespaces))?;
         let mut namespace = Namespace {
             id,
             version: self.index,
@@ -205,10 +202,8 @@ impl<V: StateView> CommandContext<'_, V> {
         let before = self.definition(id, new.kind, name)?;
         check_version(expected, before.version)?;
         if new.name != name && self.exists(id, new.kind, &new.name)? {
-            return Err(Rejection::DefinitionExists {
-                name: new.name.clone(),
-            }
-            .into());
+            let name = new.name.clone();
+            return Err(Rejection::DefinitionExists { name }.into());
         }
         let after = Definition {
             position: before.position,
@@ -236,16 +231,18 @@ impl<V: StateView> CommandContext<'_, V> {
             let known =
                 removed != Some(new.kind) && self.exists(namespace.id, new.kind, &new.name)?;
             if known || !added.insert((new.kind, new.name.as_str())) {
-                return Err(Rejection::DefinitionExists {
-                    name: new.name.clone(),
-                }
-                .into());
+                let name = new.name.clone();
+                return Err(Rejection::DefinitionExists { name }.into());
             }
             let unknown_type = new.kind == Kind::ResourceType
                 && self.view.metadefs().resource_type(&new.name)?.is_none();
             if unknown_type {
                 types += 1;
-                check_limit(CountedThing::ResourceType, types, bounds.resource_types)?;
+                check_limit(
+                    CountedThing::ResourceType,
+                    types,
+                    Some(bounds.resource_types),
+                )?;
                 self.change(MetadefChange::PutResourceType(ResourceType {
                     name: new.name.clone(),
                     created_at: self.now,
@@ -267,12 +264,9 @@ impl<V: StateView> CommandContext<'_, V> {
     ) -> Step<()> {
         namespace.definitions += 1;
         namespace.bytes = namespace.bytes.saturating_add(size(&definition));
-        check_limit(
-            CountedThing::Definition,
-            namespace.definitions,
-            bounds.definitions,
-        )?;
-        check_limit(CountedThing::DefinitionByte, namespace.bytes, bounds.bytes)?;
+        let (count, bytes) = (namespace.definitions, namespace.bytes);
+        check_limit(CountedThing::Definition, count, Some(bounds.definitions))?;
+        check_limit(CountedThing::DefinitionByte, bytes, Some(bounds.bytes))?;
         self.change(MetadefChange::PutDefinition(namespace.id, kind, definition));
         Ok(())
     }
@@ -347,28 +341,9 @@ fn size(definition: &Definition) -> u64 {
     (definition.name.len() + definition.body.len()) as u64
 }
 
-fn check_version(expected: Option<Version>, current: Version) -> Step<()> {
-    match expected {
-        Some(expected) if expected != current => Err(Rejection::VersionConflict { current }.into()),
-        _ => Ok(()),
-    }
-}
-
 fn check_unprotected(namespace: &Namespace) -> Step<()> {
     match namespace.attributes.protected {
         true => Err(Rejection::NamespaceProtected.into()),
-        false => Ok(()),
-    }
-}
-
-fn check_limit(what: CountedThing, attempted: u64, limit: u64) -> Step<()> {
-    match attempted > limit {
-        true => Err(Rejection::CountQuota {
-            what,
-            attempted,
-            limit,
-        }
-        .into()),
         false => Ok(()),
     }
 }

@@ -6,9 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{
-    Change, CommandContext, StateView, Step as Stepped, charged_bytes, uploads::check_storage,
-};
+use super::{Change, CommandContext, StateView, Step as Stepped, charged_bytes};
 use crate::{
     command::UploadedData,
     image::{Attributes, Image, ImageId, Timestamp},
@@ -57,11 +55,10 @@ impl<V: StateView> CommandContext<'_, V> {
                 Ok(self.put_task(Some(before), after))
             }
             TaskCommand::Expire => {
-                match self.view.task(id)? {
-                    Some(task) if task.expires_at.is_some_and(|at| at <= self.now) => {
-                        self.changes.push(Change::RemoveTask(Box::new(task)));
-                    }
-                    Some(_) | None => {}
+                if let Some(task) = self.view.task(id)?
+                    && task.expires_at.is_some_and(|at| at <= self.now)
+                {
+                    self.changes.push(Change::RemoveTask(Box::new(task)));
                 }
                 Ok(Outcome::Done)
             }
@@ -96,18 +93,14 @@ impl<V: StateView> CommandContext<'_, V> {
         // An image can be `uploading` before its data is fully staged.
         let missing = *origin == Source::Staged && staged.is_none();
         if before.status != expected || missing {
-            return Err(Rejection::ForbiddenMove {
-                from: before.status,
-                to: Status::Importing,
-            }
-            .into());
+            let (from, to) = (before.status, Status::Importing);
+            return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         let attributes = &before.attributes;
         if attributes.disk_format.is_none() || attributes.container_format.is_none() {
             return Err(Rejection::FormatsUnset.into());
         }
-        let holds = |store: &String| before.locations.iter().any(|l| l.store == *store);
-        if let Some(store) = plan.stores.iter().find(|store| holds(store)) {
+        if let Some(store) = plan.stores.iter().find(|store| before.is_in(store)) {
             return Err(Rejection::StoreHolds(store.clone()).into());
         }
         // New data would be stored under the same name as the data queued for deletion, and the reaper would delete
@@ -117,28 +110,18 @@ impl<V: StateView> CommandContext<'_, V> {
                 return Err(Rejection::StoreLeaving(store.clone()).into());
             }
         }
-        let (stolen, released) = self.steal_lock(&mut import, steal_after)?;
+        let stolen = self.steal_lock(&import, steal_after)?;
         let owner = attributes.owner.clone();
         let stores = u64::try_from(plan.stores.len()).unwrap_or(u64::MAX);
         let reserved = size.saturating_mul(stores);
         let freed = staged_charge(&before).saturating_add(match &stolen {
-            Some(old) if old.run.owner == owner => released,
+            Some(old) if old.owner == owner => old.reserved,
             Some(_) | None => 0,
         });
-        let usage = self.view.usage(owner.as_deref())?;
-        check_storage(usage.used().saturating_sub(freed), reserved, quota)?;
-        self.put_usage(owner.as_deref(), |usage| {
-            usage.reserved = usage
-                .reserved
-                .saturating_sub(freed)
-                .saturating_add(reserved);
-        })?;
-        if let Some(old) = &stolen
-            && old.run.owner != owner
-        {
-            self.put_usage(old.run.owner.as_deref(), |usage| {
-                usage.reserved = usage.reserved.saturating_sub(released);
-            })?;
+        self.check_storage(owner.as_deref(), freed, reserved, quota)?;
+        self.change_reserved(owner.as_deref(), freed, reserved)?;
+        if let Some(old) = stolen.filter(|old| old.owner != owner) {
+            self.change_reserved(old.owner.as_deref(), old.reserved, 0)?;
         }
         import.task = Some(id);
         let moves = !matches!(plan.source, Source::Location { .. });
@@ -173,13 +156,11 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Fails the task that holds the image's lock if it has been inactive for too long, so that the lock can be taken
-    /// over. Returns that task and the bytes it had reserved.
-    fn steal_lock(&mut self, import: &mut Import, after: u64) -> Stepped<(Option<Task>, u64)> {
-        let Some(holder) = import.task else {
-            return Ok((None, 0));
-        };
-        let Some(old) = self.view.task(holder)? else {
-            return Ok((None, 0));
+    /// over. Returns that task's execution state, with the bytes it had reserved.
+    fn steal_lock(&mut self, import: &Import, after: u64) -> Stepped<Option<Run>> {
+        let holder = import.task.map(|holder| self.view.task(holder));
+        let Some(old) = holder.transpose()?.flatten() else {
+            return Ok(None);
         };
         let patience = match old.status {
             TaskStatus::Pending => after.saturating_mul(2),
@@ -188,16 +169,12 @@ impl<V: StateView> CommandContext<'_, V> {
         if self.now.0.saturating_sub(old.updated_at.0) < patience {
             return Err(Rejection::ImportLocked.into());
         }
-        let released = old.run.reserved;
         let mut ended = old.clone();
         ended.run.reserved = 0;
-        self.close_task(
-            &mut ended,
-            false,
-            "The lock of the image was taken by another task.",
-        );
+        let message = "The lock of the image was taken by another task.";
+        self.close_task(&mut ended, false, message);
         self.put_task(Some(old.clone()), ended);
-        Ok((Some(old), released))
+        Ok(Some(old.run))
     }
 
     fn claim_task(
@@ -314,12 +291,8 @@ impl<V: StateView> CommandContext<'_, V> {
     fn reserve_for(&mut self, task: &mut Task, size: u64, quota: Option<u64>) -> Stepped<()> {
         let stores = u64::try_from(task.remaining().count()).unwrap_or(u64::MAX);
         let (old, reserved) = (task.run.reserved, size.saturating_mul(stores));
-        let owner = task.run.owner.clone();
-        let usage = self.view.usage(owner.as_deref())?;
-        check_storage(usage.used().saturating_sub(old), reserved, quota)?;
-        self.put_usage(owner.as_deref(), |usage| {
-            usage.reserved = usage.reserved.saturating_sub(old).saturating_add(reserved);
-        })?;
+        self.check_storage(task.run.owner.as_deref(), old, reserved, quota)?;
+        self.change_reserved(task.run.owner.as_deref(), old, reserved)?;
         task.run.reserved = reserved;
         Ok(())
     }
@@ -347,31 +320,13 @@ impl<V: StateView> CommandContext<'_, V> {
             let more = charged_bytes(&after).saturating_sub(charged_bytes(&before));
             let freed = more.min(task.run.reserved);
             task.run.reserved -= freed;
-            let owner = after.attributes.owner.clone();
-            self.move_usage(task.run.owner.clone(), freed, owner, more)?;
+            self.change_reserved(task.run.owner.as_deref(), freed, 0)?;
+            self.put_usage(after.attributes.owner.as_deref(), |usage| {
+                usage.live = usage.live.saturating_add(more);
+            })?;
         }
         self.put_image(before, after)?;
         Ok(())
-    }
-
-    /// Releases `freed` reserved bytes of the owner `from`, and charges `live` stored bytes to the owner `to`.
-    fn move_usage(
-        &mut self,
-        from: Option<String>,
-        freed: u64,
-        to: Option<String>,
-        live: u64,
-    ) -> Stepped<()> {
-        if from != to {
-            self.put_usage(from.as_deref(), |usage| {
-                usage.reserved = usage.reserved.saturating_sub(freed);
-            })?;
-        }
-        let freed = if from == to { freed } else { 0 };
-        self.put_usage(to.as_deref(), |usage| {
-            usage.reserved = usage.reserved.saturating_sub(freed);
-            usage.live = usage.live.saturating_add(live);
-        })
     }
 
     fn end_task(&mut self, id: TaskId, incarnation: u128, success: bool, message: &str) -> Stepped {
@@ -384,13 +339,11 @@ impl<V: StateView> CommandContext<'_, V> {
         let reserved = std::mem::take(&mut after.run.reserved);
         self.close_task(&mut after, success, message);
         let image = self.view.image(before.image)?;
-        let Some(image) = image.filter(|image| lock_holder(image) == Some(id)) else {
+        let Some(image) = image.filter(|image| image.lock_holder() == Some(id)) else {
             if success {
                 return Err(Rejection::ImageNotFound.into());
             }
-            self.put_usage(before.run.owner.as_deref(), |usage| {
-                usage.reserved = usage.reserved.saturating_sub(reserved);
-            })?;
+            self.change_reserved(before.run.owner.as_deref(), reserved, 0)?;
             return Ok(self.put_task(Some(before), after));
         };
         let mut changed = Image::clone(&image);
@@ -440,9 +393,7 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             _ => {}
         }
-        self.put_usage(before.run.owner.as_deref(), |usage| {
-            usage.reserved = usage.reserved.saturating_sub(reserved);
-        })?;
+        self.change_reserved(before.run.owner.as_deref(), reserved, 0)?;
         let owner = changed.attributes.owner.as_deref();
         self.recharge(&image, owner, charged_bytes(&changed))?;
         self.put_image(image, changed)?;
@@ -490,11 +441,6 @@ impl<V: StateView> CommandContext<'_, V> {
         });
         Outcome::Task(Box::new(after))
     }
-}
-
-/// Returns the task that holds the image's lock.
-pub(super) fn lock_holder(image: &Image) -> Option<TaskId> {
-    image.import.as_ref().and_then(|import| import.task)
 }
 
 /// Adds a location to the image. The first location also sets the size and hashes, and makes an importing image active.

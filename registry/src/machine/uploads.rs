@@ -8,6 +8,8 @@
 //! The upload of a deleted image keeps its record and its reservation until it is aborted, because its bytes are in the
 //! store until then.
 
+use std::sync::Arc;
+
 use super::{Change, CommandContext, StateView, Step, UploadState, image_outcome};
 use crate::{
     command::UploadedData,
@@ -29,11 +31,8 @@ impl<V: StateView> CommandContext<'_, V> {
             false => Status::Saving,
         };
         if before.status != Status::Queued {
-            return Err(Rejection::ForbiddenMove {
-                from: before.status,
-                to,
-            }
-            .into());
+            let from = before.status;
+            return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         self.check_transition(before.status, to)?;
         let attributes = &before.attributes;
@@ -43,8 +42,7 @@ impl<V: StateView> CommandContext<'_, V> {
             return Err(Rejection::FormatsUnset.into());
         }
         let owner = attributes.owner.clone();
-        let usage = self.view.usage(owner.as_deref())?;
-        check_storage(usage.used(), upload.reserved, quota)?;
+        self.check_storage(owner.as_deref(), 0, upload.reserved, quota)?;
         self.reserve(owner.as_deref(), &upload, 0, upload.reserved)?;
         let state = UploadState {
             upload: upload.clone(),
@@ -80,8 +78,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let reserved = already.max(reserve);
         // Check the quota only when the reservation grows, so that a lowered quota does not block a lease renewal.
         if reserved > already {
-            let usage = self.view.usage(state.owner.as_deref())?;
-            check_storage(usage.used().saturating_sub(already), reserved, quota)?;
+            self.check_storage(state.owner.as_deref(), already, reserved, quota)?;
         }
         self.reserve(state.owner.as_deref(), &state.upload, already, reserved)?;
         state.upload.reserved = reserved;
@@ -97,14 +94,17 @@ impl<V: StateView> CommandContext<'_, V> {
         data: &UploadedData,
         quota: Option<u64>,
     ) -> Step {
-        let (before, state) = self.live_upload(id, upload)?;
+        let state = self.own_upload(id, upload)?;
+        if self.now > state.upload.lease_until {
+            return Err(Rejection::UploadLost.into());
+        }
+        let before = self.view.image(id)?.ok_or(Rejection::UploadLost)?;
         if data.location.store == STAGING {
             return self.finish_staging(before, &state, data, quota);
         }
         self.check_transition(before.status, Status::Active)?;
         let reserved = state.upload.reserved;
-        let usage = self.view.usage(state.owner.as_deref())?;
-        check_storage(usage.used().saturating_sub(reserved), data.size, quota)?;
+        self.check_storage(state.owner.as_deref(), reserved, data.size, quota)?;
         self.put_usage(state.owner.as_deref(), |usage| {
             usage.reserved = usage.reserved.saturating_sub(reserved);
             usage.live = usage.live.saturating_add(data.size);
@@ -121,26 +121,21 @@ impl<V: StateView> CommandContext<'_, V> {
             locations: vec![data.location.clone()],
             ..Image::clone(&before)
         };
-        let after = self.put_image(before, after)?;
-        Ok(Outcome::Image(after))
+        self.put_image(before, after).map(Outcome::Image)
     }
 
     /// Completes an upload to staging. The image stays `uploading`, and the staged bytes stay reserved.
     fn finish_staging(
         &mut self,
-        before: std::sync::Arc<Image>,
+        before: Arc<Image>,
         state: &UploadState,
         data: &UploadedData,
         quota: Option<u64>,
     ) -> Step {
         let (reserved, owner) = (state.upload.reserved, state.owner.as_deref());
-        let usage = self.view.usage(owner)?;
-        check_storage(usage.used().saturating_sub(reserved), data.size, quota)?;
+        self.check_storage(owner, reserved, data.size, quota)?;
+        self.change_reserved(owner, reserved, data.size)?;
         self.put_usage(owner, |usage| {
-            usage.reserved = usage
-                .reserved
-                .saturating_sub(reserved)
-                .saturating_add(data.size);
             // From here on, the staged bytes are counted through the image's size.
             usage.staged = usage.staged.saturating_sub(reserved);
         })?;
@@ -152,8 +147,7 @@ impl<V: StateView> CommandContext<'_, V> {
             location: data.location.clone(),
             manifest: data.manifest,
         });
-        let after = self.put_image(before, after)?;
-        Ok(Outcome::Image(after))
+        self.put_image(before, after).map(Outcome::Image)
     }
 
     /// Revokes an upload's lease so that it can never finish, unless the lease was renewed beyond `seen`.
@@ -204,32 +198,5 @@ impl<V: StateView> CommandContext<'_, V> {
             Some(state) if state.upload.id == upload => Ok(state),
             Some(_) | None => Err(Rejection::UploadLost.into()),
         }
-    }
-
-    /// Returns the image and its upload, if the image still exists and the lease has not expired.
-    fn live_upload(
-        &self,
-        id: ImageId,
-        upload: UploadId,
-    ) -> Step<(std::sync::Arc<Image>, UploadState)> {
-        let state = self.own_upload(id, upload)?;
-        if self.now > state.upload.lease_until {
-            return Err(Rejection::UploadLost.into());
-        }
-        let image = self.view.image(id)?.ok_or(Rejection::UploadLost)?;
-        Ok((image, state))
-    }
-}
-
-/// Rejects the command if `requested` more bytes would exceed the owner's storage quota.
-pub(super) fn check_storage(used: u64, requested: u64, quota: Option<u64>) -> Step<()> {
-    match quota {
-        Some(limit) if used.saturating_add(requested) > limit => Err(Rejection::StorageQuota {
-            used,
-            requested,
-            limit,
-        }
-        .into()),
-        Some(_) | None => Ok(()),
     }
 }

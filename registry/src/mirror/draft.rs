@@ -46,10 +46,6 @@ impl Draft {
         })
     }
 
-    pub(super) fn into_state(self) -> State {
-        self.state
-    }
-
     /// Returns a view that includes the draft's changes.
     pub fn view(&self) -> View {
         View::new(self.state.clone())

@@ -74,31 +74,22 @@ impl Mirror {
     /// `from` is the mirror's file, and the log is created next to it. `id` is the log's id and may be any random
     /// number. An interrupted conversion can be repeated with the [`crate::TABLES`] file.
     pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
-        let tables = |fault: Fault| OpenError::Tables(fault.to_string());
-        let failed = |error| OpenError::Io {
-            path: from.to_owned(),
-            error,
-        };
-        self.checkpoint().map_err(tables)?;
+        let failed = OpenError::io(from);
+        self.checkpoint().map_err(OpenError::tables)?;
         // Rename the file first, because it is no longer a valid mirror once it has been changed.
         fs::rename(from, from.with_file_name(crate::TABLES)).map_err(failed)?;
         let dir = from.parent().unwrap_or(from);
         (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
-        (self
-            .0
-            .replace(|transaction| snapshot::detach_from_backend(transaction, true)))
-        .map_err(tables)?;
+        self.0
+            .replace(|transaction| snapshot::detach_from_backend(transaction, true))
+            .map_err(OpenError::tables)?;
         let log = dir.join("log");
         if log.exists() {
             fs::remove_dir_all(&log).map_err(failed)?;
         }
         let log = Arc::new(RealDisk::new(log).map_err(failed)?);
-        Ok(glimpse_replication::begin_at(
-            log,
-            raft_id,
-            self.durable(),
-            id,
-        )?)
+        glimpse_replication::begin_at(log, raft_id, self.durable(), id)?;
+        Ok(())
     }
 
     /// Returns a view of the published state.
@@ -135,7 +126,7 @@ impl Mirror {
     /// Makes a draft visible to readers. The draft must be based on the most recently published state. Blocks if
     /// checkpoints have fallen far behind.
     pub fn publish(&mut self, draft: Draft) -> Result<(), Fault> {
-        self.0.adopt_changes(draft.into_state());
+        self.0.adopt_changes(draft.state);
         self.0.settle()
     }
 

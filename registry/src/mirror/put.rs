@@ -77,14 +77,12 @@ impl Draft {
             }
             (Key::Namespace(id), Record::Namespace(after, definitions)) => {
                 for (kind, one) in definitions {
-                    self.apply_change(Change::Metadef(MetadefChange::PutDefinition(
-                        *id, kind, one,
-                    )))?;
+                    let change = MetadefChange::PutDefinition(*id, kind, one);
+                    self.state.apply_metadef_change(change)?;
                 }
-                self.apply_change(Change::Metadef(MetadefChange::PutNamespace {
-                    renamed: None,
-                    after,
-                }))
+                let renamed = None;
+                let change = MetadefChange::PutNamespace { renamed, after };
+                self.state.apply_metadef_change(change)
             }
             (Key::Cluster, Record::Cluster(it)) => self.apply_change(Change::PutCluster(it)),
             (Key::Note(key), Record::Note(note)) => {

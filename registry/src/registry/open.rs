@@ -47,11 +47,8 @@ impl Registry {
         let log = config.dir.join("log");
         let disk = RealDisk::new(&log).map_err(|error| OpenError::Io { path: log, error })?;
         let syncs = disk.syncs();
-        let store = Store::open(
-            &config.dir.join(crate::TABLES),
-            config.table_cache_bytes,
-            Remember::STANDARD,
-        )?;
+        let tables = config.dir.join(crate::TABLES);
+        let store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
         let seams = Seams {
             clock,
             // The incarnation is random and differs on every start.

@@ -20,17 +20,17 @@ impl Registry {
     /// [`Registry::read_within`]. Afterwards, [`Registry::image_local`] reflects every write that any node acknowledged
     /// before this call.
     pub async fn confirm(&self) -> Result<Confirmed> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let index = self.backend.read_index().await?;
         if let why @ Some(_) = self.closed() {
             return Err(moving::closed_error(why).into());
         }
         let now = Confirmed {
-            requested_at: asked,
+            requested_at,
             index,
         };
         let mut confirmed = self.confirmed.lock();
-        if confirmed.is_none_or(|last| last.requested_at < asked) {
+        if confirmed.is_none_or(|last| last.requested_at < requested_at) {
             *confirmed = Some(now);
         }
         Ok(now)
@@ -58,14 +58,11 @@ impl Registry {
     /// instant is at most `most` ago, unless a new confirmation was needed and took longer than that.
     pub async fn read_within(&self, most: Duration) -> Result<(View, Instant)> {
         let confirmed = *self.confirmed.lock();
-        if let Some(Confirmed {
-            requested_at: asked,
-            index,
-        }) = confirmed
-            && asked.elapsed() <= most
-            && let Some(view) = self.read_up_to(index)
+        if let Some(last) = confirmed
+            && last.requested_at.elapsed() <= most
+            && let Some(view) = self.read_up_to(last.index)
         {
-            return Ok((view, asked));
+            return Ok((view, last.requested_at));
         }
         let now = self.confirm().await?;
         Ok((self.read_at(now)?, now.requested_at))

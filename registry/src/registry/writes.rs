@@ -208,29 +208,20 @@ impl Registry {
 
     /// Proposes a command that creates or updates a metadata definition namespace, and returns the namespace.
     pub async fn change_namespace(&self, command: MetadefCommand) -> Result<Namespace> {
-        match self.propose(Command::Metadef(command)).await? {
-            Outcome::Namespace(namespace) => Ok(*namespace),
-            // An earlier attempt succeeded, and the namespace was deleted before the retry.
-            Outcome::Done => Err(Rejection::NamespaceNotFound.into()),
-            outcome @ (Outcome::Image(_)
-            | Outcome::Member(_)
-            | Outcome::Definition(..)
-            | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
-        }
+        let outcome = self.propose(Command::Metadef(command)).await?;
+        let Outcome::Namespace(namespace) = outcome else {
+            return Err(missing_record(&outcome, Rejection::NamespaceNotFound));
+        };
+        Ok(*namespace)
     }
 
     /// Proposes a command that creates or updates one metadata definition, and returns the definition.
     pub async fn change_definition(&self, command: MetadefCommand) -> Result<Definition> {
-        match self.propose(Command::Metadef(command)).await? {
-            Outcome::Definition(_, _, definition) => Ok(*definition),
-            Outcome::Done => Err(Rejection::DefinitionNotFound.into()),
-            outcome @ (Outcome::Image(_)
-            | Outcome::Member(_)
-            | Outcome::Namespace(_)
-            | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
-        }
+        let outcome = self.propose(Command::Metadef(command)).await?;
+        let Outcome::Definition(_, _, definition) = outcome else {
+            return Err(missing_record(&outcome, Rejection::DefinitionNotFound));
+        };
+        Ok(*definition)
     }
 
     /// Proposes a metadata definition command that returns no record.
@@ -370,61 +361,51 @@ impl Registry {
     }
 
     async fn propose_for_image(&self, command: Command) -> Result<Image> {
-        match self.propose(command).await? {
-            // There is normally no other reference, so this does not clone.
-            Outcome::Image(image) => Ok(Arc::unwrap_or_clone(image)),
-            // An earlier attempt succeeded, and the image was deleted before the retry.
-            Outcome::Done => Err(Rejection::ImageNotFound.into()),
-            outcome @ (Outcome::Member(_)
-            | Outcome::Namespace(_)
-            | Outcome::Definition(..)
-            | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
-        }
+        let outcome = self.propose(command).await?;
+        let Outcome::Image(image) = outcome else {
+            return Err(missing_record(&outcome, Rejection::ImageNotFound));
+        };
+        // There is normally no other reference, so this does not clone.
+        Ok(Arc::unwrap_or_clone(image))
     }
 
     async fn propose_for_member(&self, command: Command) -> Result<Member> {
-        match self.propose(command).await? {
-            Outcome::Member(member) => Ok(member),
-            Outcome::Done => Err(Rejection::MemberNotFound.into()),
-            outcome @ (Outcome::Image(_)
-            | Outcome::Namespace(_)
-            | Outcome::Definition(..)
-            | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
-        }
+        let outcome = self.propose(command).await?;
+        let Outcome::Member(member) = outcome else {
+            return Err(missing_record(&outcome, Rejection::MemberNotFound));
+        };
+        Ok(member)
     }
 
     async fn propose_for_done(&self, command: Command) -> Result<()> {
-        match self.propose(command).await? {
-            Outcome::Done => Ok(()),
-            outcome @ (Outcome::Image(_)
-            | Outcome::Member(_)
-            | Outcome::Namespace(_)
-            | Outcome::Definition(..)
-            | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
-        }
+        let outcome = self.propose(command).await?;
+        let Outcome::Done = outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        Ok(())
     }
 
     async fn propose_task(&self, id: TaskId, command: TaskCommand) -> Result<Task> {
-        match self.propose(Command::Task { id, command }).await? {
-            Outcome::Task(task) => Ok(*task),
-            Outcome::Done => Err(Rejection::TaskNotFound.into()),
-            outcome @ (Outcome::Image(_)
-            | Outcome::Member(_)
-            | Outcome::Namespace(_)
-            | Outcome::Definition(..)
-            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
-        }
+        let outcome = self.propose(Command::Task { id, command }).await?;
+        let Outcome::Task(task) = outcome else {
+            return Err(missing_record(&outcome, Rejection::TaskNotFound));
+        };
+        Ok(*task)
     }
 
     /// Returns the expiry of a lease that starts now. It counts from state machine time if that is ahead of the local
     /// clock.
     fn lease_expiry(&self) -> Timestamp {
-        let now = self.proposer.now().max(self.reader.time());
-        let lease = micros(self.lease);
-        Timestamp(now.0.saturating_add(lease))
+        self.proposer.now().max(self.reader.time()).plus(self.lease)
+    }
+}
+
+/// Returns the error for an outcome that lacks the expected record. [`Outcome::Done`] means that an earlier attempt
+/// succeeded and the record was deleted before the retry.
+fn missing_record(outcome: &Outcome, not_found: Rejection) -> Error {
+    match matches!(outcome, Outcome::Done) {
+        true => not_found.into(),
+        false => unexpected_outcome(outcome),
     }
 }
 
