@@ -29,7 +29,7 @@ use tokio::{
 
 use crate::{
     Config,
-    error::{Error, Result},
+    error::{Error, Result, fault},
     reads::{self, PendingRead},
     session::Session,
     writes::{self, PendingWrite, SessionRequest},
@@ -105,11 +105,6 @@ impl Shared {
     }
 }
 
-fn fault(what: &'static str, cause: impl ToString) -> Fault {
-    let cause = cause.to_string();
-    Fault { what, cause }
-}
-
 /// Opens the registry in the database of cluster `cluster_id` (see [`crate::identify`]). Blocks until the mirror is up
 /// to date, however long that takes.
 pub fn open(
@@ -119,11 +114,11 @@ pub fn open(
     clock: Arc<dyn Clock>,
 ) -> Result<Registry> {
     let limits = registry.replication.clone();
-    let (errands, mut errands_out) = mpsc::channel(limits.queue);
+    let (requests, mut requests_out) = mpsc::channel(limits.queue);
     let (reads, mut reads_out) = mpsc::channel(limits.queue);
     let shared = Arc::new(Shared {
         limits,
-        requests: errands,
+        requests,
         reads,
         unavailable_reason: Mutex::default(),
         is_invalid: AtomicBool::default(),
@@ -132,7 +127,7 @@ pub fn open(
         ended: watch::Sender::new(None),
     });
     let (opened, is_open) = std::sync::mpsc::channel();
-    let (theirs, settings) = (Arc::clone(&shared), registry.clone());
+    let (thread_shared, settings) = (Arc::clone(&shared), registry.clone());
     let (config, cluster_id, own_clock) =
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
@@ -144,7 +139,7 @@ pub fn open(
         drop(opened.send(Ok(session.mirror.reader())));
         let mark = Arc::clone(&session.mark);
         tokio::select! {
-            ended = writes::run(&mut session, &mut errands_out, shared) => ended?,
+            ended = writes::run(&mut session, &mut requests_out, shared) => ended?,
             () = reads::run(config, mark, &mut reads_out, shared) => {}
         }
         session.db.close().await;
@@ -157,10 +152,10 @@ pub fn open(
     let thread = std::thread::Builder::new()
         .name("database".to_owned())
         .spawn(move || {
-            let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work(&theirs))));
+            let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work(&thread_shared))));
             let ended = ended
                 .unwrap_or_else(|_| Err(fault("using the database", "its thread has panicked")));
-            theirs.ended.send_replace(Some(ended));
+            thread_shared.ended.send_replace(Some(ended));
         });
     thread.map_err(|cause| fault("starting a thread", cause))?;
     let reader = is_open
@@ -251,10 +246,8 @@ impl Drop for SqlBackend {
 #[async_trait]
 impl glimpse_registry::home::Home for SqlBackend {
     async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
-        let (size, limit) = (
-            encode_command(&envelope)?.len(),
-            self.shared.limits.max_command_bytes,
-        );
+        let size = encode_command(&envelope)?.len();
+        let limit = self.shared.limits.max_command_bytes;
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit }.into());
         }
@@ -282,13 +275,9 @@ impl glimpse_registry::home::Home for SqlBackend {
         let (shared, view) = (&self.shared, self.reader.view());
         let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
         let mut members: Vec<u64> = known.live().map(|node| node.raft_id).collect();
-        members.extend(
-            known
-                .nodes
-                .iter()
-                .all(|node| node.raft_id != own)
-                .then_some(own),
-        );
+        if known.nodes.iter().all(|node| node.raft_id != own) {
+            members.push(own);
+        }
         let peer = |raft_id| Peer {
             raft_id,
             votes: true,

@@ -1,9 +1,8 @@
 //! Processes fetched rows on a blocking thread while the caller queries the database for the next page.
 
-use glimpse_replication::Fault;
 use tokio::task::JoinHandle;
 
-use crate::error::Result;
+use crate::error::{Result, fault};
 
 /// A handle to work that is running on a blocking thread.
 pub(crate) struct BackgroundWork<T>(JoinHandle<Result<T>>);
@@ -15,9 +14,7 @@ impl<T: Send + 'static> BackgroundWork<T> {
 
     /// Waits for the work to finish and returns its result.
     pub(crate) async fn join(self) -> Result<T> {
-        self.0.await.map_err(|cause| Fault {
-            what: "taking rows over",
-            cause: cause.to_string(),
-        })?
+        let joined = self.0.await;
+        joined.map_err(|cause| fault("taking rows over", cause))?
     }
 }

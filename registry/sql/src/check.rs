@@ -44,12 +44,9 @@ pub async fn check(
     clock: Arc<dyn Clock>,
 ) -> Result<Vec<Finding>> {
     let mut session = Session::new(config, &identify(config).await?, scratch, clock)?;
-    let CheckReport {
-        stale_records: behind,
-        inconsistencies: flaws,
-    } = session.check().await?;
+    let report = session.check().await?;
     session.db.close().await;
-    let mut findings = [behind, flaws].concat();
+    let mut findings = [report.stale_records, report.inconsistencies].concat();
     findings.sort();
     Ok(findings)
 }
@@ -86,16 +83,13 @@ impl Session {
 
     async fn check_once(&mut self) -> Result<CheckReport> {
         let (one, other) = (self.start_snapshot().await?, self.start_snapshot().await?);
-        let flaws = Mutex::new(BTreeMap::from_iter(
-            other.view.notes_under(FLAW, MAX_FINDINGS)?,
-        ));
-        let ([lower, upper], survey) = (
-            IdRange::HALVES,
-            RowScan::new(&self.config, self.page_size, self.now()),
-        );
+        let recorded = other.view.notes_under(FLAW, MAX_FINDINGS)?;
+        let flaws = Mutex::new(BTreeMap::from_iter(recorded));
+        let [lower, upper] = IdRange::HALVES;
+        let scan = RowScan::new(&self.config, self.page_size, self.now());
         let (mut checked, more) = tokio::try_join!(
-            one.check(&survey, &lower, &flaws),
-            other.check(&survey, &upper, &flaws),
+            one.check(&scan, &lower, &flaws),
+            other.check(&scan, &upper, &flaws),
         )?;
         checked.stale_records.extend(more.stale_records);
         checked.inconsistencies.extend(more.inconsistencies);
@@ -125,7 +119,7 @@ impl Session {
 impl CheckSnapshot {
     async fn check(
         mut self,
-        survey: &RowScan<'_>,
+        scan: &RowScan<'_>,
         share: &IdRange,
         flaws: &InconsistenciesByName,
     ) -> Result<CheckReport> {
@@ -144,8 +138,7 @@ impl CheckSnapshot {
                 behind.push(Finding::new(change.subject(), wrong));
             }
         };
-        survey
-            .scan_range(share, &mut self.db, &self.view, found)
+        scan.scan_range(share, &mut self.db, &self.view, found)
             .await?;
         let flaws = orphans(&mut self.db, share).await?;
         self.db.close().await;
@@ -190,9 +183,8 @@ pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
         if !has_cache_tables && CACHE_TABLES.contains(&table.name) {
             continue;
         }
-        let row = db
-            .query_row(&format!("SELECT COUNT(*) FROM {}", table.name), &[])
-            .await?;
+        let sql = format!("SELECT COUNT(*) FROM {}", table.name);
+        let row = db.query_row(&sql, &[]).await?;
         counts.push((table.name, row.map_or(0, |mut row| row.number())));
     }
     db.close().await;

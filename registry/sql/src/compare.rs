@@ -104,10 +104,8 @@ impl<'c> RowScan<'c> {
         while let Some((kind, ids)) = walk.next(db).await? {
             look(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
             let more = ids.len() as u64;
-            (config.progress)(
-                "images and tasks compared",
-                seen.fetch_add(more, Relaxed) + more,
-            );
+            let total = seen.fetch_add(more, Relaxed) + more;
+            (config.progress)("images and tasks compared", total);
         }
         let mut keys = view.keys().peekable();
         while keys.peek().is_some() {
@@ -189,9 +187,8 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
-        load(&mut db, config, Subjects::from_ids(kind, &ids))
-            .await?
-            .adopt(&mut draft, now)?;
+        let rows = load(&mut db, config, Subjects::from_ids(kind, &ids)).await?;
+        rows.adopt(&mut draft, now)?;
         mirror.publish(draft)?;
         seen += ids.len() as u64;
         (config.progress)("images and tasks looked at", seen);
@@ -202,12 +199,10 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
-    let (mut keeper, mut next) = (
-        SoftDeletedTracker::new(mirror, config)?,
-        ScanPosition::START,
-    );
+    let mut tracker = SoftDeletedTracker::new(mirror, config)?;
+    let mut next = ScanPosition::START;
     while let Some(at) = next {
-        next = keeper.scan_page(&mut db, mirror, &at, config.page).await?;
+        next = tracker.scan_page(&mut db, mirror, &at, config.page).await?;
     }
     let mut findings = orphans(&mut db, &IdRange::ALL).await?;
     findings.extend(recorded_inconsistencies(&mirror.view())?);
@@ -218,16 +213,12 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
 /// Returns the inconsistent rows that the registry has recorded in its internal key-value records.
 pub(crate) fn recorded_inconsistencies(view: &View) -> Result<Vec<Finding>> {
     let notes = view.notes_under(FLAW, MAX_FINDINGS)?.into_iter();
-    Ok(Vec::from_iter(
-        notes.map(|(subject, wrong)| Finding::new(subject, wrong)),
-    ))
+    Ok(notes.map(|(row, wrong)| Finding::new(row, wrong)).collect())
 }
 
 pub(crate) fn cache_notes(view: &View) -> Result<CacheNotes> {
-    Ok(view
-        .notes_under(CACHE_NOTE_PREFIX, usize::MAX)?
-        .into_iter()
-        .collect())
+    let notes = view.notes_under(CACHE_NOTE_PREFIX, usize::MAX)?;
+    Ok(notes.into_iter().collect())
 }
 
 /// Returns the changes that make the registry's internal key-value records match `rows`, the contents of Glance's cache
@@ -237,10 +228,8 @@ pub(crate) fn cache_changes(view: &View, rows: &CacheNotes) -> Result<Vec<(Key, 
     let gone = known.keys().filter(|key| !rows.contains_key(*key));
     let changed = rows.keys().filter(|key| known.get(*key) != rows.get(*key));
     let record = |key| {
-        (
-            Key::Note(format!("{CACHE_NOTE_PREFIX}{key}")),
-            rows.get(key).cloned().map(Record::Note),
-        )
+        let note = rows.get(key).cloned().map(Record::Note);
+        (Key::Note(format!("{CACHE_NOTE_PREFIX}{key}")), note)
     };
     Ok(gone.chain(changed).map(record).collect())
 }
@@ -254,10 +243,8 @@ pub async fn compare(
     now: Timestamp,
 ) -> Result<Vec<Finding>> {
     let (mut db, _) = snapshot(config).await?;
-    let (mut findings, mut flaws) = (
-        Vec::new(),
-        BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?),
-    );
+    let mut findings = Vec::new();
+    let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?);
     let found = |change: RecordChange| {
         change.report_difference(names, &mut findings);
         change.track_inconsistency(&mut flaws);
@@ -266,11 +253,9 @@ pub async fn compare(
         .scan_range(&IdRange::ALL, &mut db, view, found)
         .await?;
     // An inconsistent row is always a difference, because no registry can represent it exactly.
-    findings.extend(
-        flaws
-            .into_iter()
-            .map(|(row, wrong)| Finding::new(row, format!("breaks the rules: {wrong}"))),
-    );
+    for (row, wrong) in flaws {
+        findings.push(Finding::new(row, format!("breaks the rules: {wrong}")));
+    }
     for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
         let before = view.record_of(&key)?;
         RecordChange { key, before, after }.report_difference(names, &mut findings);

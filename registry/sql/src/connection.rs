@@ -165,8 +165,7 @@ impl Connection {
         };
         self.open = Some(with_timeout(self.timeout, connecting).await?);
         (self.is_galera, self.has_rollback_guard) = (false, false);
-        let set_up = self.set_up().await;
-        set_up.inspect_err(|_| self.open = None)
+        self.set_up().await.inspect_err(|_| self.open = None)
     }
 
     async fn set_up(&mut self) -> Result<()> {
@@ -184,8 +183,8 @@ impl Connection {
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
         ))
         .await?;
-        let said = "SHOW VARIABLES WHERE Variable_name IN ('max_allowed_packet', 'wsrep_on')";
-        for mut row in self.query(said, &[]).await? {
+        let sql = "SHOW VARIABLES WHERE Variable_name IN ('max_allowed_packet', 'wsrep_on')";
+        for mut row in self.query(sql, &[]).await? {
             match (row.text_or_empty().as_str(), row.text_or_empty().as_str()) {
                 ("max_allowed_packet", bytes) => {
                     self.max_packet = bytes.parse().unwrap_or(self.max_packet)
@@ -237,19 +236,16 @@ impl Connection {
         if !self.has_rollback_guard {
             return Ok(());
         }
-        self.execute_script(&format!(
-            "RELEASE {ROLLBACK_GUARD_SAVEPOINT}; {ROLLBACK_GUARD_SAVEPOINT}"
-        ))
-        .await
+        let sql = format!("RELEASE {ROLLBACK_GUARD_SAVEPOINT}; {ROLLBACK_GUARD_SAVEPOINT}");
+        self.execute_script(&sql).await
     }
 
     pub(crate) async fn commit(&mut self) -> Result<()> {
         if !self.has_rollback_guard {
             return self.execute_script("COMMIT").await;
         }
-        let done = self
-            .execute_script(&format!("RELEASE {ROLLBACK_GUARD_SAVEPOINT}; COMMIT"))
-            .await;
+        let sql = format!("RELEASE {ROLLBACK_GUARD_SAVEPOINT}; COMMIT");
+        let done = self.execute_script(&sql).await;
         // Reset the session in a separate statement, so that a failure here does not look like a failed commit.
         self.roll_back().await;
         done
@@ -281,11 +277,8 @@ impl Connection {
         let sql = "SELECT DISTINCT event_object_table FROM information_schema.triggers \
                    WHERE trigger_schema = DATABASE() AND ? IN ('', trigger_name)";
         let name = (said.strip_prefix("Trigger '")).and_then(|rest| rest.split('\'').next());
-        let rows = self.query(sql, &cells![name.unwrap_or_default()]).await?;
-        let tables: Vec<String> = rows
-            .into_iter()
-            .map(|mut row| row.text_or_empty())
-            .collect();
+        let values = cells![name.unwrap_or_default()];
+        let tables = self.query_texts(sql, &values).await?;
         for table in &tables {
             // On InnoDB, REPAIR only reopens the table. Unlike FLUSH it needs no global privilege.
             let table = table.replace('`', "``");
@@ -347,6 +340,17 @@ impl Connection {
         Ok(self.query(sql, values).await?.into_iter().next())
     }
 
+    /// Runs a query and returns the first column of each row as text.
+    pub(crate) async fn query_texts(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<String>> {
+        let rows = self.query(sql, values).await?.into_iter();
+        Ok(rows.map(|mut row| row.text_or_empty()).collect())
+    }
+
+    /// Returns true if a query yields any row.
+    pub(crate) async fn has_row(&mut self, sql: &str, values: &[Cell]) -> Result<bool> {
+        Ok(!self.query(sql, values).await?.is_empty())
+    }
+
     /// Runs `<head> VALUES (...), (...) <tail>`, split into as few statements as the size limits allow.
     pub(crate) async fn insert(
         &mut self,
@@ -355,12 +359,12 @@ impl Connection {
         tail: &str,
     ) -> Result<()> {
         let size = |row: &[Cell]| row.iter().map(Cell::size).sum::<usize>();
-        let most = MAX_STATEMENT_BYTES.min(self.max_packet / 4);
+        let max_bytes = MAX_STATEMENT_BYTES.min(self.max_packet / 4);
         let mut rows = rows.into_iter().peekable();
         while let Some(mut values) = rows.next() {
             let (width, mut bytes) = (values.len(), size(&values));
             while values.len() < MAX_BOUND_VALUES
-                && let Some(row) = rows.next_if(|row| bytes + size(row) <= most)
+                && let Some(row) = rows.next_if(|row| bytes + size(row) <= max_bytes)
             {
                 bytes += size(&row);
                 values.extend(row);
@@ -375,12 +379,10 @@ impl Connection {
     /// Returns the open connection if the statement fits the packet limit. The size is checked here because a server
     /// closes the connection on an oversized statement.
     fn checked_connection(&mut self, sql: &str, values: &[Cell]) -> Result<&mut RawConnection> {
-        let (size, most) = (
-            values.iter().map(Cell::size).sum::<usize>(),
-            self.max_packet,
-        );
-        if size.max(sql.len()) >= most {
-            let cause = format!("{size} bytes, and max_allowed_packet is {most}");
+        let size: usize = values.iter().map(Cell::size).sum();
+        let limit = self.max_packet;
+        if size.max(sql.len()) >= limit {
+            let cause = format!("{size} bytes, and max_allowed_packet is {limit}");
             return Err(Error::Unstorable(cause));
         }
         let lost = || Error::Lost("the connection has ended".to_owned());

@@ -68,21 +68,31 @@ pub(crate) const STALE_TRIGGER_ERROR: &str = "has an error in its body";
 /// A result whose default error is this crate's.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Builds the fault for the failed local operation `what`.
+pub(crate) fn fault(what: &'static str, cause: impl ToString) -> Fault {
+    let cause = cause.to_string();
+    Fault { what, cause }
+}
+
 impl From<sqlx::Error> for Error {
     fn from(error: sqlx::Error) -> Self {
-        let Some(said) = error.as_database_error() else {
+        let Some(reported) = error.as_database_error() else {
             // A rejected TLS certificate is reported as `InvalidData`, and is not a lost connection.
             let is_lost = matches!(&error, sqlx::Error::Io(it) if it.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
-            return if is_lost { Self::Lost } else { Self::Refused }(with_advice(
-                error.to_string(),
-            ));
+            let kind = if is_lost { Self::Lost } else { Self::Refused };
+            return kind(with_advice(error.to_string()));
         };
-        let kind = match said.try_downcast_ref::<MySqlDatabaseError>() {
-            Some(said) => classify_mysql(said.number(), said.message()),
-            None => classify_sqlite(said.code().and_then(|code| code.parse().ok()).unwrap_or(0)),
+        let kind = match reported.try_downcast_ref::<MySqlDatabaseError>() {
+            Some(reported) => classify_mysql(reported.number(), reported.message()),
+            None => classify_sqlite(
+                reported
+                    .code()
+                    .and_then(|code| code.parse().ok())
+                    .unwrap_or(0),
+            ),
         };
-        kind(with_advice(said.message().to_owned()))
+        kind(with_advice(reported.message().to_owned()))
     }
 }
 
@@ -145,10 +155,7 @@ fn classify_sqlite(code: u32) -> fn(String) -> Error {
 
 impl From<glimpse_registry::Error> for Error {
     fn from(error: glimpse_registry::Error) -> Self {
-        Self::Fault(Fault {
-            what: "reading the mirror",
-            cause: error.to_string(),
-        })
+        Self::Fault(fault("reading the mirror", error))
     }
 }
 

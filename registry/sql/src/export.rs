@@ -100,14 +100,9 @@ impl Export {
             },
             None => {
                 let mut is_empty = true;
-                for table in ["images", "tasks"]
-                    .into_iter()
-                    .filter(|it| tables.contains(*it))
-                {
-                    is_empty &= db
-                        .query_row(&format!("SELECT 1 FROM {table} LIMIT 1"), &[])
-                        .await?
-                        .is_none();
+                for table in ["images", "tasks"] {
+                    let sql = format!("SELECT 1 FROM {table} LIMIT 1");
+                    is_empty &= !(tables.contains(table) && db.has_row(&sql, &[]).await?);
                 }
                 if tables.contains("alembic_version") && !tables.contains("glimpse_head") {
                     verify_glance(&mut db, &tables).await?;
@@ -149,10 +144,8 @@ impl Export {
             }
             false => open_session(config, cluster_id, scratch, memory, clock).await?,
         };
-        let (why, by) = (
-            format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>()),
-            source.note(IMPORTED_BY)?,
-        );
+        let why = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
+        let by = source.note(IMPORTED_BY)?;
         let guard = |view: &View| {
             let is_as_seen = match is_empty {
                 true => view.applied_index() == 0,
@@ -205,10 +198,8 @@ impl Export {
         let (own, page) = (self.session.mirror.view(), self.session.config.page);
         let is_metadef = |key: &Key| matches!(key, Key::Namespace(_) | Key::ResourceType(_));
         let first = |view: &View| {
-            Vec::from_iter(
-                view.keys()
-                    .take_while(|key| key.as_ref().is_ok_and(is_metadef)),
-            )
+            let keys = view.keys();
+            Vec::from_iter(keys.take_while(|key| key.as_ref().is_ok_and(is_metadef)))
         };
         // Store all metadata definitions in one batch, because a name can move from one record to another.
         let metadefs = [first(&own), first(source)].into_iter().flatten();
@@ -218,10 +209,8 @@ impl Export {
             key.as_ref()
                 .map_or(true, |key| !matches!(source.record_of(key), Ok(Some(_))))
         };
-        let (mut keys, mut seen) = (
-            own.keys().filter(is_gone).chain(source.keys()).peekable(),
-            0,
-        );
+        let mut keys = own.keys().filter(is_gone).chain(source.keys()).peekable();
+        let mut seen = 0;
         while keys.peek().is_some() {
             let some: BTreeSet<Key> = keys.by_ref().take(page).collect::<Result<_, _>>()?;
             seen += some.len() as u64;
@@ -270,13 +259,9 @@ impl Export {
     }
 
     /// Stores a batch of the source's records in the database, replacing the existing ones.
-    pub async fn carry(
-        &mut self,
-        Records {
-            mut records, mark, ..
-        }: Records,
-    ) -> Result<()> {
-        self.source = mark;
+    pub async fn carry(&mut self, batch: Records) -> Result<()> {
+        self.source = batch.mark;
+        let mut records = batch.records;
         let stays = |key: &str| key == CLOSED || key.starts_with(FLAW) || key.starts_with(REMAINS);
         records.retain(|(key, _)| !matches!(key, Key::Note(key) if stays(key)));
         let (own, mut first) = (self.session.mirror.view(), Vec::new());
@@ -286,10 +271,8 @@ impl Export {
                 cluster.duties.clear();
             }
             self.refused.remove(key);
-            if own
-                .record_of(key)?
-                .is_some_and(|before| needs_delete_first(&before, record.as_ref()))
-            {
+            let before = own.record_of(key)?;
+            if before.is_some_and(|before| needs_delete_first(&before, record.as_ref())) {
                 first.push((key.clone(), None));
             }
         }
@@ -302,12 +285,8 @@ impl Export {
     async fn put(&mut self, records: &[Put]) -> Result<()> {
         let mut tries = vec![records];
         while let Some(some) = tries.pop().filter(|some| !some.is_empty()) {
-            match (
-                self.session
-                    .put(some, self.source, &closed_by_guard(&self.close_reason))
-                    .await,
-                some,
-            ) {
+            let guard = closed_by_guard(&self.close_reason);
+            match (self.session.put(some, self.source, &guard).await, some) {
                 (Ok(written), _) => self.written += written as u64,
                 (Err(error), _) if !error.is_caused_by_values() => return Err(error),
                 (Err(error), [(key, _)]) => {
@@ -329,9 +308,8 @@ impl Export {
     /// Opens the database to nodes and to Glance. The source must be closed, and all of its records must have been
     /// stored.
     pub async fn open(mut self) -> Result<()> {
-        self.session
-            .reopen(self.source, &closed_by_guard(&self.close_reason))
-            .await?;
+        let guard = closed_by_guard(&self.close_reason);
+        self.session.reopen(self.source, &guard).await?;
         self.session.db.close().await;
         Ok(())
     }
@@ -347,11 +325,8 @@ async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Res
         return Err(error);
     }
     let sql = "UPDATE glimpse_head SET cluster_id = ?, key_print = ? WHERE id = 1 AND version = 0";
-    (db.execute(
-        sql,
-        &cells![cluster_id, key_fingerprint(config, cluster_id)],
-    ))
-    .await?;
+    let values = cells![cluster_id, key_fingerprint(config, cluster_id)];
+    db.execute(sql, &values).await?;
     db.close().await;
     Ok(())
 }

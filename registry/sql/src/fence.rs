@@ -14,8 +14,8 @@ const FENCE_MESSAGE: &str = "The image registry has moved: see glimpse registry 
 /// Creates the fence trigger unless it exists. On MySQL, nodes' sessions are exempt from it. SQLite cannot exempt a
 /// session, so nodes drop the trigger inside their own transactions.
 pub(crate) async fn create_fence(db: &mut Connection) -> Result<()> {
-    let there = crate::migrate::schema_object_names(db, "trigger").await?;
-    if there.contains("glimpse_fence") {
+    let triggers = crate::migrate::schema_object_names(db, "trigger").await?;
+    if triggers.contains("glimpse_fence") {
         return Ok(());
     }
     let body = match db.dialect() {

@@ -75,15 +75,15 @@ impl IdScan {
     }
 
     async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
-        let ((time, id), most) = (self.after.clone(), self.page_size as u64);
+        let ((time, id), limit) = (self.after.clone(), self.page_size as u64);
         let is_text = db.non_blob_id_condition();
         let (sql, values) = match &self.order {
             ScanOrder::ById(share) => {
                 // The first page has no lower bound: an ID may be empty, and MySQL sorts some strings before the empty
                 // one.
                 let (behind, values) = match time == MIN_TIME_CURSOR {
-                    true => ("", cells![most]),
-                    false => ("AND id > ?", cells![&*id, most]),
+                    true => ("", cells![limit]),
+                    false => ("AND id > ?", cells![&*id, limit]),
                 };
                 let within = share.sql_condition("id");
                 let sql = format!(
@@ -96,7 +96,7 @@ impl IdScan {
                     "SELECT CAST(created_at AS CHAR), id FROM {table} WHERE created_at >= ? AND (created_at > ? OR id > ?) \
                      AND {is_text} ORDER BY created_at, id LIMIT ?"
                 ),
-                cells![&*time, &*time, &*id, most],
+                cells![&*time, &*time, &*id, limit],
             ),
         };
         let mut ids = Vec::new();
@@ -116,15 +116,11 @@ impl IdScan {
     ) -> Result<Option<Vec<String>>> {
         let sql = "SELECT name FROM glimpse_records WHERE name > ? AND name < ? AND record IS NOT NULL ORDER BY name LIMIT ?";
         // `0` is the character after `/`, so this range covers all names with the prefix.
-        let values = cells![
-            format!("{kind}/{}", self.after.1),
-            format!("{kind}0"),
-            self.page_size as u64
-        ];
-        let names = db.query(sql, &values).await?.into_iter();
-        let ids: Vec<_> = names
-            .filter_map(|mut row| Some(row.text_or_empty().split_once('/')?.1.to_owned()))
-            .collect();
+        let (after, end) = (format!("{kind}/{}", self.after.1), format!("{kind}0"));
+        let values = cells![after, end, self.page_size as u64];
+        let names = db.query_texts(sql, &values).await?;
+        let id = |name: &String| Some(name.split_once('/')?.1.to_owned());
+        let ids: Vec<_> = names.iter().filter_map(id).collect();
         let Some(last) = ids.last() else {
             return Ok(None);
         };
@@ -142,10 +138,9 @@ pub(crate) async fn without_rows(
     if !ids.is_empty() {
         let (list, values) = id_in_clause(db, &ids);
         let sql = format!("SELECT id FROM {table} WHERE id {list}");
-        let rows = db.query(&sql, &values).await?.into_iter();
-        let there =
-            BTreeSet::from_iter(rows.map(|mut row| row.text_or_empty().to_ascii_lowercase()));
-        ids.retain(|id| !there.contains(id));
+        let found = db.query_texts(&sql, &values).await?;
+        let found = BTreeSet::from_iter(found.iter().map(|id| id.to_ascii_lowercase()));
+        ids.retain(|id| !found.contains(id));
     }
     Ok(ids)
 }

@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use crate::{
     Config, Finding,
     backend::open_session,
-    check::CheckReport,
     compare::{cache_changes, recorded_inconsistencies},
     error::{Error, Result},
     export::EXPORT_IN_PROGRESS,
@@ -103,22 +102,16 @@ impl Import {
 
     /// Returns the same counts as [`crate::counts`], as of the last catch-up, without scanning the soft-deleted rows.
     pub fn counts(&self) -> Result<Vec<(&'static str, u64)>> {
-        Ok([
-            self.view().counts()?,
-            vec![(COUNT_LABEL, self.soft_deleted.rows)],
-        ]
-        .concat())
+        let soft_deleted = vec![(COUNT_LABEL, self.soft_deleted.rows)];
+        Ok([self.view().counts()?, soft_deleted].concat())
     }
 
     /// Compares the mirror with every row. Returns the differences and the inconsistent rows. Also copies the
     /// soft-deleted rows again where they differ, because Glance may have purged them.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
-        let CheckReport {
-            stale_records: behind,
-            inconsistencies: flaws,
-        } = self.session.check().await?;
+        let report = self.session.check().await?;
         self.scan_soft_deleted().await?;
-        Ok([behind, flaws])
+        Ok([report.stale_records, report.inconsistencies])
     }
 
     /// Returns the inconsistent rows, which the mirror cannot represent exactly.
@@ -220,9 +213,8 @@ impl Import {
 
     /// Closes the database and fetches its last commits. `why` is the reason that its nodes will report.
     pub async fn close(&mut self, why: &str) -> Result<()> {
-        let (session, guard) = (&mut self.session, |view: &View| {
-            check_can_close(view, &self.name)
-        });
+        let session = &mut self.session;
+        let guard = |view: &View| check_can_close(view, &self.name);
         if session.db.dialect() == Dialect::MySql {
             // Fence Glance off first, so that its last writes are applied while the nodes can still write.
             session.fence().await?;
@@ -263,14 +255,11 @@ pub async fn reopen(
 ) -> Result<()> {
     let mut session =
         open_session(config, &identify(config).await?, scratch, memory, clock).await?;
-    let guard = |view: &View| match view
-        .note(CLOSED)?
-        .is_some_and(|why| why.starts_with(EXPORT_IN_PROGRESS))
-    {
-        true => Err(Error::InTheWay(format!(
+    let guard = |view: &View| match view.note(CLOSED)? {
+        Some(why) if why.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
             "{EXPORT_IN_PROGRESS}, so it has only a part of the registry: run that again"
         ))),
-        false => Ok(()),
+        _ => Ok(()),
     };
     session.reopen(Mark::default(), &guard).await?;
     session.db.close().await;

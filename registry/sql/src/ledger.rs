@@ -51,8 +51,10 @@ struct RecordRow {
     record: Option<Record>,
 }
 
-fn missing_head_error() -> Error {
-    Error::Schema("glimpse_head is empty: run `glimpse registry migrate`".to_owned())
+async fn query_head(db: &mut Connection, sql: &str) -> Result<Row> {
+    let cause = "glimpse_head is empty: run `glimpse registry migrate`";
+    let row = db.query_row(sql, &[]).await?;
+    row.ok_or_else(|| Error::Schema(cause.to_owned()))
 }
 
 /// Reads the head row. With `locked`, locks it until the transaction ends.
@@ -62,10 +64,7 @@ pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
          FROM glimpse_head WHERE id = 1{}",
         if locked { db.for_update() } else { "" }
     );
-    let mut row = db
-        .query_row(&sql, &[])
-        .await?
-        .ok_or_else(missing_head_error)?;
+    let mut row = query_head(db, &sql).await?;
     Ok(Head {
         revision: row.number(),
         cluster_id: row.text_or_empty(),
@@ -87,12 +86,8 @@ pub(crate) async fn head_if_any(
     db: &mut Connection,
     tables: &BTreeSet<String>,
 ) -> Result<Option<Head>> {
-    let is_there = tables.contains("glimpse_head")
-        && db
-            .query_row("SELECT 1 FROM glimpse_head", &[])
-            .await?
-            .is_some();
-    match is_there {
+    let sql = "SELECT 1 FROM glimpse_head";
+    match tables.contains("glimpse_head") && db.has_row(sql, &[]).await? {
         true => head(db, false).await.map(Some),
         false => Ok(None),
     }
@@ -116,10 +111,7 @@ pub(crate) async fn head_status(db: &mut Connection) -> Result<HeadStatus> {
             "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox), CAST(@@read_only AS CHAR) FROM glimpse_head WHERE id = 1"
         }
     };
-    let mut row = db
-        .query_row(sql, &[])
-        .await?
-        .ok_or_else(missing_head_error)?;
+    let mut row = query_head(db, sql).await?;
     Ok(HeadStatus {
         at: (row.number(), row.number()),
         has_pending_inbox: row.flag(),
@@ -130,14 +122,13 @@ pub(crate) async fn head_status(db: &mut Connection) -> Result<HeadStatus> {
 /// Returns true if the commit `mark` is in the history.
 pub(crate) async fn history_contains(db: &mut Connection, mark: Mark) -> Result<bool> {
     let sql = "SELECT 1 FROM glimpse_history WHERE version = ? AND stamp = ?";
-    let found = db.query_row(sql, &cells![mark.version, mark.stamp]).await?;
-    Ok(found.is_some())
+    db.has_row(sql, &cells![mark.version, mark.stamp]).await
 }
 
-/// Returns up to `most` inbox entries, lowest ID first.
-pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<InboxEntry>> {
+/// Returns up to `limit` inbox entries, lowest ID first.
+pub(crate) async fn inbox(db: &mut Connection, limit: usize) -> Result<Vec<InboxEntry>> {
     let sql = "SELECT id, kind, subject FROM glimpse_inbox ORDER BY id LIMIT ?";
-    let rows = db.query(sql, &cells![most as u64]).await?;
+    let rows = db.query(sql, &cells![limit as u64]).await?;
     let touch = |mut row: Row| InboxEntry {
         id: row.number(),
         kind: row.text_or_empty(),
@@ -150,17 +141,16 @@ pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<InboxE
 /// committed since they were read.
 pub(crate) async fn delete_inbox_entries(
     db: &mut Connection,
-    touches: &[InboxEntry],
+    entries: &[InboxEntry],
 ) -> Result<()> {
-    if !touches.is_empty() {
-        let ids: Vec<Cell> = touches.iter().map(|touch| touch.id.into()).collect();
-        // MySQL accepts an index hint only in the multi-table form of DELETE.
-        let which = if db.primary_key_hint().is_empty() {
-            ""
-        } else {
-            "glimpse_inbox"
-        };
+    if !entries.is_empty() {
+        let ids: Vec<Cell> = entries.iter().map(|touch| touch.id.into()).collect();
         let (by_key, marks) = (db.primary_key_hint(), sql_placeholders(ids.len()));
+        // MySQL accepts an index hint only in the multi-table form of DELETE.
+        let which = match by_key {
+            "" => "",
+            _ => "glimpse_inbox",
+        };
         let sql = format!("DELETE {which} FROM glimpse_inbox{by_key} WHERE id IN ({marks})");
         db.execute(&sql, &ids).await?;
     }
@@ -169,9 +159,8 @@ pub(crate) async fn delete_inbox_entries(
 
 /// Returns the highest ID in the inbox, or `None` if it is empty.
 pub(crate) async fn last_inbox_id(db: &mut Connection) -> Result<Option<i64>> {
-    let row = db
-        .query_row("SELECT MAX(id) FROM glimpse_inbox", &[])
-        .await?;
+    let sql = "SELECT MAX(id) FROM glimpse_inbox";
+    let row = db.query_row(sql, &[]).await?;
     Ok(row.and_then(|mut row| row.int()))
 }
 
@@ -190,17 +179,17 @@ pub(crate) async fn delete_own_inbox_entries(db: &mut Connection, last: Option<i
 /// A cursor into `glimpse_records`: a record's version and name, which is the order in which records are read.
 pub(crate) type RecordCursor = (u64, String);
 
-/// Puts up to `most` records after the cursor `place` into `draft`, and advances the cursor. Returns true if there may
+/// Puts up to `limit` records after the cursor `place` into `draft`, and advances the cursor. Returns true if there may
 /// be more.
 pub(crate) async fn read_page(
     db: &mut Connection,
     cipher: Option<&Cipher>,
     draft: &mut Draft,
     place: &mut RecordCursor,
-    most: usize,
+    limit: usize,
 ) -> Result<bool> {
-    let rows = rows_after(db, "name, version, record", place, most).await?;
-    let is_full = rows.len() == most;
+    let rows = rows_after(db, "name, version, record", place, limit).await?;
+    let is_full = rows.len() == limit;
     for row in rows {
         let entry = parse_record_row(row, cipher)?;
         *place = (entry.version, entry.key.to_string());
@@ -209,14 +198,14 @@ pub(crate) async fn read_page(
     Ok(is_full)
 }
 
-/// Returns the keys of up to `most` records after the cursor `place`, and advances the cursor.
+/// Returns the keys of up to `limit` records after the cursor `place`, and advances the cursor.
 pub(crate) async fn changed_keys(
     db: &mut Connection,
     place: &mut RecordCursor,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<Key>> {
     let mut keys = Vec::new();
-    for mut row in rows_after(db, "version, name", place, most).await? {
+    for mut row in rows_after(db, "version, name", place, limit).await? {
         *place = (row.number(), row.text_or_empty());
         keys.push(place.1.parse()?);
     }
@@ -227,12 +216,12 @@ async fn rows_after(
     db: &mut Connection,
     columns: &str,
     (version, name): &RecordCursor,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<Row>> {
     let sql = format!(
         "SELECT {columns} FROM glimpse_records WHERE version >= ? AND (version > ? OR name > ?) ORDER BY version, name LIMIT ?"
     );
-    let values = cells![*version, *version, &**name, most as u64];
+    let values = cells![*version, *version, &**name, limit as u64];
     db.query(&sql, &values).await
 }
 
@@ -244,10 +233,8 @@ pub(crate) async fn read_note(
 ) -> Result<Option<String>> {
     let sql = "SELECT name, version, record FROM glimpse_records WHERE name = ?";
     let name = cells![Key::Note(key.to_owned()).to_string()];
-    let found = db
-        .query_row(sql, &name)
-        .await?
-        .map(|row| parse_record_row(row, cipher));
+    let row = db.query_row(sql, &name).await?;
+    let found = row.map(|row| parse_record_row(row, cipher));
     let Some(Record::Note(note)) = found.transpose()?.and_then(|entry| entry.record) else {
         return Ok(None);
     };
@@ -280,11 +267,8 @@ pub(crate) async fn write_commit(
     for (key, record) in records {
         let bytes = record.as_ref().map(Record::encode).transpose()?;
         let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));
-        rows.push(cells![
-            key.to_string(),
-            mark.version,
-            bytes.map(Cell::Bytes)
-        ]);
+        let bytes = bytes.map(Cell::Bytes);
+        rows.push(cells![key.to_string(), mark.version, bytes]);
     }
     let or_replace = match db.dialect() {
         Dialect::Sqlite => {
@@ -300,14 +284,8 @@ pub(crate) async fn write_commit(
                 WHERE id = 1";
     let Mark { version, stamp, .. } = mark;
     let (clock, newest) = (mark.time.0, mark.newest.0);
-    let values = cells![
-        version,
-        stamp,
-        clock,
-        newest,
-        mark.next_row,
-        mark.last_sequence
-    ];
+    let (next_row, last_sequence) = (mark.next_row, mark.last_sequence);
+    let values = cells![version, stamp, clock, newest, next_row, last_sequence];
     db.execute(head, &values).await?;
     let history = "INSERT INTO glimpse_history (version, stamp) VALUES (?, ?)";
     db.execute(history, &cells![version, stamp]).await.map(drop)

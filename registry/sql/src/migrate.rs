@@ -19,7 +19,10 @@ use crate::{
     value::cells,
 };
 
-const MIGRATE: &str = "run `glimpse registry migrate`";
+/// Builds the error for a `problem` that a migration fixes.
+fn needs_migration(problem: &str) -> Error {
+    Error::Schema(format!("{problem}: run `glimpse registry migrate`"))
+}
 
 /// The base of the inbox IDs for rows that existed before the triggers. These IDs are negative, so they sort before all
 /// entries that triggers add.
@@ -91,7 +94,7 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
     if let Address::File(path) = &config.target.0
         && !path.exists()
     {
-        return Err(Error::Schema(format!("there is no such file: {MIGRATE}")));
+        return Err(needs_migration("there is no such file"));
     }
     let mut db = Connection::new(&config.target, config);
     db.connect().await?;
@@ -101,25 +104,17 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
 pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head> {
     let tables = schema_object_names(db, "table").await?;
     if !tables.contains("images") {
-        return Err(Error::Schema(format!(
-            "it has no table of images: {MIGRATE}"
-        )));
+        return Err(needs_migration("it has no table of images"));
     }
     verify_glance(db, &tables).await?;
-    if let Some(table) = GLIMPSE_TABLES
-        .iter()
-        .find(|table| !tables.contains(table.name))
-    {
-        return Err(Error::Schema(format!(
-            "it has no table {}: {MIGRATE}",
-            table.name
-        )));
+    if let Some(table) = GLIMPSE_TABLES.iter().find(|it| !tables.contains(it.name)) {
+        return Err(needs_migration(&format!("it has no table {}", table.name)));
     }
     let head = ledger::head(db, false).await?;
     check_head(&head, config)?;
     match missing_triggers(db).await?.first() {
-        Some((name, _)) => Err(Error::Schema(format!(
-            "it has no trigger {name}, so what Glance writes would go unseen: {MIGRATE}"
+        Some((name, _)) => Err(needs_migration(&format!(
+            "it has no trigger {name}, so what Glance writes would go unseen"
         ))),
         None => Ok(head),
     }
@@ -129,9 +124,7 @@ pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head>
 /// configured encryption key.
 pub(crate) fn check_head(head: &Head, config: &Config) -> Result<()> {
     if head.revision == 0 {
-        return Err(Error::Schema(format!(
-            "its migration has not ended: {MIGRATE}"
-        )));
+        return Err(needs_migration("its migration has not ended"));
     }
     check_compatible(head, config)
 }
@@ -168,10 +161,8 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
     }
     let mut found = Vec::new();
     if tables.contains("alembic_version") {
-        let rows = db
-            .query("SELECT version_num FROM alembic_version", &[])
-            .await?;
-        found.extend(rows.into_iter().map(|mut row| row.text_or_empty()));
+        let sql = "SELECT version_num FROM alembic_version";
+        found = db.query_texts(sql, &[]).await?;
     }
     let is_earlier = EARLIER_REVISIONS.iter().any(|known| found == [*known]);
     if !is_earlier && found != [GLANCE_REVISION] {
@@ -209,19 +200,19 @@ pub(crate) async fn schema_object_names(
             "SELECT {kind}_name FROM information_schema.{kind}s WHERE {kind}_schema = DATABASE()"
         ),
     };
-    let rows = db.query(&sql, &[]).await?;
-    Ok(rows
-        .into_iter()
-        .map(|mut row| row.text_or_empty())
-        .collect())
+    Ok(db.query_texts(&sql, &[]).await?.into_iter().collect())
+}
+
+/// Returns the name and the `CREATE TRIGGER` statement of every trigger on Glance's tables.
+fn all_triggers(dialect: Dialect) -> Vec<(String, String)> {
+    let tables = GLANCE_TABLES.iter();
+    tables.flat_map(|table| table.triggers(dialect)).collect()
 }
 
 async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> {
-    let (there, dialect) = (schema_object_names(db, "trigger").await?, db.dialect());
-    let all = GLANCE_TABLES
-        .iter()
-        .flat_map(|table| table.triggers(dialect));
-    Ok(all.filter(|(name, _)| !there.contains(name)).collect())
+    let existing = schema_object_names(db, "trigger").await?;
+    let all = all_triggers(db.dialect()).into_iter();
+    Ok(all.filter(|(name, _)| !existing.contains(name)).collect())
 }
 
 /// Adds Glimpse's tables and triggers to a Glance database, which may be in use. In an empty database, also creates
@@ -257,13 +248,8 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     // that another tool left behind.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
     let has_revision = tables.contains("alembic_version")
-        && db
-            .query_row("SELECT 1 FROM alembic_version", &[])
-            .await?
-            .is_some();
-    let is_empty = GLANCE_TABLES
-        .iter()
-        .all(|table| !tables.contains(table.name));
+        && db.has_row("SELECT 1 FROM alembic_version", &[]).await?;
+    let is_empty = GLANCE_TABLES.iter().all(|it| !tables.contains(it.name));
     let made_schema = is_unfinished && !has_revision && (is_empty || head.is_some());
     if !made_schema {
         verify_glance(db, &tables).await?;
@@ -287,23 +273,15 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     if head.is_none() {
         let id = ImageId::from_random(rand::random()).to_string();
         let row = cells![1_u32, 0_u32, key_fingerprint(config, &id), id];
-        (db.insert(
-            "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)",
-            [row],
-            "",
-        ))
-        .await?;
+        let insert = "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)";
+        db.insert(insert, [row], "").await?;
     }
     if made_schema {
         for table in GLANCE_TABLES {
             db.execute_script(&table.create_sql(dialect)).await?;
         }
-        (db.insert(
-            "INSERT INTO alembic_version (version_num)",
-            [cells![GLANCE_REVISION]],
-            "",
-        ))
-        .await?;
+        let insert = "INSERT INTO alembic_version (version_num)";
+        db.insert(insert, [cells![GLANCE_REVISION]], "").await?;
     }
     let revision = "UPDATE glimpse_head SET revision = ? WHERE id = 1";
     if !missing.is_empty() {
@@ -333,10 +311,8 @@ pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()
         return Ok(());
     };
     let (id, value): (i64, _) = (row.number(), row.text_or_empty());
-    let url = config
-        .cipher
-        .as_ref()
-        .map_or(Some(value.clone()), |cipher| cipher.decrypt_url(&value));
+    let cipher = config.cipher.as_ref();
+    let url = cipher.map_or(Some(value.clone()), |cipher| cipher.decrypt_url(&value));
     match url.is_some_and(|url| url.contains("://")) {
         true => Ok(()),
         false => Err(Error::Schema(format!(
@@ -350,13 +326,9 @@ pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()
 /// queues the metadata definitions. Blocks no other session, and returns the number of images and tasks.
 async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     const HEAD: &str = "INSERT INTO glimpse_inbox (id, kind, subject)";
-    let last = db
-        .query_row("SELECT MAX(id) FROM glimpse_inbox WHERE id < 0", &[])
-        .await?;
-    let mut id = last
-        .and_then(|mut row| row.int())
-        .unwrap_or(INITIAL_INBOX_ID)
-        + 1;
+    let sql = "SELECT MAX(id) FROM glimpse_inbox WHERE id < 0";
+    let last = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
+    let mut id = last.unwrap_or(INITIAL_INBOX_ID) + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
     let (mut walk, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
     while let Some((kind, subjects)) = walk.next(db).await? {
@@ -374,12 +346,8 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
 /// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.
 pub async fn remove(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
-    let dialect = db.dialect();
     // Drop the triggers first: without the inbox table they would make Glance's writes fail.
-    for (name, _) in GLANCE_TABLES
-        .iter()
-        .flat_map(|table| table.triggers(dialect))
-    {
+    for (name, _) in all_triggers(db.dialect()) {
         let sql = format!("DROP TRIGGER IF EXISTS {name}");
         retry_on_conflict(&mut db, config, async |db| db.execute_script(&sql).await).await?;
     }

@@ -32,10 +32,8 @@ pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
 
 /// Builds the entry that sets an internal key-value record, or deletes it if `text` is `None`.
 pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
-    (
-        Key::Note(key.to_owned()),
-        text.map(str::to_owned).map(Record::Note),
-    )
+    let record = text.map(str::to_owned).map(Record::Note);
+    (Key::Note(key.to_owned()), record)
 }
 
 impl Session {
@@ -73,10 +71,9 @@ impl Session {
             next_row: of.next_row.max(own.next_row),
             last_sequence: of.last_sequence.max(own.last_sequence),
         };
-        let last_touch = self.bypass_fence().await?;
-        let rows = self
-            .load(Subjects::from_changes(&changes, false), true)
-            .await?;
+        let last_inbox_id = self.bypass_fence().await?;
+        let subjects = Subjects::from_changes(&changes, false);
+        let rows = self.load(subjects, true).await?;
         let cipher = self.config.cipher.as_ref();
         rows.store(&mut self.db, &self.config, &changes, mark.time)
             .await?;
@@ -86,7 +83,7 @@ impl Session {
         // Do not prune the history here: versions jump, so a node that follows would appear to be far behind.
         let records = changes.iter().map(|it| (&it.key, it.after.clone()));
         ledger::write_commit(&mut self.db, cipher, records, mark).await?;
-        self.restore_fence(last_touch, &draft.view()).await?;
+        self.restore_fence(last_inbox_id, &draft.view()).await?;
         self.db.commit().await?;
         self.publish(draft, mark)?;
         Ok(changes.len())
@@ -102,9 +99,9 @@ impl Session {
             it.lock().await?;
             let view = it.mirror.view();
             guard(&view)?;
-            let last_touch = it.bypass_fence().await?;
+            let last_inbox_id = it.bypass_fence().await?;
             let left = soft_deleted::restore(&mut it.db, it.config.cipher.as_ref(), kept).await?;
-            it.restore_fence(last_touch, &view).await?;
+            it.restore_fence(last_inbox_id, &view).await?;
             it.db.commit().await.map(|()| left)
         };
         retry_transaction(self, None, put).await
@@ -121,8 +118,8 @@ impl Session {
 
     /// Removes this transaction's own inbox entries, and restores the fence trigger in SQLite if `view` shows the
     /// registry as closed.
-    async fn restore_fence(&mut self, last_touch: Option<i64>, view: &View) -> Result<()> {
-        ledger::delete_own_inbox_entries(&mut self.db, last_touch).await?;
+    async fn restore_fence(&mut self, last_inbox_id: Option<i64>, view: &View) -> Result<()> {
+        ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         if self.db.dialect() == Dialect::Sqlite && view.note(CLOSED)?.is_some() {
             fence::create_fence(&mut self.db).await?;
         }

@@ -44,10 +44,8 @@ pub(crate) async fn run(
     loop {
         let mut waiting = Vec::new();
         let some = reads.recv_many(&mut waiting, shared.limits.queue);
-        if tokio::time::timeout(config.poll_interval, some)
-            .await
-            .is_err()
-        {
+        let received = tokio::time::timeout(config.poll_interval, some).await;
+        if received.is_err() {
             waiting.push(PendingRead {
                 deadline: Instant::now() + config.poll_interval,
                 responder: None,

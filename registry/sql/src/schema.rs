@@ -265,14 +265,10 @@ impl Table {
         let name = self.name;
         let mut body = [self.columns, self.constraints].concat().join(", ");
         for (word, sqlite, mysql) in TYPE_PLACEHOLDERS {
-            body = body.replace(
-                word,
-                if dialect == Dialect::Sqlite {
-                    sqlite
-                } else {
-                    mysql
-                },
-            );
+            body = match dialect {
+                Dialect::Sqlite => body.replace(word, sqlite),
+                Dialect::MySql => body.replace(word, mysql),
+            };
         }
         let mut after = String::new();
         for (index, columns) in self.indexes {

@@ -127,11 +127,11 @@ impl Session {
             let head = ledger::head(&mut self.db, true).await?;
             self.sync_mirror(&head).await?;
             // Stay within the history's length, or the other nodes could not follow the commit.
-            let most = (self.page_size * PAGES_PER_TRANSACTION)
+            let limit = (self.page_size * PAGES_PER_TRANSACTION)
                 .min(self.page_size.max(self.config.history as usize));
-            let touches = ledger::inbox(&mut self.db, most).await?;
-            let is_last = touches.len() < most;
-            let (draft, changed) = self.load_inbox_entries(&touches).await?;
+            let entries = ledger::inbox(&mut self.db, limit).await?;
+            let is_last = entries.len() < limit;
+            let (draft, changed) = self.load_inbox_entries(&entries).await?;
             let mark = self.write_commit(&head, &draft, &changed).await?;
             self.db.commit().await?;
             self.publish(draft, mark)?;
@@ -145,19 +145,17 @@ impl Session {
         }
     }
 
-    /// Loads the rows that `touches` name into a new draft, and deletes those entries from the inbox. Returns the draft
+    /// Loads the rows that `entries` name into a new draft, and deletes those entries from the inbox. Returns the draft
     /// and the keys of the changed records.
     async fn load_inbox_entries(
         &mut self,
-        touches: &[InboxEntry],
+        entries: &[InboxEntry],
     ) -> Result<(Draft, BTreeSet<Key>)> {
         let draft = self.mirror.draft()?;
         let mut adopting = BackgroundWork::spawn(|| Ok((draft, BTreeSet::new())));
-        for page in touches.chunks(self.page_size) {
-            let (rows, now) = (
-                self.load(Subjects::from_inbox(page), false).await?,
-                self.now(),
-            );
+        for page in entries.chunks(self.page_size) {
+            let rows = self.load(Subjects::from_inbox(page), false).await?;
+            let now = self.now();
             let (mut draft, mut changed) = adopting.join().await?;
             adopting = BackgroundWork::spawn(move || {
                 changed.extend(rows.adopt(&mut draft, now)?);
@@ -175,13 +173,13 @@ impl Session {
         until: Option<Instant>,
     ) -> Result<Vec<Outcome>> {
         let mut head = self.lock().await?;
-        let mut last_touch = ledger::last_inbox_id(&mut self.db).await?;
+        let mut last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
         // Drain the inbox only once: later entries are concurrent with this call.
-        if last_touch.is_some() && !batch.may_have_committed() {
+        if last_inbox_id.is_some() && !batch.may_have_committed() {
             self.db.roll_back().await;
             self.apply_inbox(until).await?;
             head = self.lock().await?;
-            last_touch = ledger::last_inbox_id(&mut self.db).await?;
+            last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
         }
         for (mark, outcomes) in &mut batch.uncertain_commits {
             if ledger::history_contains(&mut self.db, *mark).await? {
@@ -193,7 +191,7 @@ impl Session {
         let (mut draft, mut changed) = (self.mirror.draft()?, BTreeSet::new());
         let outcomes = self.evaluate(batch, &mut draft, &mut changed).await?;
         if !changed.is_empty() {
-            ledger::delete_own_inbox_entries(&mut self.db, last_touch).await?;
+            ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         }
         let mark = self.write_commit(&head, &draft, &changed).await?;
         if let Err(error) = self.db.commit().await {
@@ -257,12 +255,8 @@ impl Session {
                 })
             };
             let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
-            let rows = self
-                .load(
-                    Subjects::from_changes(&changes, batch.checks_new_rows),
-                    true,
-                )
-                .await?;
+            let subjects = Subjects::from_changes(&changes, batch.checks_new_rows);
+            let rows = self.load(subjects, true).await?;
             // An external writer may have committed since the inbox was read.
             let newer = rows.adopt(draft, self.now())?;
             if !newer.is_empty() {

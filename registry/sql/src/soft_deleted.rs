@@ -17,7 +17,7 @@ use crate::{
     Config, Finding,
     cipher::Cipher,
     connection::Connection,
-    error::Result,
+    error::{Result, fault},
     glance::soft_deleted::{self, MissingRow, START_CURSOR, SoftDeletedRows, TABLES},
     ledger::{self, RecordCursor},
 };
@@ -46,22 +46,20 @@ fn rows_in(remains: &SoftDeletedRows) -> u64 {
 
 fn decode(note: &str) -> Result<SoftDeletedRows, Fault> {
     // Discard the parser's message, because it may quote stored values.
-    serde_json::from_str(note).map_err(|_| Fault {
-        what: "reading deleted rows",
-        cause: "their note is of another form".to_owned(),
-    })
+    serde_json::from_str(note)
+        .map_err(|_| fault("reading deleted rows", "their note is of another form"))
 }
 
-/// Returns the preserved soft-deleted rows of up to `most` images or tasks after the key `after`. The result is empty
+/// Returns the preserved soft-deleted rows of up to `limit` images or tasks after the key `after`. The result is empty
 /// at the end.
 pub(crate) fn page(
     view: &View,
     after: Option<&Key>,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<(Key, SoftDeletedRows)>> {
     let from = after.map(|key| format!("{key}\0")).unwrap_or_default();
     let (mut page, mut bytes) = (Vec::new(), 0);
-    for note in view.notes(REMAINS, &from)?.take(most) {
+    for note in view.notes(REMAINS, &from)?.take(limit) {
         let (owner, note) = note?;
         page.push((owner.parse()?, decode(&note)?));
         bytes += note.len();
@@ -120,14 +118,14 @@ impl SoftDeletedTracker {
         &mut self,
         db: &mut Connection,
         mirror: &mut Mirror,
-        most: usize,
+        limit: usize,
     ) -> Result<()> {
         while self.cursor.0 <= mirror.applied() {
             let mut place = self.cursor.clone();
-            let keys = ledger::changed_keys(db, &mut place, most).await?;
+            let keys = ledger::changed_keys(db, &mut place, limit).await?;
             self.update_mirror(db, mirror, &keys).await?;
             self.cursor = place;
-            if keys.len() < most {
+            if keys.len() < limit {
                 break;
             }
         }
@@ -141,16 +139,13 @@ impl SoftDeletedTracker {
         db: &mut Connection,
         mirror: &mut Mirror,
         at: &ScanPosition,
-        most: usize,
+        limit: usize,
     ) -> Result<Option<ScanPosition>> {
         let (view, mut owners) = (mirror.view(), Vec::new());
         let next = match at.clone() {
             ScanPosition::Notes(after) => {
-                owners.extend(
-                    page(&view, after.as_ref(), most)?
-                        .into_iter()
-                        .map(|it| it.0),
-                );
+                let preserved = page(&view, after.as_ref(), limit)?;
+                owners.extend(preserved.into_iter().map(|(owner, _)| owner));
                 match owners.last() {
                     Some(last) => ScanPosition::Notes(Some(Key::clone(last))),
                     None => ScanPosition::at_table(0),
@@ -160,7 +155,7 @@ impl SoftDeletedTracker {
                 let Some(table) = TABLES.get(number) else {
                     return Ok(None);
                 };
-                let Some(found) = table.owners(db, &mut after, most).await? else {
+                let Some(found) = table.owners(db, &mut after, limit).await? else {
                     return Ok(Some(ScanPosition::at_table(number + 1)));
                 };
                 for owner in BTreeSet::from_iter(found) {
@@ -205,11 +200,11 @@ pub(crate) async fn restore<'r>(
     cipher: Option<&Cipher>,
     kept: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let lacks = soft_deleted::missing_rows(db, cipher, kept).await?;
-    if lacks.is_empty() {
-        return Ok(lacks);
+    let missing = soft_deleted::missing_rows(db, cipher, kept).await?;
+    if missing.is_empty() {
+        return Ok(missing);
     }
-    if !try_store(db, cipher, &lacks).await? {
+    if !try_store(db, cipher, &missing).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
         for lack in soft_deleted::missing_rows(db, cipher, kept).await? {

@@ -130,8 +130,8 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             },
             "ssl_mode" => {
                 let known = "disabled, preferred, required, verify_ca or verify_identity";
-                let said = value.parse();
-                mode = Some(said.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
+                let parsed = value.parse();
+                mode = Some(parsed.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
                 options
             }
             // These PyMySQL options request verification, which any `ssl` parameter already implies here.

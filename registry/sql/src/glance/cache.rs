@@ -46,7 +46,7 @@ pub(crate) async fn load(db: &mut Connection) -> Result<CacheNotes> {
 /// as recent.
 pub(crate) async fn store(db: &mut Connection, notes: &CacheNotes) -> Result<()> {
     let any_row = "SELECT 1 FROM cached_images LIMIT 1";
-    if !has_tables(db).await? || db.query_row(any_row, &[]).await?.is_some() {
+    if !has_tables(db).await? || db.has_row(any_row, &[]).await? {
         return Ok(());
     }
     const WORKER: &str =
@@ -58,7 +58,7 @@ pub(crate) async fn store(db: &mut Connection, notes: &CacheNotes) -> Result<()>
         else {
             continue;
         };
-        if db.query_row(WORKER, &cells![url]).await?.is_none() {
+        if !db.has_row(WORKER, &cells![url]).await? {
             let head = "INSERT INTO node_reference (node_reference_url)";
             db.insert(head, [cells![url]], "").await?;
         }

@@ -19,7 +19,7 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     times::with_known_precision,
-    value::{Cell, Row, cells},
+    value::{Cell, Row, cells, sql_placeholders},
 };
 
 const TIMES: &str = "CAST(d.created_at AS CHAR), CAST(d.updated_at AS CHAR)";
@@ -50,18 +50,12 @@ fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
         Kind::Property => vec![json(Value::Object(body))],
         Kind::Object => {
             let required = body.get("required").and_then(Value::as_array);
-            let required: Vec<_> = required
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_str)
-                .collect();
+            let names = required.into_iter().flatten();
+            let required: Vec<_> = names.filter_map(Value::as_str).collect();
             let required = Some(required.join(",")).filter(|names| !names.is_empty());
             let properties = body.get("properties").cloned();
-            vec![
-                text("description"),
-                required,
-                json(properties.unwrap_or(Map::new().into())),
-            ]
+            let properties = json(properties.unwrap_or(Map::new().into()));
+            vec![text("description"), required, properties]
         }
         Kind::Tag => Vec::new(),
     }
@@ -146,13 +140,9 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
         true => " JOIN metadef_resource_types t ON t.id = resource_type_id",
         false => "",
     };
-    let wanted = [&["namespace_id", "id", TIMES, "name"], names]
-        .concat()
-        .join(", ");
-    for mut row in db
-        .query(&format!("SELECT {wanted} FROM {table} d{join}"), &[])
-        .await?
-    {
+    let wanted = [&["namespace_id", "id", TIMES, "name"], names].concat();
+    let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
+    for mut row in db.query(&sql, &[]).await? {
         let (of, position): (i64, u32) = (row.number(), row.number());
         let ((created_at, updated_at), name) = (times(&mut row), row.text_or_empty());
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
@@ -194,10 +184,8 @@ pub(super) fn records(
     for gone in namespaces.iter().filter(|it| !stays(&it.attributes.name)) {
         records.push((Key::Namespace(gone.id), None));
     }
-    for gone in types
-        .iter()
-        .filter(|it| rows.types.iter().all(|row| row.name != it.name))
-    {
+    let has_row = |name: &str| rows.types.iter().any(|row| row.name == name);
+    for gone in types.iter().filter(|it| !has_row(&it.name)) {
         records.push((Key::ResourceType(gone.name.clone()), None));
     }
     for row in &rows.types {
@@ -207,20 +195,15 @@ pub(super) fn records(
             created_at: with_known_precision(row.created_at, known.map(|it| it.created_at)),
             updated_at: with_known_precision(row.updated_at, known.map(|it| it.updated_at)),
         };
-        records.push((
-            Key::ResourceType(row.name.clone()),
-            Some(Record::ResourceType(record)),
-        ));
+        let key = Key::ResourceType(row.name.clone());
+        records.push((key, Some(Record::ResourceType(record))));
     }
     for (row, definitions) in rows.namespaces.values() {
         let known = view.namespace(&row.attributes.name)?;
         let key = Key::Namespace(known.map_or(row.id, |known| known.id));
         let known = draft.record(&key)?;
-        let record = namespace(
-            row.clone(),
-            definitions.clone(),
-            known.as_ref().and_then(Record::namespace),
-        );
+        let known = known.as_ref().and_then(Record::namespace);
+        let record = namespace(row.clone(), definitions.clone(), known);
         records.push((key, Some(record)));
     }
     Ok(records)
@@ -299,21 +282,15 @@ pub(super) async fn store(
         return Ok(());
     };
     let sql = "SELECT id FROM metadef_namespaces WHERE namespace = ?";
-    let row = db
-        .query_row(sql, &cells![&*namespace.attributes.name])
-        .await?;
-    let id: i64 = row
-        .ok_or_else(|| Error::Conflict("a namespace has gone".to_owned()))?
-        .number();
+    let name = cells![&*namespace.attributes.name];
+    let gone = || Error::Conflict("a namespace has gone".to_owned());
+    let id: i64 = db.query_row(sql, &name).await?.ok_or_else(gone)?.number();
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
     store_definitions(db, id, old, new).await?;
     if after.is_none() {
         for (table, _) in Kind::ALL.map(table) {
-            (db.execute(
-                &format!("DELETE FROM {table} WHERE namespace_id = ?"),
-                &cells![id],
-            ))
-            .await?;
+            let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
+            db.execute(&sql, &cells![id]).await?;
         }
         (db.execute("DELETE FROM metadef_namespaces WHERE id = ?", &cells![id])).await?;
     }
@@ -381,10 +358,8 @@ async fn store_definitions(
     for one @ (kind, it) in changed {
         let ((table, names), (column, name)) = (table(*kind), naming(*kind));
         let names = [names, &["created_at", "updated_at"]].concat();
-        let mut values: Vec<Cell> = columns(*kind, &it.body)
-            .into_iter()
-            .map(Cell::from)
-            .collect();
+        let body = columns(*kind, &it.body);
+        let mut values: Vec<Cell> = body.into_iter().map(Cell::from).collect();
         values.extend(cells![
             db.time_cell(it.created_at),
             updated_at_cell(db, it.updated_at),
@@ -395,10 +370,7 @@ async fn store_definitions(
             let set = names.join(" = ?, ");
             format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
         } else {
-            let (marks, names) = (
-                crate::value::sql_placeholders(names.len() + 1),
-                names.join(", "),
-            );
+            let (marks, names) = (sql_placeholders(names.len() + 1), names.join(", "));
             format!(
                 "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({marks}, {name})"
             )

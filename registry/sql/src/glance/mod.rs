@@ -56,8 +56,8 @@ pub(crate) struct Subjects {
 
 impl Subjects {
     /// Returns the subjects that these inbox entries name.
-    pub(crate) fn from_inbox(touches: &[InboxEntry]) -> Self {
-        Self::from_names(touches.iter().map(|it| (&*it.kind, &*it.subject)))
+    pub(crate) fn from_inbox(entries: &[InboxEntry]) -> Self {
+        Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)))
     }
 
     /// Collects subjects from pairs of kind and ID, skipping duplicates.
@@ -161,11 +161,8 @@ impl LoadedRows {
         for id in &self.subjects.images {
             let name = images::lookup_key(self.dialect, id);
             let rows = self.images.get(&name);
-            let key = name
-                .parse()
-                .ok()
-                .map(Key::Image)
-                .filter(|_| name == id.to_ascii_lowercase());
+            let key = name.parse().ok().map(Key::Image);
+            let key = key.filter(|_| name == id.to_ascii_lowercase());
             adopter.adopt_row(("images", &name), key, rows.is_some(), |before, flaws| {
                 let before = before.and_then(Record::image);
                 images::record(rows, before, flaws).into_record()
@@ -193,14 +190,14 @@ impl LoadedRows {
     /// Returns the tasks whose status in the row differs from that in the record. [`LoadedRows::adopt`] ignores this
     /// difference for tasks that a node runs.
     pub(crate) fn tasks_with_mismatched_status(&self, view: &View) -> Result<Vec<Key>> {
-        let mut astray = Vec::new();
+        let mut mismatched = Vec::new();
         for (id, row) in &self.tasks {
             let Ok(id) = id.parse() else { continue };
             let own = view.task(id)?.filter(|task| !task.is_foreign());
             let differs = own.is_some_and(|task| task.status.as_str() != row.status);
-            astray.extend(differs.then_some(Key::Task(id)));
+            mismatched.extend(differs.then_some(Key::Task(id)));
         }
-        Ok(astray)
+        Ok(mismatched)
     }
 
     /// Writes `changes` to Glance's tables. The previous value of each record must match these rows.
@@ -269,7 +266,7 @@ impl Adopter<'_> {
         &mut self,
         (table, id): (&str, &str),
         key: Option<Key>,
-        is_there: bool,
+        has_row: bool,
         record: impl FnOnce(Option<&Record>, &mut Inconsistencies) -> Option<Record>,
     ) -> Result<()> {
         let mut flaws = Inconsistencies::new();
@@ -282,7 +279,7 @@ impl Adopter<'_> {
                     self.put_record(key, record)?;
                 }
             }
-            None if is_there => {
+            None if has_row => {
                 flaws.push("its id is no UUID in one case, so it is not served".to_owned())
             }
             None => {}
@@ -293,8 +290,7 @@ impl Adopter<'_> {
     /// Strips properties, tags or definitions from a record that is too large to store.
     fn shrink_to_limit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Inconsistencies) {
         if let Some(large) = record
-            .as_mut()
-            .filter(|it| size(it) > self.max_record_bytes)
+            && size(large) > self.max_record_bytes
         {
             flaws.push(format!(
                 "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"
@@ -344,10 +340,8 @@ impl Adopter<'_> {
 pub(crate) fn id_in_clause(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
     let mut all = ids.to_vec();
     if db.dialect() == Dialect::Sqlite {
-        all.extend(
-            ids.iter()
-                .flat_map(|id| [id.to_ascii_lowercase(), id.to_ascii_uppercase()]),
-        );
+        all.extend(ids.iter().map(|id| id.to_ascii_lowercase()));
+        all.extend(ids.iter().map(|id| id.to_ascii_uppercase()));
         all.sort_unstable();
         all.dedup();
     }
@@ -359,12 +353,11 @@ pub(crate) fn id_in_clause(db: &Connection, ids: &[String]) -> (String, Vec<Cell
 fn escape_non_ascii(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for character in json.chars() {
-        match character.is_ascii() {
-            true => text.push(character),
-            false => {
-                for unit in character.encode_utf16(&mut [0; 2]) {
-                    text += &format!("\\u{unit:04x}");
-                }
+        if character.is_ascii() {
+            text.push(character);
+        } else {
+            for unit in character.encode_utf16(&mut [0; 2]) {
+                text += &format!("\\u{unit:04x}");
             }
         }
     }

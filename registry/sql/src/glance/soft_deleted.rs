@@ -143,13 +143,13 @@ fn is_url(text: &str) -> bool {
 }
 
 impl SoftDeleteTable {
-    /// Returns the parents of up to `most` soft-deleted rows after the row ID `after`, and advances `after`. Returns
+    /// Returns the parents of up to `limit` soft-deleted rows after the row ID `after`, and advances `after`. Returns
     /// `None` when no rows are left.
     pub(crate) async fn owners(
         &self,
         db: &mut Connection,
         after: &mut String,
-        most: usize,
+        limit: usize,
     ) -> Result<Option<Vec<Key>>> {
         let Some(marked) = self.candidate_condition else {
             return Ok(None);
@@ -159,7 +159,7 @@ impl SoftDeleteTable {
             "SELECT id, {owner} FROM {name} WHERE {marked} AND id > ? AND {is_plain} ORDER BY id LIMIT ?"
         );
         let (before, mut owners) = (after.clone(), Vec::new());
-        for mut row in db.query(&sql, &cells![&*before, most as u64]).await? {
+        for mut row in db.query(&sql, &cells![&*before, limit as u64]).await? {
             *after = row.text_or_empty();
             owners.extend(self.key(&row.text_or_empty()));
         }
@@ -243,8 +243,8 @@ impl SoftDeleteTable {
         let Some(identity) = self.identity_columns.and_then(|count| kept.get(..count)) else {
             return false;
         };
-        let from_there = others.range(identity.to_vec()..).map(|(row, _)| row);
-        from_there
+        let candidates = others.range(identity.to_vec()..).map(|(row, _)| row);
+        candidates
             .take_while(|row| row.starts_with(identity))
             .any(|row| row.last_chunk::<2>() != kept.last_chunk())
     }
@@ -255,11 +255,8 @@ impl MissingRow<'_> {
     fn cells(&self, db: &Connection, cipher: Option<&Cipher>) -> Vec<Cell> {
         let cell = |(column, value): (&&str, &Option<String>)| {
             let Some(text) = value else { return Cell::Null };
-            match self
-                .table
-                .cipher_of(column, cipher)
-                .filter(|_| is_url(text))
-            {
+            let cipher = self.table.cipher_of(column, cipher);
+            match cipher.filter(|_| is_url(text)) {
                 Some(cipher) => cipher.encrypt_url(text).into(),
                 None if is_time(column) => db.time_cell(times::parse(text).unwrap_or_default()),
                 None => text.as_str().into(),
@@ -298,16 +295,16 @@ pub(crate) async fn missing_rows<'r>(
     cipher: Option<&Cipher>,
     kept: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let (mut kept, mut lacks) = (Vec::from_iter(kept), Vec::new());
+    let (mut kept, mut missing) = (Vec::from_iter(kept), Vec::new());
     for table in TABLES {
-        let mut there = table.load(db, cipher, kept.iter().map(|it| &it.0)).await?;
+        let mut existing = table.load(db, cipher, kept.iter().map(|it| &it.0)).await?;
         if table.name == IMAGES {
-            kept.retain(|(key, _)| matches!(key, Key::Task(_)) || there.contains_key(key));
+            kept.retain(|(key, _)| matches!(key, Key::Task(_)) || existing.contains_key(key));
         }
         for (owner, remains) in &kept {
             // Count duplicates, because two rows may differ only in their IDs.
             let mut others = BTreeMap::<Values, usize>::new();
-            for (_, row) in there.remove(owner).unwrap_or_default() {
+            for (_, row) in existing.remove(owner).unwrap_or_default() {
                 *others.entry(row).or_default() += 1;
             }
             let mut absent = Vec::new();
@@ -319,24 +316,24 @@ pub(crate) async fn missing_rows<'r>(
                 }
             }
             absent.retain(|kept| !table.is_superseded(kept, &others));
-            lacks.extend(absent.into_iter().map(|values| MissingRow {
+            missing.extend(absent.into_iter().map(|values| MissingRow {
                 owner,
                 table,
                 values,
             }));
         }
     }
-    Ok(lacks)
+    Ok(missing)
 }
 
 /// Writes the missing rows, parent tables first. Stops at the first error.
 pub(crate) async fn store(
     db: &mut Connection,
     cipher: Option<&Cipher>,
-    lacks: &[MissingRow<'_>],
+    missing: &[MissingRow<'_>],
 ) -> Result<()> {
     for table in TABLES {
-        let own = lacks.iter().filter(|it| it.table.name == table.name);
+        let own = missing.iter().filter(|it| it.table.name == table.name);
         let rows = Vec::from_iter(own.map(|it| it.cells(db, cipher)));
         if table.name == IMAGES {
             // Storing the image's record has already created a minimal row to reserve the ID, so update that row.

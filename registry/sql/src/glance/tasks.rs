@@ -50,26 +50,23 @@ pub(super) async fn load(
         "SELECT id, type, status, owner, deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(expires_at AS CHAR), \
          image_id, request_id, user_id, input, result, message FROM tasks LEFT JOIN task_info ON task_id = id WHERE id {list}{lock}"
     );
-    let rows = db
-        .query(&sql, &values)
-        .await?
-        .into_iter()
-        .map(|mut row| TaskRow {
-            id: row.text_or_empty(),
-            kind: row.text_or_empty(),
-            status: row.text_or_empty(),
-            owner: row.text_or_empty(),
-            deleted: row.flag(),
-            created_at: row.time(),
-            updated_at: row.time(),
-            expires_at: row.time(),
-            image_id: row.text(),
-            request_id: row.text(),
-            user_id: row.text(),
-            input: row.text(),
-            result: row.text(),
-            message: row.text_or_empty(),
-        });
+    let rows = db.query(&sql, &values).await?.into_iter();
+    let rows = rows.map(|mut row| TaskRow {
+        id: row.text_or_empty(),
+        kind: row.text_or_empty(),
+        status: row.text_or_empty(),
+        owner: row.text_or_empty(),
+        deleted: row.flag(),
+        created_at: row.time(),
+        updated_at: row.time(),
+        expires_at: row.time(),
+        image_id: row.text(),
+        request_id: row.text(),
+        user_id: row.text(),
+        input: row.text(),
+        result: row.text(),
+        message: row.text_or_empty(),
+    });
     Ok(rows.map(|row| (row.id.to_ascii_lowercase(), row)).collect())
 }
 
@@ -84,15 +81,17 @@ pub(super) fn record(
         return None;
     }
     let status = TaskStatus::parse(&row.status).unwrap_or_else(|| {
-        let said = &row.status;
-        flaws.push(format!("its status {said:?} is unknown, so it has failed"));
+        let status = &row.status;
+        flaws.push(format!(
+            "its status {status:?} is unknown, so it has failed"
+        ));
         TaskStatus::Failure
     });
     let has_ended = matches!(status, TaskStatus::Success | TaskStatus::Failure);
-    let ours = known.filter(|known| !known.is_foreign());
+    let own = known.filter(|known| !known.is_foreign());
     // The only change that Glance makes to a Glimpse task is to end it, when Glance takes over its import lock.
-    if let Some(ours) = ours.filter(|ours| !(ours.is_open() && has_ended)) {
-        return Some(ours.clone());
+    if let Some(own) = own.filter(|own| !(own.is_open() && has_ended)) {
+        return Some(own.clone());
     }
     let created_at = row.created_at.unwrap_or_default();
     let updated_at = row.updated_at.unwrap_or(created_at);
@@ -101,7 +100,7 @@ pub(super) fn record(
         id: row.id.parse().ok()?,
         sequence: known.map_or(0, |known| known.sequence),
         image: image(row).unwrap_or(NO_IMAGE),
-        made: ours.map_or_else(|| new_task_from_row(row, flaws), |ours| ours.made.clone()),
+        made: own.map_or_else(|| new_task_from_row(row, flaws), |own| own.made.clone()),
         status,
         message: row.message.clone(),
         created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
@@ -114,15 +113,11 @@ pub(super) fn record(
 
 /// Returns the task's image. Old tasks name it only in their result.
 fn image(row: &TaskRow) -> Option<ImageId> {
-    let in_result = || {
-        Some(
-            parse_json_object(row.result.as_ref()?)?
-                .get("image_id")?
-                .as_str()?
-                .to_owned(),
-        )
-    };
-    row.image_id.clone().or_else(in_result)?.parse().ok()
+    if let Some(id) = &row.image_id {
+        return id.parse().ok();
+    }
+    let result = parse_json_object(row.result.as_ref()?)?;
+    result.get("image_id")?.as_str()?.parse().ok()
 }
 
 fn new_task_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTask {
@@ -132,10 +127,9 @@ fn new_task_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTask {
         TaskKind::LocationImport,
     ];
     let kind = kinds.into_iter().find(|kind| kind.as_str() == row.kind);
-    flaws.extend(
-        kind.is_none()
-            .then(|| format!("its type {:?} is unknown", row.kind)),
-    );
+    if kind.is_none() {
+        flaws.push(format!("its type {:?} is unknown", row.kind));
+    }
     NewTask {
         kind: kind.unwrap_or(TaskKind::Import),
         owner: Some(row.owner.clone()).filter(|owner| !owner.is_empty()),
@@ -169,29 +163,18 @@ pub(super) async fn store(
     };
     let id = row.map_or_else(|| task.id.to_string(), |row| row.id.clone());
     let (status, updated_at) = (task.status.as_str(), db.time_cell(task.updated_at));
-    let state = cells![
-        status,
-        updated_at,
-        task.expires_at.map(|at| db.time_cell(at)),
-        &*id
-    ];
+    let expires_at = task.expires_at.map(|at| db.time_cell(at));
+    let state = cells![status, updated_at, expires_at, &*id];
     // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.
-    let narrow = |it: char| {
-        if it.len_utf8() > 3 {
-            char::REPLACEMENT_CHARACTER
-        } else {
-            it
-        }
+    let narrow = |it: char| match it.len_utf8() {
+        4 => char::REPLACEMENT_CHARACTER,
+        _ => it,
     };
-    let message: String = task
-        .message
-        .chars()
-        .take(MAX_MESSAGE_CHARS)
-        .map(narrow)
-        .collect();
+    let message = task.message.chars().take(MAX_MESSAGE_CHARS);
+    let message: String = message.map(narrow).collect();
     let image = Some(task.image).filter(|image| *image != NO_IMAGE);
-    let is_ours_to_say = !task.is_foreign() || row.is_none();
-    let result = image.filter(|_| task.status == TaskStatus::Success && is_ours_to_say);
+    let sets_result = !task.is_foreign() || row.is_none();
+    let result = image.filter(|_| task.status == TaskStatus::Success && sets_result);
     let result = result.map(|image| format!("{{\"image_id\": \"{image}\"}}"));
     let info = cells![message, result, id];
     if row.is_some() {
@@ -214,10 +197,6 @@ pub(super) async fn store(
     let head = "INSERT INTO tasks (status, updated_at, expires_at, id, type, owner, created_at, deleted, image_id, request_id, user_id)";
     db.insert(head, [[state, rest].concat()], "").await?;
     let head = "INSERT INTO task_info (message, result, task_id, input)";
-    (db.insert(
-        head,
-        [[info, cells![escape_non_ascii(&made.input)]].concat()],
-        "",
-    ))
-    .await
+    let input = cells![escape_non_ascii(&made.input)];
+    db.insert(head, [[info, input].concat()], "").await
 }

@@ -121,12 +121,8 @@ pub(super) async fn load(
         db.primary_key_hint()
     );
     let dialect = db.dialect();
-    let mut found = Vec::from_iter(
-        db.query(&sql, &values)
-            .await?
-            .into_iter()
-            .map(parse_image_row),
-    );
+    let found = db.query(&sql, &values).await?;
+    let mut found: Vec<_> = found.into_iter().map(parse_image_row).collect();
     // If two IDs differ only in case, the older row is the image.
     found.sort_by_key(|rows| rows.created_at);
     for rows in found {

@@ -40,11 +40,11 @@ pub(in crate::glance) fn record(
     let Some((rows, Ok(id))) = rows.map(|rows| (rows, rows.id.parse())) else {
         return record;
     };
-    flaws.extend(
-        rows.colliding_id
-            .iter()
-            .map(|twin| format!("a younger row has the id {twin:?}, and is not served")),
-    );
+    if let Some(twin) = &rows.colliding_id {
+        flaws.push(format!(
+            "a younger row has the id {twin:?}, and is not served"
+        ));
+    }
     let known = before.and_then(|before| before.image.as_ref());
     let status = Status::parse(&rows.status);
     let is_pending = status == Some(Status::PendingDelete);
@@ -63,9 +63,9 @@ pub(in crate::glance) fn record(
         return record;
     }
     let status = status.unwrap_or_else(|| {
-        let said = &rows.status;
+        let value = &rows.status;
         flaws.push(format!(
-            "its status {said:?} is unknown, so it is served as killed"
+            "its status {value:?} is unknown, so it is served as killed"
         ));
         Status::Killed
     });
@@ -88,6 +88,14 @@ impl ImageRows {
         children
             .iter()
             .filter(move |it| !it.deleted || went_with_it(it))
+    }
+
+    /// Returns the location rows that are active, or that are pending deletion together with the image.
+    pub(super) fn live_locations(&self) -> impl Iterator<Item = &ChildRow> {
+        self.locations.iter().filter(|row| match &*row.status {
+            "active" => !row.deleted,
+            status => status == "pending_delete" && self.status == status,
+        })
     }
 }
 
@@ -155,25 +163,20 @@ fn attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
     }
     let mut properties = BTreeMap::new();
     for row in rows.live_children(&rows.properties) {
-        if is_long(&row.name)
-            || row
-                .value
-                .as_ref()
-                .is_some_and(|it| it.len() > MAX_VALUE_BYTES)
-        {
-            flaws.push(format!(
-                "{PROPERTIES}, id {}, is longer than MySQL takes",
-                row.id
-            ));
+        let value_bytes = row.value.as_ref().map_or(0, String::len);
+        if is_long(&row.name) || value_bytes > MAX_VALUE_BYTES {
+            let id = row.id;
+            flaws.push(format!("{PROPERTIES}, id {id}, is longer than MySQL takes"));
         }
         properties.insert(row.name.clone(), row.value.clone());
     }
+    let tags = rows.live_children(&rows.tags);
     Attributes {
         name: rows.name.clone(),
         visibility: Visibility::parse(&rows.visibility).unwrap_or_else(|| {
-            let said = &rows.visibility;
+            let value = &rows.visibility;
             flaws.push(format!(
-                "its visibility {said:?} is unknown, so it is private"
+                "its visibility {value:?} is unknown, so it is private"
             ));
             Visibility::Private
         }),
@@ -184,10 +187,7 @@ fn attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
         container_format: rows.container_format.clone(),
         min_disk: number("min_disk", rows.min_disk, flaws).unwrap_or(0),
         min_ram: number("min_ram", rows.min_ram, flaws).unwrap_or(0),
-        tags: rows
-            .live_children(&rows.tags)
-            .map(|it| it.name.clone())
-            .collect(),
+        tags: tags.map(|it| it.name.clone()).collect(),
         properties,
     }
 }
@@ -239,9 +239,9 @@ fn members_of(
             image_id: id,
             member_id: row.name.clone(),
             status: MemberStatus::parse(&row.status).unwrap_or_else(|| {
-                let (id, said) = (row.id, &row.status);
+                let (id, value) = (row.id, &row.status);
                 flaws.push(format!(
-                    "{MEMBERS}, id {id}, has the unknown status {said:?}"
+                    "{MEMBERS}, id {id}, has the unknown status {value:?}"
                 ));
                 MemberStatus::Pending
             }),
@@ -260,10 +260,6 @@ fn locations(
     known: Option<&Image>,
     flaws: &mut Inconsistencies,
 ) -> Vec<Location> {
-    let is_kept = |row: &&ChildRow| match row.status.as_str() {
-        "active" => !row.deleted,
-        status => status == "pending_delete" && rows.status == status,
-    };
     let mut known: Vec<&Location> = known.iter().flat_map(|it| &it.locations).collect();
     let location = |row: &ChildRow| {
         let id = row.id;
@@ -294,11 +290,7 @@ fn locations(
             metadata,
         }
     };
-    rows.locations
-        .iter()
-        .filter(is_kept)
-        .map(location)
-        .collect()
+    rows.live_locations().map(location).collect()
 }
 
 impl ChildRow {
@@ -306,10 +298,9 @@ impl ChildRow {
     /// clients of Glance can set any key.
     pub(super) fn metadata(&self) -> Option<BTreeMap<String, String>> {
         let members = parse_json_object(self.value.as_deref().unwrap_or("null"))?.into_iter();
-        let text = |value: Value| {
-            value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned)
+        let text = |value: Value| match value.as_str() {
+            Some(text) => text.to_owned(),
+            None => value.to_string(),
         };
         let shown = members.filter(|(key, _)| !is_internal(key));
         Some(shown.map(|(key, value)| (key, text(value))).collect())

@@ -85,11 +85,9 @@ fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
     let own = image.attributes.properties.iter();
     let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
     if let Some(import) = &image.import {
-        all.extend(
-            import
-                .task
-                .map(|task| (LOCK_PROPERTY, Some(task.to_string()))),
-        );
+        if let Some(task) = import.task {
+            all.insert(LOCK_PROPERTY, Some(task.to_string()));
+        }
         if let Some(progress) = &import.progress {
             all.insert(IMPORTING_PROPERTY, Some(progress.importing.join(",")));
             all.insert(FAILED_PROPERTY, Some(progress.failed.join(",")));
@@ -226,10 +224,9 @@ impl<'c> Writer<'c> {
         table: &str,
         children: impl Iterator<Item = &'r ChildRow>,
     ) -> Result<()> {
-        let status = if table == LOCATIONS {
-            ", status = 'deleted'"
-        } else {
-            ""
+        let status = match table {
+            LOCATIONS => ", status = 'deleted'",
+            _ => "",
         };
         let sql = format!(
             "UPDATE {table} SET deleted = 1, updated_at = ?, deleted_at = ?{status} WHERE id = ?"
@@ -270,10 +267,8 @@ impl<'c> Writer<'c> {
         let has_deleted = !gone.is_empty() || rows.properties.iter().any(|row| row.deleted);
         self.soft_delete_rows(db, PROPERTIES, gone.into_iter())
             .await?;
-        for (name, value) in after
-            .iter()
-            .filter(|(name, it)| before.get(*name) != Some(it))
-        {
+        after.retain(|name, value| before.get(name) != Some(&*value));
+        for (name, value) in &after {
             let (now, value) = (self.now.clone(), Cell::from(value.clone()));
             let set = format!(
                 "UPDATE {PROPERTIES} SET {UNDELETE_ASSIGNMENTS}, name = ?, value = ? WHERE"
@@ -328,10 +323,8 @@ impl<'c> Writer<'c> {
         after: &[Member],
     ) -> Result<()> {
         let stays = |row: &ChildRow| after.iter().any(|member| member.member_id == row.name);
-        let gone = rows
-            .members
-            .iter()
-            .filter(|row| !row.deleted && !stays(row));
+        let living = rows.members.iter().filter(|row| !row.deleted);
+        let gone = living.filter(|row| !stays(row));
         self.soft_delete_rows(db, MEMBERS, gone).await?;
         for member in after.iter().filter(|member| !before.contains(member)) {
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
@@ -349,12 +342,8 @@ impl<'c> Writer<'c> {
                     (db.execute(&sql, &cells![updated_at, created_at, status, row.id])).await?;
                 }
                 None => {
-                    self.add(
-                        MEMBERS,
-                        rows,
-                        [created_at, updated_at],
-                        cells![name, status, false],
-                    );
+                    let values = cells![name, status, false];
+                    self.add(MEMBERS, rows, [created_at, updated_at], values);
                 }
             }
         }
@@ -372,11 +361,8 @@ impl<'c> Writer<'c> {
     ) -> Result<()> {
         self.flush(db).await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
-        let twin = db.query_row(sql, &cells![rows.id.as_str(), name]).await?;
-        match twin
-            .map(|mut twin| twin.text_or_empty())
-            .filter(|twin| twin != name)
-        {
+        let twins = db.query_texts(sql, &cells![&*rows.id, name]).await?;
+        match twins.into_iter().next().filter(|twin| twin != name) {
             Some(twin) => Err(Error::Duplicate(format!("members {name:?} and {twin:?}"))),
             None => Ok(()),
         }
@@ -390,11 +376,7 @@ impl<'c> Writer<'c> {
         rows: &ImageRows,
         after: &[Location],
     ) -> Result<()> {
-        let is_its = |row: &&ChildRow| match row.status.as_str() {
-            "active" => !row.deleted,
-            status => status == "pending_delete" && rows.status == status,
-        };
-        let (mut left, mut gone) = (rows.locations.iter().filter(is_its), Vec::new());
+        let (mut left, mut gone) = (rows.live_locations(), Vec::new());
         for location in after {
             let metadata = public_metadata(location);
             let json = escape_non_ascii(&serde_json::json!(metadata).to_string());
@@ -403,11 +385,8 @@ impl<'c> Writer<'c> {
                 row.name == location.url
             });
             let Some(row) = found else {
-                let url = self
-                    .config
-                    .cipher
-                    .as_ref()
-                    .map(|cipher| cipher.encrypt_url(&location.url));
+                let cipher = self.config.cipher.as_ref();
+                let url = cipher.map(|cipher| cipher.encrypt_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
                 self.add(LOCATIONS, rows, self.current_times(), values);
                 continue;
@@ -464,11 +443,8 @@ async fn insert_tombstone(db: &mut Connection, id: &str, at: Timestamp) -> Resul
 /// Permanently deletes an image's rows, like `glance-manage db purge` and `purge_images_table`.
 async fn purge(db: &mut Connection, id: &str) -> Result<()> {
     for (table, _) in CHILD_INSERT_COLUMNS {
-        (db.execute(
-            &format!("DELETE FROM {table} WHERE image_id = ?"),
-            &cells![id],
-        ))
-        .await?;
+        let sql = format!("DELETE FROM {table} WHERE image_id = ?");
+        db.execute(&sql, &cells![id]).await?;
     }
     let sql = "DELETE FROM images WHERE id = ?";
     db.execute(sql, &cells![id]).await.map(drop)
