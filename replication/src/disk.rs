@@ -86,10 +86,7 @@ impl RealDisk {
 
 /// Like `create_dir_all`, but syncs the parent of each new directory.
 fn make_directory(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        return Ok(());
-    }
-    let Some(parent) = path.parent() else {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
         return Ok(());
     };
     make_directory(parent)?;

@@ -68,13 +68,13 @@ impl<M: StateMachine> Driver<M> {
     fn advance_ticks(&mut self) {
         // A stalled disk delays this thread. Counting all missed ticks at once would start an election although the
         // leader's messages are waiting in the inbox.
-        let most_ticks = u32::try_from(self.core.config.election_ticks / 2)
+        let max_ticks = u32::try_from(self.core.config.election_ticks / 2)
             .unwrap_or(u32::MAX)
             .max(1);
         let (now, tick) = (self.clock.monotonic(), self.tick());
         let mut ticks = 0;
         while now.saturating_sub(self.last_tick) >= tick {
-            if ticks == most_ticks {
+            if ticks == max_ticks {
                 self.last_tick = now;
                 break;
             }

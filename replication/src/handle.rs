@@ -45,12 +45,8 @@ impl<O> Shared<O> {
             raft_id: status.leader,
         };
         *self.status.lock() = status;
-        let changed = self.leader.send_if_modified(|known| {
-            let changed = *known != leader;
-            *known = leader;
-            changed
-        });
-        if changed {
+        let replace = |known: &mut Leader| std::mem::replace(known, leader) != leader;
+        if self.leader.send_if_modified(replace) {
             self.leader_changed.notify_waiters();
         }
     }
@@ -104,11 +100,11 @@ pub fn start<M: StateMachine>(
     machine: M,
 ) -> Result<Handle<M::Outcome>, StartError> {
     let (handle, driver) = assemble(config, seams, machine)?;
-    let theirs = Arc::clone(&handle.0.shared);
+    let shared = Arc::clone(&handle.0.shared);
     let thread = Builder::new().name("raft".to_owned()).spawn(move || {
         // raft-rs panics where its invariants are broken; that must stop the node, not hang it.
-        let result = catch_unwind(AssertUnwindSafe(|| driver::run(driver, &theirs)));
-        theirs.end(result.unwrap_or_else(|panic| {
+        let result = catch_unwind(AssertUnwindSafe(|| driver::run(driver, &shared)));
+        shared.end(result.unwrap_or_else(|panic| {
             Err(Fault {
                 what: "the Raft thread panicked",
                 cause: panic_message(panic.as_ref()),

@@ -34,17 +34,11 @@ impl Origin {
 
     /// Returns the number in `ticket`, or `None` if the ticket belongs to another node or run.
     pub(crate) fn parse_ticket(self, ticket: &[u8]) -> Option<u64> {
-        let ticket: &[u8; TICKET_BYTES] = ticket.try_into().ok()?;
-        let (parts, _) = ticket.as_chunks::<8>();
-        match *parts {
-            [raft_id, run, number]
-                if u64::from_le_bytes(raft_id) == self.raft_id
-                    && u64::from_le_bytes(run) == self.run =>
-            {
-                Some(u64::from_le_bytes(number))
-            }
-            _ => None,
-        }
+        let ([raft_id, run, number], []) = ticket.as_chunks::<8>() else {
+            return None;
+        };
+        let [raft_id, run, number] = [*raft_id, *run, *number].map(u64::from_le_bytes);
+        (Self { raft_id, run } == self).then_some(number)
     }
 }
 
@@ -95,16 +89,14 @@ impl<O> Proposals<O> {
     }
 
     /// Queues a proposal that times out at the tick `deadline`.
-    pub(crate) fn enqueue(&mut self, proposal: Proposal, answer: Responder<O>, deadline: u64) {
+    pub(crate) fn enqueue(&mut self, proposal: Proposal, responder: Responder<O>, deadline: u64) {
         let ticket = self.next;
         self.next += 1;
-        self.waiting.insert(
-            ticket,
-            PendingProposal {
-                responder: answer,
-                deadline,
-            },
-        );
+        let pending = PendingProposal {
+            responder,
+            deadline,
+        };
+        self.waiting.insert(ticket, pending);
         self.queued.push_back((ticket, proposal));
     }
 
@@ -129,13 +121,10 @@ impl<O> Proposals<O> {
                 None => break,
             };
             // Skip a command whose caller has already stopped waiting.
-            match self.waiting.get(&ticket) {
-                Some(waiting) if !waiting.responder.is_closed() => {}
-                Some(_) => {
-                    self.waiting.remove(&ticket);
-                    continue;
-                }
-                None => continue,
+            let waiting = self.waiting.get(&ticket);
+            if waiting.is_none_or(|waiting| waiting.responder.is_closed()) {
+                self.waiting.remove(&ticket);
+                continue;
             }
             self.origin.write_ticket(ticket, &mut tickets);
             entries.push(Entry {

@@ -45,11 +45,8 @@ impl Reads {
     }
 
     pub(crate) fn len(&self) -> usize {
-        let behind: usize = self
-            .awaiting_apply
-            .iter()
-            .map(|(_, readers)| readers.len())
-            .sum();
+        let finished = self.awaiting_apply.iter();
+        let behind: usize = finished.map(|(_, readers)| readers.len()).sum();
         let round = self.round.as_ref().map_or(0, |round| round.readers.len());
         self.waiting.len() + round + behind
     }
@@ -88,14 +85,10 @@ impl Reads {
 
     /// Completes the reads whose index is at most `applied`.
     pub(crate) fn complete_up_to(&mut self, applied: LogIndex) {
-        for (_, readers) in self
-            .awaiting_apply
-            .extract_if(.., |(index, _)| *index <= applied)
-        {
-            for reader in readers {
-                // The caller may have stopped waiting.
-                let _ = reader.responder.send(Ok(applied));
-            }
+        let done = self.awaiting_apply.extract_if(.., |it| it.0 <= applied);
+        for reader in done.flat_map(|(_, readers)| readers) {
+            // The caller may have stopped waiting.
+            let _ = reader.responder.send(Ok(applied));
         }
     }
 
@@ -109,20 +102,14 @@ impl Reads {
 
     /// Abandons a round that is at least `patience` ticks old, and fails the reads whose deadline has passed.
     pub(crate) fn tick(&mut self, now: u64, patience: u64, why: &Unavailable) {
-        if self
-            .round
-            .as_ref()
-            .is_some_and(|round| now.saturating_sub(round.started_at) >= patience)
-        {
+        let is_stale = |round: &Round| now.saturating_sub(round.started_at) >= patience;
+        if self.round.as_ref().is_some_and(is_stale) {
             self.restart();
         }
-        let late = self.waiting.extract_if(.., |reader| reader.deadline <= now);
-        let late = late.chain(
-            self.awaiting_apply
-                .iter_mut()
-                .flat_map(|(_, readers)| readers.extract_if(.., |reader| reader.deadline <= now)),
-        );
-        for reader in late {
+        let is_late = |reader: &mut PendingRead| reader.deadline <= now;
+        let finished = self.awaiting_apply.iter_mut();
+        let behind = finished.flat_map(|(_, readers)| readers.extract_if(.., is_late));
+        for reader in self.waiting.extract_if(.., is_late).chain(behind) {
             let _ = reader.responder.send(Err(why.clone()));
         }
     }
@@ -130,10 +117,8 @@ impl Reads {
     /// Fails all pending reads.
     pub(crate) fn fail_all(&mut self, why: &Unavailable) {
         self.restart();
-        let behind = self
-            .awaiting_apply
-            .drain(..)
-            .flat_map(|(_, readers)| readers);
+        let finished = self.awaiting_apply.drain(..);
+        let behind = finished.flat_map(|(_, readers)| readers);
         for reader in self.waiting.drain(..).chain(behind) {
             let _ = reader.responder.send(Err(why.clone()));
         }

@@ -25,18 +25,15 @@ use crate::{
 };
 
 fn fault(what: &'static str, cause: impl ToString) -> Fault {
-    Fault {
-        what,
-        cause: cause.to_string(),
-    }
+    let cause = cause.to_string();
+    Fault { what, cause }
 }
 
 impl<M: StateMachine> Core<M> {
     /// Processes Raft's next `Ready`: sends, persists and applies its contents.
     pub(crate) fn handle_ready(&mut self) -> Result<(), Fault> {
         let mut ready = self.raw.ready();
-        let messages = ready.take_messages();
-        self.send(messages)?;
+        self.send(ready.take_messages())?;
 
         self.persist(&mut ready)?;
 
@@ -53,16 +50,14 @@ impl<M: StateMachine> Core<M> {
         for state in ready.take_read_states() {
             self.reads.finish_round(&state.request_ctx, state.index);
         }
-        let messages = ready.take_persisted_messages();
-        self.send(messages)?;
+        self.send(ready.take_persisted_messages())?;
 
         let mut committed = ready.take_committed_entries();
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().set_commit(commit);
         }
-        let messages = light.take_messages();
-        self.send(messages)?;
+        self.send(light.take_messages())?;
 
         committed.append(&mut light.take_committed_entries());
         self.apply(committed)?;
@@ -124,10 +119,8 @@ impl<M: StateMachine> Core<M> {
                 }
                 // No version of Glimpse proposes this type of entry.
                 EntryType::EntryConfChange => {
-                    return Err(fault(
-                        "changing the membership",
-                        "an entry of an unknown kind",
-                    ));
+                    let cause = "an entry of an unknown kind";
+                    return Err(fault("changing the membership", cause));
                 }
             };
             tickets.push(entry.context);

@@ -57,10 +57,8 @@ impl<M: StateMachine> Core<M> {
             durable
         } else {
             let (entries, bytes) = (self.config.keep_entries, self.config.keep_bytes);
-            self.raw
-                .store()
-                .state()
-                .compaction_index(durable, entries, bytes)
+            let state = self.raw.store().state();
+            state.compaction_index(durable, entries, bytes)
         };
         // Keep the entries that follow a snapshot being sent. If the disk is almost full, the follower gets another
         // snapshot instead.

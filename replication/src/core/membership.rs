@@ -39,16 +39,8 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         self.exited_leader = Some((peer, self.raw.raft.term, self.now));
-        let mut others = self
-            .raw
-            .raft
-            .prs()
-            .conf()
-            .voters()
-            .ids()
-            .iter()
-            .collect::<Vec<_>>();
-        others.retain(|id| *id != peer);
+        let voters = self.raw.raft.prs().conf().voters().ids();
+        let mut others: Vec<u64> = voters.iter().filter(|id| *id != peer).collect();
         others.sort_unstable();
         let turn = others.iter().position(|id| *id == own).unwrap_or(0);
         self.timeouts.campaign_soon(&mut self.raw.raft, turn);

@@ -41,15 +41,12 @@ impl<M: StateMachine> Core<M> {
     /// expired. The message then counts as lost, and Raft asks for a new snapshot.
     pub(crate) fn attach_snapshot(&mut self, message: &Message) -> Option<Attached> {
         let index = message.get_snapshot().get_metadata().index;
-        let made = self
-            .prepared_snapshot
-            .as_ref()
-            .filter(|made| made.0 == index);
+        let prepared = self.prepared_snapshot.as_ref();
+        let made = prepared.filter(|made| made.0 == index);
         let attached = made.map(|(_, made, _)| Attached::new(Arc::clone(made)));
-        let under_way = attached.as_ref().map(Attached::watch).unwrap_or_default();
         let sent = SentSnapshot {
             index,
-            transfer: under_way,
+            transfer: attached.as_ref().map(Attached::watch).unwrap_or_default(),
             last_active_tick: self.now,
         };
         self.snapshots_sent.insert(message.to, sent);

@@ -67,9 +67,8 @@ impl<M: StateMachine> Core<M> {
         let mut random = Random::new(seed);
         let applied = machine.applied_index();
         let raft_config = raft_config(&config, applied);
-        raft_config
-            .validate()
-            .map_err(|error| StartError::Config(error.to_string()))?;
+        let invalid = |error: raft::Error| StartError::Config(error.to_string());
+        raft_config.validate().map_err(invalid)?;
         let options = Options {
             segment_bytes: config.segment_bytes,
             applied,
@@ -81,8 +80,7 @@ impl<M: StateMachine> Core<M> {
             raft_id: config.raft_id,
             run: log.run_id(),
         };
-        let raw = RawNode::new(&raft_config, log, &logger::logger())
-            .map_err(|error| StartError::Config(error.to_string()))?;
+        let raw = RawNode::new(&raft_config, log, &logger::logger()).map_err(invalid)?;
         let mut core = Self {
             checkpoint: Checkpoint {
                 tick: 0,
@@ -115,9 +113,7 @@ impl<M: StateMachine> Core<M> {
         core.step()?;
         // No other node can become leader, so do not wait for the election timeout.
         if core.is_sole_voter() {
-            core.raw
-                .campaign()
-                .map_err(|error| StartError::Config(error.to_string()))?;
+            core.raw.campaign().map_err(invalid)?;
             core.step()?;
         }
         core.refresh_members();

@@ -152,12 +152,8 @@ pub fn stored_format(dir: &Path) -> io::Result<Option<u32>> {
     let mut found = None;
     for entry in entries {
         let entry = entry?;
-        if entry
-            .file_name()
-            .to_str()
-            .and_then(segment_number)
-            .is_none()
-        {
+        let name = entry.file_name();
+        if name.to_str().and_then(segment_number).is_none() {
             continue;
         }
         let mut header = [0; HEADER_BYTES];

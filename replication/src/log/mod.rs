@@ -157,10 +157,8 @@ impl Log {
             record.encode(&mut self.buffer);
         }
         let size = self.build_frame(records)?;
-        let number = match self.segments.last() {
-            Some(segment) => segment.number + 1,
-            None => FIRST_SEGMENT,
-        };
+        let last = self.segments.last();
+        let number = last.map_or(FIRST_SEGMENT, |segment| segment.number + 1);
         let name = format::segment_name(number);
         self.capacity = self.segment_bytes.max(size);
         self.file = match self.spare.take_if(|_| size <= self.segment_bytes) {
@@ -221,18 +219,19 @@ impl Log {
         if self.spare.take().is_none() {
             return Ok(());
         }
-        self.disk
-            .remove(format::SPARE_SEGMENT)
-            .and_then(|()| self.disk.sync_dir())
-            .map_err(|error| self.poison("removing a segment of the log", &error))
+        self.remove_segment(format::SPARE_SEGMENT)
+    }
+
+    /// Removes a segment file durably.
+    fn remove_segment(&mut self, name: &str) -> Result<(), Fault> {
+        let removed = self.disk.remove(name).and_then(|()| self.disk.sync_dir());
+        removed.map_err(|error| self.poison("removing a segment of the log", &error))
     }
 
     /// Returns the bytes left in the current segment, or `None` if the next segment is preallocated.
     pub(crate) fn remaining_bytes(&self) -> Option<u64> {
-        match self.spare {
-            Some(_) => None,
-            None => Some(self.capacity.saturating_sub(self.end)),
-        }
+        let remaining = self.capacity.saturating_sub(self.end);
+        self.spare.is_none().then_some(remaining)
     }
 
     /// Returns the free space on the disk in bytes.
@@ -263,9 +262,9 @@ impl Log {
         self.poisoned.insert(Fault { what, cause }).clone()
     }
 
-    /// Removes up to `most` obsolete segments, oldest first.
-    pub(crate) fn remove_old(&mut self, most: usize) -> Result<(), Fault> {
-        for _ in 0..most {
+    /// Removes up to `limit` obsolete segments, oldest first.
+    pub(crate) fn remove_old(&mut self, limit: usize) -> Result<(), Fault> {
+        for _ in 0..limit {
             let [oldest, _, ..] = self.segments.as_slice() else {
                 break;
             };
@@ -275,10 +274,7 @@ impl Log {
             // Make each removal durable before the next, because a gap in the segment numbers would look like
             // corruption.
             let name = format::segment_name(oldest.number);
-            let removed = self.disk.remove(&name);
-            removed
-                .and_then(|()| self.disk.sync_dir())
-                .map_err(|error| self.poison("removing a segment of the log", &error))?;
+            self.remove_segment(&name)?;
             self.segments.remove(0);
         }
         Ok(())

@@ -9,7 +9,11 @@ use super::{
     FIRST_SEQUENCE, Log, MarkerWriter, Position, Record, SYNC_MARKER, Scanned, SnapshotSlot, State,
     format, scan, torn,
 };
-use crate::{Beginning, MemberChange, StartError, disk::Disk, members};
+use crate::{
+    Beginning, MemberChange, StartError,
+    disk::{Disk, File},
+    members,
+};
 
 /// The term of the initial entries, which add a new group's founding members.
 const FIRST_TERM: u64 = 1;
@@ -107,23 +111,13 @@ impl Log {
         file.sync_data()?;
         disk.sync_dir()?;
         Ok(Self {
-            disk,
-            segment_bytes: options.segment_bytes,
-            id: scanned.log,
             sequence: scanned.sequence,
             state: scanned.state,
             segments: scanned.segments,
-            file,
             end: scanned.end,
             capacity,
-            spare: None,
-            marker: MarkerWriter::default(),
-            buffer: Vec::new(),
-            written: 0,
-            poisoned: None,
             run_id: scanned.sequence,
-            initial_members: Default::default(),
-            snapshot: SnapshotSlot::default(),
+            ..Self::new(disk, file, options.segment_bytes, scanned.log)
         })
     }
 
@@ -181,9 +175,13 @@ impl Log {
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
         remove_if_present(disk.as_ref(), SYNC_MARKER)?;
         disk.sync_dir()?;
-        let name = format::segment_name(super::FIRST_SEGMENT);
-        Ok(Self {
-            file: disk.open(&name, true)?,
+        let file = disk.open(&format::segment_name(super::FIRST_SEGMENT), true)?;
+        Ok(Self::new(disk, file, segment_bytes, id))
+    }
+
+    fn new(disk: Arc<dyn Disk>, file: Box<dyn File>, segment_bytes: u64, id: u64) -> Self {
+        Self {
+            file,
             disk,
             segment_bytes,
             id,
@@ -200,7 +198,7 @@ impl Log {
             run_id: FIRST_SEQUENCE,
             initial_members: Default::default(),
             snapshot: SnapshotSlot::default(),
-        })
+        }
     }
 }
 

@@ -148,8 +148,7 @@ impl Records {
     }
 
     fn byte(&mut self) -> Result<u8, BadRecord> {
-        let [byte] = self.array()?;
-        Ok(byte)
+        self.array().map(u8::from_le_bytes)
     }
 
     fn number(&mut self) -> Result<u64, BadRecord> {

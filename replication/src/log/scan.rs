@@ -50,11 +50,8 @@ pub(crate) struct Scanned {
 
 /// Numbers of the segments in `disk`, in order.
 pub(crate) fn segment_numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
-    let mut numbers: Vec<u64> = disk
-        .list()?
-        .iter()
-        .filter_map(|name| segment_number(name))
-        .collect();
+    let names = disk.list()?;
+    let mut numbers = Vec::from_iter(names.iter().filter_map(|name| segment_number(name)));
     numbers.sort_unstable();
     Ok(numbers)
 }
@@ -182,10 +179,7 @@ fn classify_tail(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::
             .chunks(SECTOR)
             .filter_map(Header::decode)
             .any(|header| log.is_none_or(|log| log == header.log) && header.sequence > bad);
-        behind = match later {
-            true => Tail::LaterFrame,
-            false => Tail::Torn,
-        };
+        behind = if later { Tail::LaterFrame } else { Tail::Torn };
         Ok(!later)
     })?;
     Ok(behind)
@@ -215,10 +209,10 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
     let mut segments: Vec<Segment> = Vec::new();
     let mut end = 0;
     let mut torn = None;
-    let mut stillborn = None;
+    let mut empty_segment = None;
     for &number in &numbers {
         let name = segment_name(number);
-        if let Some(dead) = stillborn {
+        if let Some(dead) = empty_segment {
             return Err(damage_error(format!(
                 "{} holds no frame, yet {name} was begun after it",
                 segment_name(dead)
@@ -279,7 +273,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         }
         let tail = (behind == Tail::Torn).then_some((number, at));
         if at == 0 {
-            stillborn = Some(number);
+            empty_segment = Some(number);
             torn = tail.or(torn);
         } else {
             segments.push(segment);
@@ -321,6 +315,6 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         segments,
         end,
         torn,
-        empty_segment: stillborn,
+        empty_segment,
     }))
 }

@@ -83,30 +83,23 @@ impl State {
     /// Applies one record. The error explains why the record is inconsistent with the state.
     pub(crate) fn apply(&mut self, record: Record) -> Result<(), String> {
         match record {
-            Record::Entry(entry) => self.append(entry),
-            Record::HardState(hard) => {
-                self.hard = hard;
-                Ok(())
-            }
+            Record::Entry(entry) => self.append(entry)?,
+            Record::HardState(hard) => self.hard = hard,
             Record::Membership(index, members) => {
                 self.members.retain(|(since, _)| *since < index);
                 self.members.push((index, members));
-                Ok(())
             }
-            Record::Compacted(at) => self.compact(at),
+            Record::Compacted(at) => self.compact(at)?,
             Record::Snapshot(at, members) => {
                 self.entries.clear();
                 self.base = at;
                 self.compacted = self.compacted.max(at.index);
                 self.members = vec![(at.index, members)];
                 self.installing = None;
-                Ok(())
             }
-            Record::Installing(at, members) => {
-                self.installing = Some((at, members));
-                Ok(())
-            }
+            Record::Installing(at, members) => self.installing = Some((at, members)),
         }
+        Ok(())
     }
 
     fn append(&mut self, entry: Entry) -> Result<(), String> {
@@ -126,10 +119,8 @@ impl State {
         } else if entry.index > next {
             return Err(format!("entry {} follows {}", entry.index, next - 1));
         } else if entry.index < next {
-            let keep = self
-                .base
-                .index
-                .checked_add(1)
+            let first = self.base.index.checked_add(1);
+            let keep = first
                 .and_then(|first| offset(first, entry.index))
                 .ok_or_else(|| format!("entry {} was compacted before", entry.index))?;
             self.entries.truncate(keep);
@@ -152,10 +143,7 @@ impl State {
         }
         self.entries.drain(..gone.min(self.entries.len()));
         self.base = at;
-        let in_force = self
-            .members
-            .iter()
-            .rposition(|(since, _)| *since <= at.index);
+        let in_force = self.members.iter().rposition(|it| it.0 <= at.index);
         self.members.drain(..in_force.unwrap_or(0));
         self.installing
             .take_if(|(snapshot, _)| snapshot.index <= at.index);
@@ -194,16 +182,10 @@ impl State {
     /// Returns the records that start a new segment: the compaction point, the memberships and any unfinished snapshot
     /// installation.
     pub(crate) fn segment_prelude(&self) -> impl Iterator<Item = Record> + '_ {
-        let members = self
-            .members
-            .iter()
-            .map(|(index, members)| Record::Membership(*index, members.clone()));
-        let installing = self
-            .installing
-            .iter()
-            .map(|(at, members)| Record::Installing(*at, members.clone()));
+        let members = self.members.iter().cloned();
+        let installing = self.installing.iter().cloned();
         std::iter::once(Record::Compacted(self.base))
-            .chain(members)
-            .chain(installing)
+            .chain(members.map(|(index, members)| Record::Membership(index, members)))
+            .chain(installing.map(|(at, members)| Record::Installing(at, members)))
     }
 }

@@ -32,14 +32,13 @@ impl SnapshotSlot {
     /// Returns the stored snapshot if its index is at least `at_least` and it lists `to` as a member. A peer rejects a
     /// snapshot that does not list it.
     fn get(&self, at_least: u64, to: u64) -> Option<Snapshot> {
-        self.prepared
-            .borrow()
+        let prepared = self.prepared.borrow();
+        let metadata = prepared.as_ref()?.get_metadata();
+        let members = metadata.get_conf_state();
+        let is_member = members.voters.contains(&to) || members.learners.contains(&to);
+        prepared
             .as_ref()
-            .filter(|made| {
-                let members = made.get_metadata().get_conf_state();
-                let knows = members.voters.contains(&to) || members.learners.contains(&to);
-                knows && made.get_metadata().index >= at_least
-            })
+            .filter(|_| is_member && metadata.index >= at_least)
             .cloned()
     }
 }
@@ -76,9 +75,7 @@ impl Storage for Log {
         let mut size = 0;
         let mut entries = Vec::new();
         for index in low..high {
-            let Some(entry) = self.state.entry(index) else {
-                return Err(StorageError::Unavailable.into());
-            };
+            let entry = self.state.entry(index).ok_or(StorageError::Unavailable)?;
             size += bytes(entry);
             // Always return at least one entry, however large.
             if size > limit && !entries.is_empty() {

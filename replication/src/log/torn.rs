@@ -23,10 +23,8 @@ pub(super) fn save(
     sequence: u64,
 ) -> io::Result<String> {
     let name = format!("{PREFIX}{sequence:016x}");
-    let (from, to) = (
-        disk.open(&segment_name(segment), false)?,
-        disk.open(&name, true)?,
-    );
+    let from = disk.open(&segment_name(segment), false)?;
+    let to = disk.open(&name, true)?;
     let copied = scan::visit_nonzero_chunks(from.as_ref(), offset, |at, chunk| {
         let used = chunk.iter().rposition(|byte| *byte != 0);
         to.write_at(at - offset, &chunk[..used.map_or(0, |last| last + 1)])?;
