@@ -49,10 +49,7 @@ impl Detector for HeaderDetector {
         if !self.region.is_complete() {
             return Step::NeedMore;
         }
-        match (self.parse)(data) {
-            Some(found) => Step::Match(found),
-            None => Step::NoMatch,
-        }
+        (self.parse)(data).map_or(Step::NoMatch, Step::Match)
     }
 
     fn finish(&mut self) -> Option<Detection> {

@@ -123,33 +123,29 @@ impl Violation {
 }
 
 impl Detection {
-    const fn from_size(bytes: u64) -> Self {
-        Self {
-            size: VirtualSize::Bytes(bytes),
-            violation: None,
-        }
+    const fn new(size: VirtualSize, violation: Option<Violation>) -> Self {
+        Self { size, violation }
     }
 
-    const fn from_stream_size(but: u64) -> Self {
-        Self {
-            size: VirtualSize::StreamMinus(but),
-            violation: None,
-        }
+    const fn from_size(bytes: u64) -> Self {
+        Self::new(VirtualSize::Bytes(bytes), None)
+    }
+
+    const fn from_stream_size(overhead: u64) -> Self {
+        Self::new(VirtualSize::StreamMinus(overhead), None)
     }
 
     const fn unknown_size() -> Self {
-        Self {
-            size: VirtualSize::Unknown,
-            violation: None,
-        }
+        Self::new(VirtualSize::Unknown, None)
+    }
+
+    const fn rejected(violation: Violation) -> Self {
+        Self::new(VirtualSize::Unknown, Some(violation))
     }
 
     /// Returns the result for a stream that ends before the format's structures do.
     const fn truncated() -> Self {
-        Self {
-            size: VirtualSize::Unknown,
-            violation: Some(Violation::new("complete", "it is cut short")),
-        }
+        Self::rejected(Violation::new("complete", "it is cut short"))
     }
 
     fn with_check(mut self, check: Result<(), Violation>) -> Self {
@@ -268,11 +264,8 @@ impl Inspector {
             return Err(refused);
         }
         // A partition table or an ISO at the start of a fixed VHD is the disk's content, not a second format.
-        if let Some((name, _)) = self
-            .detections
-            .iter_mut()
-            .find(|(name, _)| *name == vhd::FIXED_NAME)
-        {
+        let mut detections = self.detections.iter_mut();
+        if let Some((name, _)) = detections.find(|(name, _)| *name == vhd::FIXED_NAME) {
             *name = "vhd";
             self.detections
                 .retain(|(name, _)| !RAW_LAYOUTS.contains(name));
@@ -301,14 +294,11 @@ impl Inspector {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
         self.detections.iter().find_map(|(name, found)| {
             let violation = found.violation.as_ref()?;
+            let mut nonfatal = self.rules.gpt_nonfatal.iter();
             let tolerated = *name == "gpt"
                 && (boot_sector_of_iso
                     || BOOT_FILES.contains(&&*self.rules.disk_format)
-                    || self
-                        .rules
-                        .gpt_nonfatal
-                        .iter()
-                        .any(|name| name.eq_ignore_ascii_case(violation.check)));
+                    || nonfatal.any(|name| name.eq_ignore_ascii_case(violation.check)));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
                 let setting = match *name {
@@ -327,16 +317,8 @@ impl Inspector {
         if !self.rules.require_match {
             return None;
         }
-        let may_be_fixed_vhd = self
-            .undecided
-            .iter()
-            .any(|format| format.name() == vhd::FIXED_NAME);
-        if may_be_fixed_vhd
-            && self
-                .detections
-                .iter()
-                .all(|(name, _)| RAW_LAYOUTS.contains(name))
-        {
+        let mut detected = self.detections.iter().map(|(name, _)| name);
+        if self.is_undecided(vhd::FIXED_NAME) && detected.all(|name| RAW_LAYOUTS.contains(name)) {
             return None;
         }
         let declared = &*self.rules.disk_format;
@@ -351,11 +333,7 @@ impl Inspector {
             // has been ruled out.
             [] => {
                 let inspectable = declared != RAW && INSPECTABLE.contains(&declared);
-                let possible = self
-                    .undecided
-                    .iter()
-                    .any(|format| format.name() == declared);
-                match inspectable && !possible {
+                match inspectable && !self.is_undecided(declared) {
                     true => refuse("of another format"),
                     false => None,
                 }
@@ -395,8 +373,11 @@ impl Inspector {
 
     /// Returns true if only a partition table was detected, and the ISO detector has not decided yet.
     fn may_become_bootable_iso(&self) -> bool {
-        matches!(&*self.detections, [("gpt", _)])
-            && self.undecided.iter().any(|format| format.name() == "iso")
+        matches!(&*self.detections, [("gpt", _)]) && self.is_undecided("iso")
+    }
+
+    fn is_undecided(&self, name: &str) -> bool {
+        self.undecided.iter().any(|format| format.name() == name)
     }
 
     /// Builds the result for a stream that has ended without being rejected.

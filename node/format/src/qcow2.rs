@@ -56,21 +56,16 @@ fn check(header: &[u8]) -> Option<Result<(), Violation>> {
         2 => 0,
         _ => u64::from_be_bytes(bytes_at(header, INCOMPATIBLE_FEATURES)?),
     };
-    Some(if !matches!(version, 2 | 3) {
-        Err(Violation::new(
-            "unknown_features",
-            "its version is not 2 or 3",
-        ))
+    let violation = |check, reason| Some(Err(Violation::new(check, reason)));
+    if !matches!(version, 2 | 3) {
+        violation("unknown_features", "its version is not 2 or 3")
     } else if backing_file != 0 {
-        Err(Violation::new("backing_file", "it has a backing file"))
+        violation("backing_file", "it has a backing file")
     } else if features & DATA_FILE_FEATURE != 0 {
-        Err(Violation::new("data_file", "it has an external data file"))
+        violation("data_file", "it has an external data file")
     } else if features & !HARMLESS_FEATURES != 0 {
-        Err(Violation::new(
-            "unknown_features",
-            "it has unknown incompatible features",
-        ))
+        violation("unknown_features", "it has unknown incompatible features")
     } else {
-        Ok(())
-    })
+        Some(Ok(()))
+    }
 }

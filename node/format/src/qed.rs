@@ -4,9 +4,7 @@ use crate::{Detection, Detector, Violation, header::HeaderDetector};
 
 pub(crate) fn new_detector() -> Box<dyn Detector> {
     HeaderDetector::boxed("qed", 0, 512, b"QED\0", |_| {
-        Some(
-            Detection::unknown_size()
-                .with_check(Err(Violation::new("banned", "this format is not allowed"))),
-        )
+        let violation = Violation::new("banned", "this format is not allowed");
+        Some(Detection::rejected(violation))
     })
 }

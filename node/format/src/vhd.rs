@@ -90,7 +90,7 @@ impl Detector for Vhd {
     }
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
-        let had = self.copy.is_complete();
+        let was_complete = self.copy.is_complete();
         self.copy.capture(at, piece);
         let copy = self.copy.data();
         let seen = MAGIC.len().min(copy.len());
@@ -100,13 +100,13 @@ impl Detector for Vhd {
         self.footer.capture(piece);
         // An unsafe copy is rejected immediately, but the image is known to be safe only once the footer has been
         // seen.
-        match !had && self.copy.is_complete() {
-            true => match check(copy) {
-                Ok(()) => Step::NeedMore,
-                refused => Step::Match(detection_from_footer(copy).with_check(refused)),
-            },
-            false => Step::NeedMore,
+        if !was_complete
+            && self.copy.is_complete()
+            && let Err(violation) = check(copy)
+        {
+            return Step::Match(detection_from_footer(copy).with_check(Err(violation)));
         }
+        Step::NeedMore
     }
 
     fn finish(&mut self) -> Option<Detection> {
@@ -118,13 +118,12 @@ impl Detector for Vhd {
             return Some(Detection::truncated());
         }
         let footer = self.footer.data().unwrap_or_default();
-        Some(
-            detection_from_footer(copy).with_check(match footer.starts_with(MAGIC) {
-                true => check(footer),
-                // No reader would treat this sector as a footer.
-                false => Ok(()),
-            }),
-        )
+        let checked = match footer.starts_with(MAGIC) {
+            true => check(footer),
+            // No reader would treat this sector as a footer.
+            false => Ok(()),
+        };
+        Some(detection_from_footer(copy).with_check(checked))
     }
 
     fn buffered_bytes(&self) -> usize {

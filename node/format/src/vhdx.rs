@@ -81,13 +81,7 @@ impl Detector for Vhdx {
     }
 
     fn finish(&mut self) -> Option<Detection> {
-        match self {
-            Self::Magic(_) => None,
-            Self::RegionTable(_)
-            | Self::SecondTable { .. }
-            | Self::Metadata { .. }
-            | Self::Items { .. } => Some(Detection::truncated()),
-        }
+        (!matches!(self, Self::Magic(_))).then(Detection::truncated)
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -122,13 +116,11 @@ impl Vhdx {
 }
 
 fn unreadable() -> Detection {
-    Detection::unknown_size()
-        .with_check(Err(Violation::new("metadata", "its tables make no sense")))
+    Detection::rejected(Violation::new("metadata", "its tables make no sense"))
 }
 
 fn has_parent() -> Detection {
-    Detection::unknown_size()
-        .with_check(Err(Violation::new("backing_file", "it has a parent disk")))
+    Detection::rejected(Violation::new("backing_file", "it has a parent disk"))
 }
 
 /// Parses the first region table and returns the state that captures the second. `Err` holds the final result if the
@@ -156,13 +148,8 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
     if !table.starts_with(REGION_MAGIC) {
         return None;
     }
-    let count = u32::from_le_bytes(bytes_at(table, 8)?);
-    let entry = entry(
-        table,
-        REGION_ENTRIES,
-        usize::try_from(count).ok()?,
-        METADATA_REGION,
-    )?;
+    let count = usize::try_from(u32::from_le_bytes(bytes_at(table, 8)?)).ok()?;
+    let entry = entry(table, REGION_ENTRIES, count, METADATA_REGION)?;
     let start = u64::from_le_bytes(bytes_at(entry?, 16)?);
     // The region must come after the tables, because the stream cannot be rewound.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)

@@ -93,11 +93,11 @@ impl Detector for Vmdk {
                         return Step::NeedMore;
                     }
                     if !data.starts_with(MAGIC) {
+                        if text::starts_like_descriptor(data) {
+                            return reject_with(standalone_violation());
+                        }
                         let mut word = KeywordScanner::new();
                         match word.scan(0, data) {
-                            _ if text::starts_like_descriptor(data) => {
-                                return reject_with(standalone_violation());
-                            }
                             ScanResult::Found => return reject_with(standalone_violation()),
                             ScanResult::Ended => return Step::NoMatch,
                             ScanResult::NeedMore => *self = Self::Text(word),
@@ -130,7 +130,7 @@ impl Detector for Vmdk {
                 let data = header.data();
                 (text::starts_like_descriptor(data)
                     || KeywordScanner::new().scan(0, data) == ScanResult::Found)
-                    .then(|| Detection::unknown_size().with_check(Err(standalone_violation())))
+                    .then(|| Detection::rejected(standalone_violation()))
             }
             Self::Text(_) => None,
             Self::Sparse(sparse) => Some(sparse.finish()),
@@ -150,7 +150,7 @@ impl Detector for Vmdk {
 }
 
 fn reject_with(violation: Violation) -> Step {
-    Step::Match(Detection::unknown_size().with_check(Err(violation)))
+    Step::Match(Detection::rejected(violation))
 }
 
 fn standalone_violation() -> Violation {
@@ -163,11 +163,6 @@ fn descriptor_violation(reason: &'static str) -> Violation {
 
 fn footer_violation(reason: &'static str) -> Violation {
     Violation::new("footer", reason)
-}
-
-/// Returns the bytes before the first NUL, which is where a descriptor ends.
-fn before_nul(data: &[u8]) -> &[u8] {
-    data.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
 impl SparseHeader {
@@ -319,7 +314,8 @@ fn ascii_lowercase(text: &[u8]) -> Option<String> {
 
 /// Validates a descriptor. Every line must be of a kind that is known to be harmless.
 fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
-    let text = before_nul(data);
+    // A descriptor ends at the first NUL.
+    let text = data.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.len() == data.len() && data.len() < QEMU_DESCRIPTOR {
         return Err(descriptor_violation("it does not end with a NUL"));
     }
@@ -335,10 +331,7 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
     let Some((kind, _)) = kind else {
         return Err(descriptor_violation("it has no createType"));
     };
-    if !VMDK_TYPES
-        .iter()
-        .any(|safe| safe.eq_ignore_ascii_case(kind))
-    {
+    if !VMDK_TYPES.iter().any(|it| it.eq_ignore_ascii_case(kind)) {
         return Err(descriptor_violation("its createType is not allowed"));
     }
     if !types.iter().any(|allowed| allowed == kind) {
