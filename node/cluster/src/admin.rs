@@ -440,7 +440,7 @@ async fn exchange(
     wants: ConnectionPurpose,
 ) -> Result<Reply, String> {
     let under_tls = tls.is_some();
-    let exchange = connection::connect(name, address, tls, limit, wants);
+    let exchange = connection::connect(name, address, tls, limit, || wants);
     match timeout(limit, exchange).await {
         Ok(Ok((_, Reply::Refused(cause)))) => Err(cause),
         Ok(Ok((_, reply))) => Ok(reply),

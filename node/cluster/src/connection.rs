@@ -43,7 +43,7 @@ pub(crate) async fn connect(
     address: &str,
     tls: Option<TlsConfigs>,
     timeout: Duration,
-    wants: ConnectionPurpose,
+    wants: impl FnOnce() -> ConnectionPurpose,
 ) -> io::Result<(Box<dyn Io>, Reply)> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
@@ -59,7 +59,8 @@ pub(crate) async fn connect(
             Box::new(connector.connect(name, stream).await?)
         }
     };
-    let version = wire::VERSION;
+    // A greeting describes this node's state, so it is built only once the connection is open.
+    let (version, wants) = (wire::VERSION, wants());
     wire::write_json_line(&mut stream, &Hello { version, wants }).await?;
     let reply = wire::read_json_line(&mut stream).await?;
     Ok((stream, reply))

@@ -135,7 +135,7 @@ pub(crate) async fn open(
     wants: fn(Greeting) -> ConnectionPurpose,
 ) -> io::Result<Box<dyn Io>> {
     let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
-    let wants = wants(cluster.greeting(peer.raft_id));
+    let wants = || wants(cluster.greeting(peer.raft_id));
     let (stream, reply) = connection::connect(&peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
         let cause = format!("it does not let this one in: {cause}");

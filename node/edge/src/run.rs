@@ -147,8 +147,11 @@ impl RunningEdge {
             edge,
             state_saver,
             stopping,
-            listeners,
-            admin,
+            listeners: listeners
+                .into_iter()
+                .map(RunningListener::abort_on_drop)
+                .collect(),
+            admin: admin.map(RunningListener::abort_on_drop),
             tasks,
             _data_dir: data_dir,
         })

@@ -8,12 +8,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::{DrainOutcome, Server, Service};
 
-/// A listener that is serving. Dropping this handle does not stop it.
+/// A listener that is serving. By default, dropping this handle does not stop it.
 pub struct RunningListener {
     /// The bound address.
     pub address: SocketAddr,
     stop: CancellationToken,
     task: JoinHandle<DrainOutcome>,
+    aborts_on_drop: bool,
 }
 
 impl Server {
@@ -28,15 +29,22 @@ impl Server {
             address: self.address,
             task: tokio::spawn(self.run(service, mappings, stop.clone())),
             stop,
+            aborts_on_drop: false,
         }
     }
 }
 
 impl RunningListener {
+    /// Makes dropping this handle abort the listener and its connections.
+    pub fn abort_on_drop(mut self) -> Self {
+        self.aborts_on_drop = true;
+        self
+    }
+
     /// Cancels the listener's stop signal and waits until its connections have ended.
-    pub async fn stop(self) -> Result<DrainOutcome, JoinError> {
+    pub async fn stop(mut self) -> Result<DrainOutcome, JoinError> {
         self.stop.cancel();
-        self.task.await
+        (&mut self.task).await
     }
 
     /// Stops a listener that serves transfers, and warns if `limits.drain_timeout` cut any of them short.
@@ -45,5 +53,13 @@ impl RunningListener {
             tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
         }
         Ok(())
+    }
+}
+
+impl Drop for RunningListener {
+    fn drop(&mut self) {
+        if self.aborts_on_drop {
+            self.task.abort();
+        }
     }
 }
