@@ -12,7 +12,7 @@ use glimpse_registry::{
     Error as RegistryError,
     image::{Image, ImageId},
     outcome::Rejection,
-    task::{Source, Staged, Step, Task},
+    task::{Source, Step, Task},
 };
 
 use super::{ImportJob, JobFailure, failed, fill::DataOrigin};
