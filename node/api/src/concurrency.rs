@@ -44,6 +44,6 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     let joined = tokio::task::spawn_blocking(work).await;
     joined.map_err(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        Err(_) => ApiError::unavailable("The node is stopping."),
+        Err(_) => ApiError::unavailable("The node is stopping. Retry later."),
     })
 }

@@ -49,7 +49,10 @@ impl CreateRateLimiter {
                 retry_after: Some(seconds),
                 ..ApiError::new(
                     StatusCode::TOO_MANY_REQUESTS,
-                    format!("This project makes images too fast: try again in {seconds} seconds."),
+                    format!(
+                        "This project has exceeded its image creation rate limit. Retry in \
+                         {seconds} seconds."
+                    ),
                 )
             }
         })

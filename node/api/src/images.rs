@@ -359,7 +359,8 @@ pub(crate) async fn delete(
                     image.id = id,
                     host,
                     ?error,
-                    "staged data may stay at a worker of Glance"
+                    "cannot forward the deletion to the Glance worker that staged the image; \
+                     staged data may remain there"
                 ),
             }
             // The Glance worker may have deleted the image despite the error.
@@ -465,5 +466,7 @@ fn show_response(
 
 /// Returns the 503 for a write that hit a version conflict on every attempt.
 pub(crate) fn contention_error() -> ApiError {
-    ApiError::unavailable("The image is being changed by others too often.")
+    ApiError::unavailable(
+        "The request conflicted repeatedly with concurrent changes to the image. Retry later.",
+    )
 }

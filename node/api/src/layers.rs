@@ -184,7 +184,9 @@ async fn handle_request(
     }
     let cluster = api.app.cluster.as_ref();
     if resource.is_some() && cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
-        let error = "This node has lost its place in its cluster.";
+        let error = "This node appears to have lost its data directory: it started empty, but \
+                     its former cluster still contacts it. Use another node until this one has \
+                     rejoined the cluster.";
         return Err(ApiError::unavailable(error));
     }
     match negotiated {

@@ -85,7 +85,7 @@ impl MemoryReservation {
         });
         if resized.is_err() {
             refused.fetch_add(1, Ordering::Relaxed);
-            return Err(ApiError::busy("large requests and answers"));
+            return Err(ApiError::busy("large requests and responses"));
         }
         self.counted = wanted;
         Ok(())

@@ -132,7 +132,7 @@ pub(crate) async fn create(
     }
     let is_offered = body["type"] == "import" && app.config.import.offers("web-download");
     let Some(input) = body["input"].as_object().filter(|_| is_offered) else {
-        return bad("Tasks of this type cannot be made at this site.");
+        return bad("Tasks of this type cannot be created at this site.");
     };
     let incomplete = "Input must have 'import_from', 'import_from_format' and 'image_properties'.";
     let texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
@@ -141,7 +141,7 @@ pub(crate) async fn create(
     };
     if uri.len() > MAX_STRING_BYTES {
         return bad(&format!(
-            "'import_from' must be a text of {MAX_STRING_BYTES} bytes at most"
+            "'import_from' must be a string of at most {MAX_STRING_BYTES} bytes"
         ));
     }
     let Some(Value::Object(properties)) = input.get("image_properties") else {

@@ -31,16 +31,16 @@ const BYTES: &str = "application/octet-stream";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Neither the configuration nor the caller's catalog names a key manager.
-    #[error("there is no key manager")]
+    #[error("no key manager is configured or listed in the service catalog")]
     Nowhere,
     /// The secret does not exist.
     #[error("the key manager has no such secret")]
     NotFound,
     /// The key manager denied the caller access.
-    #[error("the key manager refuses the caller")]
+    #[error("the key manager denied the caller access")]
     Refused,
     /// The key manager is unreachable, timed out or sent an invalid response (503). The message is only logged.
-    #[error("the key manager cannot be asked: {0}")]
+    #[error("the key manager is unavailable: {0}")]
     Unavailable(String),
 }
 
@@ -106,7 +106,7 @@ impl KeyManager {
         let path = format!("/secrets/{id}");
         let response = self.call(Method::GET, &path, JSON, Some(token)).await?;
         let secret: serde_json::Value = serde_json::from_slice(&response.body)
-            .map_err(|_| Error::Unavailable("it answers nonsense".to_owned()))?;
+            .map_err(|_| Error::Unavailable("the response is not valid JSON".to_owned()))?;
         Ok(secret["creator_id"].as_str().map(str::to_owned))
     }
 
@@ -142,12 +142,14 @@ impl KeyManager {
             Ok::<_, Error>(response.await?)
         };
         let result = tokio::time::timeout(self.config.timeout, exchange).await;
-        let response = result.map_err(|_| Error::Unavailable("no answer in time".to_owned()))??;
+        let response = result.map_err(|_| {
+            Error::Unavailable("the request timed out (key_manager.timeout)".to_owned())
+        })??;
         match response.status {
             status if status.is_success() => Ok(response),
             StatusCode::NOT_FOUND | StatusCode::GONE => Err(Error::NotFound),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(Error::Refused),
-            status => Err(Error::Unavailable(format!("it answers {status}"))),
+            status => Err(Error::Unavailable(format!("it returned {status}"))),
         }
     }
 

@@ -30,7 +30,7 @@ pub enum Unauthorized {
     #[error("the token is invalid")]
     InvalidToken,
     /// The access rules of the application credential do not allow this call.
-    #[error("no access rule of the application credential allows this")]
+    #[error("no access rule of the application credential allows this request")]
     AccessRules,
 }
 

@@ -8,7 +8,7 @@ impl From<crate::keystone::Error> for ApiError {
     fn from(error: crate::keystone::Error) -> Self {
         Self {
             cause: error.to_string(),
-            ..Self::unavailable("The identity service cannot be asked; try again later")
+            ..Self::unavailable("The identity service is unavailable. Retry later.")
         }
     }
 }
@@ -19,7 +19,7 @@ impl From<signatures::Error> for ApiError {
             signatures::Error::Unusable(_) => Self::bad_request(error.to_string()),
             signatures::Error::KeyManager(cause) => Self {
                 cause: cause.to_string(),
-                ..Self::unavailable("The key manager cannot be asked; try again later")
+                ..Self::unavailable("The key manager is unavailable. Retry later.")
             },
         }
     }

@@ -198,7 +198,7 @@ type DataStream = BoxStream<'static, Result<Bytes, EdgeError>>;
 /// reported with an error status.
 async fn await_first_item(mut pieces: DataStream) -> Result<DataStream, EdgeError> {
     let first = pieces.try_next().await?;
-    let rest = pieces.inspect_err(|cause| tracing::warn!(%cause, "a download is broken off"));
+    let rest = pieces.inspect_err(|cause| tracing::warn!(%cause, "aborted a download"));
     Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
 }
 
@@ -247,7 +247,9 @@ pub(crate) async fn chunks(
 ) -> Result<Response, EdgeError> {
     let indexes = batch::indexes(head.uri.query(), granted.image.chunk_count());
     let indexes = indexes.filter(|_| granted.image.verified_by().is_some());
-    let indexes = indexes.ok_or(EdgeError::Uncacheable("it has no such chunks"))?;
+    let indexes = indexes.ok_or(EdgeError::Uncacheable(
+        "the requested chunk indexes are invalid",
+    ))?;
     let priority = match indexes.len() {
         1 => Priority::Boot,
         _ => Priority::Bulk,

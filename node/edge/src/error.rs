@@ -10,29 +10,30 @@ use http::StatusCode;
 pub(crate) enum EdgeError {
     /// No upstream address is reachable. The message is the same whether or not the image is cached.
     #[error(
-        "this edge is cut off from its upstream, and holds nothing that it may answer this with"
+        "The upstream is unreachable, and this request cannot be served from the cache for this \
+         token. Retry later."
     )]
     Offline,
     /// A connection to the upstream failed.
-    #[error("the upstream cannot be reached: {0}")]
+    #[error("the upstream is unreachable: {0}")]
     Unreachable(String),
     /// The upstream did not respond within `edge.answer_timeout`.
-    #[error("the upstream does not answer in time")]
+    #[error("the request to the upstream timed out")]
     Timeout,
     /// The upstream responded with an unsuccessful status.
-    #[error("the upstream answers {0}")]
+    #[error("the upstream returned {0}")]
     UpstreamStatus(StatusCode),
     /// The image cannot be cached, so requests for it are proxied.
-    #[error("an edge cannot hold this image: {0}")]
+    #[error("the edge cannot cache this image: {0}")]
     Uncacheable(&'static str),
     /// The upstream's response is invalid.
-    #[error("the upstream's answer is wrong: {0}")]
+    #[error("invalid response from the upstream: {0}")]
     InvalidResponse(&'static str),
     /// The image's data does not match its hash. None of it is fetched for the given time.
-    #[error("the upstream's data of this image is not that of its hash")]
+    #[error("the upstream's data does not match the image's hash")]
     Mismatch(Duration),
     /// The edge has reached one of its own limits.
-    #[error("this edge has no room for it now")]
+    #[error("this edge is overloaded; retry later")]
     Busy,
 }
 
@@ -80,7 +81,7 @@ impl From<EdgeError> for ApiError {
                 cause: message,
                 ..Self::new(
                     StatusCode::BAD_GATEWAY,
-                    "the connection to the upstream has failed",
+                    "The connection to the upstream failed. Retry later.",
                 )
             },
             EdgeError::UpstreamStatus(_) | EdgeError::InvalidResponse(_) => {

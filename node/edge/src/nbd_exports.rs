@@ -167,7 +167,7 @@ impl CachedDisk {
         let plane = &self.account.edge.plane;
         if self.authorize(&caller).await?.image.tag != self.image.tag {
             return Err(EdgeError::InvalidResponse(
-                "the image has other data than when it was opened",
+                "the image data has changed since the export was opened",
             ));
         }
         let reader = Reader::new(plane, &caller, Arc::clone(&self.image), Priority::Boot);

@@ -93,6 +93,6 @@ struct NoSource;
 
 impl Source for NoSource {
     async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
-        Err("it is not held".to_owned())
+        Err("the chunk is not cached".to_owned())
     }
 }

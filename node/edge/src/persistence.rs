@@ -49,7 +49,11 @@ pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
         write(&folder, UPSTREAM, &upstream)
     };
     if let Err(cause) = create() {
-        tracing::error!(cause, "what this edge learns will not outlive its process");
+        tracing::error!(
+            cause,
+            "cannot create the edge's state directory, so its state will not survive a restart; \
+             check node.data_dir"
+        );
     }
     folder
 }
@@ -94,7 +98,7 @@ impl StateSaver {
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(
                 cause,
-                "what this edge knows cannot be saved: a restart would forget it"
+                "cannot save the edge's state, so a restart would lose it; check node.data_dir"
             );
         }
     }

@@ -49,7 +49,7 @@ pub(crate) async fn serve_prefetch(
             (_, Some(Ok(bytes))) => rate = bytes,
             _ => {
                 let error = ApiError::bad_request(
-                    "only=bootset and rate=BYTES are all that a prefetch takes",
+                    "A prefetch accepts only the parameters only=bootset and rate=BYTES.",
                 );
                 return Ok(error.render(head.headers.get(header::ACCEPT)));
             }
@@ -72,9 +72,7 @@ pub(crate) async fn serve_prefetch(
         let _slot = slot;
         fetch(&reader, &indexes, rate, &counted).await?;
         if reader.count_cached(indexes.iter().copied()) < indexes.len() {
-            return Err(EdgeError::Uncacheable(
-                "not all of it has found room in cache.size",
-            ));
+            return Err(EdgeError::Uncacheable("not all of it fits into cache.size"));
         }
         if !only_set {
             reader.plane.boots.invalidate_pins();
@@ -83,7 +81,7 @@ pub(crate) async fn serve_prefetch(
         match indexes.is_empty() || reader.pin_boot_set().await {
             true => Ok(()),
             false => Err(EdgeError::Uncacheable(
-                "its boot set is beyond cache.pinned_size",
+                "its boot set does not fit into cache.pinned_size",
             )),
         }
     }));

@@ -63,7 +63,8 @@ impl RunningEdge {
         if data_dir.has_registry() || data_dir.is_of_database() {
             let dir = data_dir.root().display();
             return Err(StartError::Settings(format!(
-                "node.data_dir: {dir} has a registry; an edge needs a directory of its own"
+                "node.data_dir: {dir} belongs to a node with a registry; give the edge its own \
+                 directory"
             )));
         }
         let metrics = Arc::new(Metrics::new());
@@ -157,7 +158,7 @@ impl RunningEdge {
     /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), String> {
         shutdown.await;
-        tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
+        tracing::info!("stopping; waiting up to limits.drain_timeout for running transfers");
         self.stopping.cancel();
         // A listener that has panicked must not keep the state from being saved.
         for listener in self.listeners {

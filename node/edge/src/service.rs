@@ -95,7 +95,7 @@ impl Service for Api {
                 http.route = line.route,
                 error.message,
                 error.cause,
-                "not answered"
+                "request failed"
             );
             let mut response = error.render(accept.as_ref());
             offline::add_offline_headers(edge, response.headers_mut(), Duration::ZERO, None);
@@ -121,7 +121,7 @@ async fn handle_request(
     if via_edges(&head.headers).any(|hop| hop == edge.pseudonym) {
         return Err(ApiError::new(
             StatusCode::LOOP_DETECTED,
-            "this edge is among its own upstreams",
+            "The request looped back to this edge. Check edge.upstream on each edge in the chain.",
         ));
     }
     fields::remove_hop_by_hop(&mut head.headers);
@@ -192,7 +192,8 @@ fn apply_unverified_policy(
         return Ok(response);
     }
     if edge.config.edge.unverified == Unverified::Hold {
-        let message = "this edge cannot verify this download, and serves nothing unverified (edge.unverified)";
+        let message = "This edge cannot verify this download, and edge.unverified forbids \
+                       serving unverified data.";
         return Err(ApiError::new(StatusCode::BAD_GATEWAY, message));
     }
     response
@@ -210,7 +211,7 @@ fn check_target(head: &Parts) -> Result<(), ApiError> {
         .any(|part| part.split(';').next() == Some(".."));
     match head.method == Method::CONNECT || !path.starts_with('/') || escapes {
         true => Err(ApiError::bad_request(
-            "The request's target is no path of the Image API.",
+            "The request target is not a path of the Image API.",
         )),
         false => Ok(()),
     }

@@ -110,16 +110,17 @@ impl Token {
     /// the body.
     pub fn parse(body: &[u8], parse_time: fn(&str) -> Option<SystemTime>) -> Result<Self, String> {
         let TokenBody { token } = serde_json::from_slice(body)
-            .map_err(|error| format!("not a token at byte {}", error.column()))?;
-        let expires_at = parse_time(&token.expires_at).ok_or("a time of expiry that is none")?;
+            .map_err(|error| format!("cannot parse the token at byte {}", error.column()))?;
+        let expires_at =
+            parse_time(&token.expires_at).ok_or("the token has an invalid expiry time")?;
         if token.user.id.is_empty() {
-            return Err("a user without id".to_owned());
+            return Err("the token's user has no ID".to_owned());
         }
         let foreign = token.domain.is_some() || token.system.is_some();
         let scope = match token.project {
-            Some(_) if foreign => return Err("a token of two scopes".to_owned()),
+            Some(_) if foreign => return Err("the token has two scopes".to_owned()),
             Some(project) if project.id.is_empty() => {
-                return Err("a project without id".to_owned());
+                return Err("the token's project has no ID".to_owned());
             }
             Some(project) => Scope::Project(Project {
                 id: project.id,

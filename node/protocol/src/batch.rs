@@ -35,7 +35,7 @@ const ENTRY_OVERHEAD: usize = 256;
 
 /// The frame is malformed or does not contain the requested chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the answer is not the chunk that was asked for")]
+#[error("the response does not contain the requested chunk")]
 pub struct BadFrame;
 
 /// Parses the chunk indexes in a query string. Returns `None` if they are malformed, too many, or not all below

@@ -73,7 +73,7 @@ impl Properties {
             }
             if let Some(name) = members.keys().next() {
                 return Err(format!(
-                    "{name:?} stands beside `properties`: only `required` may"
+                    "unexpected key {name:?}: only `required` is allowed next to `properties`"
                 ));
             }
             let Value::Object(definitions) = definitions else {
@@ -83,7 +83,7 @@ impl Properties {
         }
         for name in &required {
             if attribute::kind(name).is_err() {
-                return Err(format!("`required`: no client can set {name:?}"));
+                return Err(format!("`required`: clients cannot set {name:?}"));
             }
         }
         let mut rules = BTreeMap::new();
@@ -200,7 +200,7 @@ fn length(keyword: &str, value: &Value) -> Result<usize, String> {
     let number = value
         .as_u64()
         .and_then(|number| usize::try_from(number).ok());
-    number.ok_or_else(|| format!("`{keyword}` is not a length"))
+    number.ok_or_else(|| format!("`{keyword}` is not a valid length"))
 }
 
 /// Returns the default definitions, which are those of Glance's `schema-image.json`.

@@ -71,7 +71,7 @@ pub(super) async fn merge_peers(
         match serde_json::from_slice(body) {
             Ok(other) => contents.merge(other),
             Err(error) => {
-                tracing::warn!(%error, "a node's list of cached images is not understood")
+                tracing::warn!(%error, "cannot parse the list of cached images from a node")
             }
         }
     }

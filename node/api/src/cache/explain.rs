@@ -90,9 +90,9 @@ pub(super) async fn explain(
     if all.explained.is_empty() && request.extensions.get::<Relayed>().is_none() {
         let limit = app.config.cache.explained_downloads;
         return Err(ApiError::not_found(format!(
-            "No download is remembered by the request id {id}. Either it was refused or answered without image data, which \
-             its line in the log says; or it was never seen, has not ended yet, or is none of the last {limit} of a node any \
-             more.{}",
+            "No download trace exists for request ID {id}. The request was rejected or returned \
+             no image data (see the access log), was never received, is still running, or is \
+             older than the last {limit} downloads of its node (cache.max_download_traces).{}",
             peers.missed_nodes_message()
         )));
     }
@@ -157,8 +157,11 @@ async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiR
             }
         }
         let unknown = match image.locations.is_empty() {
-            true => "it has no data",
-            false => "this node does not know its chunks: it was not read whole yet",
+            true => "the image has no data",
+            false => {
+                "this node has no manifest for the image, because the image has not been read in \
+                 full yet"
+            }
         };
         let error = manifest.is_none().then(|| unknown.to_owned());
         Explanation {

@@ -74,7 +74,7 @@ impl PeerResponses {
                         peer.name = peer.name,
                         path,
                         error,
-                        "a node was not reached for the cache API"
+                        "cannot forward a cache API request to a node"
                     );
                 }
             }
@@ -92,7 +92,7 @@ impl PeerResponses {
         match self.missed.is_empty() {
             true => String::new(),
             false => format!(
-                " Who may know it was not reached: {}.",
+                " These nodes could not be queried: {}.",
                 self.missed.join("; ")
             ),
         }
@@ -137,9 +137,9 @@ async fn relay_to_peer(
     request: Option<Request<Body>>,
 ) -> Result<Option<Bytes>, String> {
     if !cluster.is_responsive(peer) {
-        return Err("silent".to_owned());
+        return Err("not responding".to_owned());
     }
-    let request = request.ok_or("there is no such path")?;
+    let request = request.ok_or("the request path is invalid")?;
     let response = async {
         let response = cluster.relay(peer.raft_id, request).await;
         let response = response.map_err(|error| error.to_string())?;
@@ -153,5 +153,5 @@ async fn relay_to_peer(
         }
     };
     let response = timeout(cluster.request_timeout(), response).await;
-    response.unwrap_or_else(|_| Err("too slow".to_owned()))
+    response.unwrap_or_else(|_| Err("timed out".to_owned()))
 }

@@ -163,17 +163,20 @@ async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
-            "The image lies in a store of which the cache keeps nothing on disk.",
+            "The image cannot be pinned, because its store is excluded from the disk cache.",
         ));
     }
     if !app.data.cached.pin(image.id, true) {
-        return Err(ApiError::busy("pinned images"));
+        return Err(ApiError::unavailable(
+            "Too many images are pinned. Unpin an image first.",
+        ));
     }
     apply_pins(app).await?;
     if !app.data.cached.pins().contains(&image.id) {
         let max_bytes = app.config.cache.most_pinned();
         return Err(ApiError::conflict(format!(
-            "Pinned images would take more than {max_bytes} bytes of the cache."
+            "Pinned images would take more than {max_bytes} bytes of the cache. Unpin an image, \
+             or raise cache.pinned_size (capped at three quarters of cache.size)."
         )));
     }
     enqueue(app, &image).await?;
@@ -280,7 +283,7 @@ async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> ApiResul
 
 async fn enqueue(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
     if !app.data.cached.enqueue(image.id) {
-        return Err(ApiError::busy("fetches into the cache"));
+        return Err(ApiError::busy("cache prefetches"));
     }
     save(app).await
 }
@@ -320,7 +323,9 @@ async fn save(app: &Arc<ApiState>) -> ApiResult<()> {
     let app = Arc::clone(app);
     let saved = concurrency::run_blocking(move || app.data.cached.save()).await?;
     saved.map_err(|cause| {
-        tracing::warn!(cause, "what is known of cached images was not written");
-        ApiError::unavailable("The change could not be written to disk.")
+        tracing::warn!(cause, "cannot save the list of cached images");
+        ApiError::unavailable(
+            "The change could not be written to disk. See the node's log for the cause.",
+        )
     })
 }

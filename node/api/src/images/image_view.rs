@@ -118,7 +118,7 @@ fn is_owner(context: &Context, image: &Image) -> bool {
 /// Appends `os_glance_data_error`, which explains why an active image cannot be downloaded. The image is otherwise
 /// unchanged, because a copy may still be restored.
 fn write_data_error(out: &mut Vec<u8>, image: &Image) {
-    out.extend_from_slice(b",\"os_glance_data_error\":\"No sound copy of the data is left: ");
+    out.extend_from_slice(b",\"os_glance_data_error\":\"No intact copy of the data is left: ");
     write_separated(out, &image.locations, |out, location| {
         write_escaped(out, location.defect().unwrap_or_default());
         write_escaped(out, " in store ");

@@ -202,7 +202,7 @@ pub(crate) async fn create_task(
     match begun {
         Err(Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(&image.id.to_string())),
         Err(Rejected(Rejection::FormatsUnset)) => Err(ApiError::conflict(
-            "the formats of the image need to be set before import",
+            "disk_format and container_format need to be set before import",
         )),
         result => Ok(result?),
     }
@@ -292,7 +292,7 @@ fn parse_region_source(method: &Value) -> ApiResult<Source> {
 
 /// Parses a non-empty list of store names, dropping duplicates.
 fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
-    let bad = || ApiError::bad_request("'stores' must be a list of names of stores");
+    let bad = || ApiError::bad_request("'stores' must be a list of store names");
     let mut names: Vec<String> = Vec::new();
     let listed = value.as_array().filter(|names| names.len() <= MAX_STORES);
     for name in listed.ok_or_else(bad)? {
@@ -328,7 +328,7 @@ fn known_keys(method: &Value) -> ApiResult<Value> {
             }
             Some(_) => {
                 return Err(ApiError::bad_request(format!(
-                    "'{key}' must be a text of {MAX_STRING_BYTES} bytes at most"
+                    "'{key}' must be a string of at most {MAX_STRING_BYTES} bytes"
                 )));
             }
         }
@@ -426,7 +426,7 @@ fn target_stores(
     };
     if let Some(unknown) = stores.iter().find(|name| !is_writable(name)) {
         return Err(ApiError::conflict(match app.stores.get(unknown) {
-            Some(_) => format!("store {unknown:?} takes no data"),
+            Some(_) => format!("store {unknown:?} is read-only"),
             None => format!("store {unknown:?} is not configured"),
         }));
     }

@@ -54,7 +54,7 @@ impl<'a> LocationAuthorizer<'a> {
             let refusal =
                 name.map(|name| self.denial_reason(&app.registry.read_local(), &store.name, &name));
             if let Some(cause) = refusal.transpose().ok()?.flatten() {
-                tracing::info!(store = store.name, url, cause, "a location is refused");
+                tracing::info!(store = store.name, url, cause, "rejected a location");
                 return None;
             }
             Some((store, url))
@@ -78,9 +78,9 @@ impl<'a> LocationAuthorizer<'a> {
         } else if let Some(other) = other.filter(|other| *other != image.id)
             && view.id_taken(other)?
         {
-            Some("it is named after another image, and would be deleted with that")
+            Some("the object is named after another image, and would be deleted with that image")
         } else if image.is_in(store) {
-            Some("the image has a copy in this store")
+            Some("the image already has a copy in this store")
         } else if view.is_leaving(image.id, store)? {
             Some("the image's copy in this store is still being deleted")
         } else {

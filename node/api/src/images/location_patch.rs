@@ -144,7 +144,9 @@ impl RequestedLocation {
 
     fn parse(value: &Value) -> Result<Self, BadLocation> {
         let bad = |what| BadLocation::Malformed(what);
-        let members = value.as_object().ok_or(bad("each must be an object"))?;
+        let members = value
+            .as_object()
+            .ok_or(bad("each location must be an object"))?;
         let url = members.get("url").and_then(Value::as_str);
         let url = url.ok_or(bad("'url' must be a string"))?;
         if url.chars().count() > 255 || attribute::reject_4_byte_chars(url).is_err() {

@@ -111,7 +111,7 @@ type ExpectedHash = (String, String);
 /// Parses the URL and the expected hash of a location to add.
 fn parse_location(members: &Map<String, Value>) -> Result<(&str, Option<ExpectedHash>), String> {
     let url = members.get("url").and_then(Value::as_str);
-    let url = url.ok_or("A location needs a 'url', a string.")?;
+    let url = url.ok_or("A location must have a 'url' of type string.")?;
     Ok((url, parse_validation_data(members)?))
 }
 
@@ -126,7 +126,9 @@ fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<Expected
         .keys()
         .find(|key| !matches!(key.as_str(), "os_hash_algo" | "os_hash_value"))
     {
-        return Err(format!("'validation_data' has no '{other}'."));
+        return Err(format!(
+            "'validation_data' does not accept the key '{other}'."
+        ));
     }
     let (algorithm, value, length) = match (data.get("os_hash_algo"), data.get("os_hash_value")) {
         (None, None) => return Ok(None),
@@ -136,7 +138,11 @@ fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<Expected
                 known.ok_or_else(|| format!("os_hash_algo: '{algorithm}' is not supported."))?;
             (algorithm, value, known.hex_digits())
         }
-        _ => return Err("os_hash_algo and os_hash_value come together, as strings.".to_owned()),
+        _ => {
+            return Err(
+                "os_hash_algo and os_hash_value must both be given, as strings.".to_owned(),
+            );
+        }
     };
     if !value.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(format!(

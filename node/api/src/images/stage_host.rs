@@ -91,8 +91,8 @@ pub(crate) async fn forward_request(
     match status.is_success() {
         true => Ok((status, Body::empty()).into_response()),
         false if status.as_u16() >= 400 => {
-            Err(ApiError::new(status, "The stage host has refused it"))
+            Err(ApiError::new(status, "The stage host rejected the request"))
         }
-        false => Err(unavailable(format!("it answers {status}"))),
+        false => Err(unavailable(format!("the stage host returned {status}"))),
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
         "info": {
             "title": "OpenStack Image API",
             "version": "2",
-            "description": "As Glimpse serves it.",
+            "description": "The OpenStack Image API v2 and the extensions of Glimpse.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
@@ -175,11 +175,11 @@ fn add_unversioned_paths(paths: &mut Map<String, Value>) {
     }
     add(
         "/healthcheck",
-        "Ask whether the node should get requests",
+        "Check whether the node should receive requests",
         json!({"200": error_response(200), "503": error_response(503)}),
     );
     let document = json_response(200, json!({"type": "object"}));
-    add(PATH, "This document", json!({"200": document}));
+    add(PATH, "Get this OpenAPI document", json!({"200": document}));
 }
 
 #[cfg(test)]

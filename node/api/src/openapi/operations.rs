@@ -18,16 +18,16 @@ const PATCH: &str = "PATCH";
 const DELETE: &str = "DELETE";
 
 /// The `If-Match` header on writes to an image or its subresources.
-const IF_MATCH: Parameter = Header("If-Match", "Only if the record of the image has this tag");
+const IF_MATCH: Parameter = Header("If-Match", "Proceed only if the image record has this ETag");
 
 /// The header that allows stale image reads.
 const MAX_STALE: Parameter = Header(
     "Cache-Control",
-    "max-stale=SECONDS: the answer may be that old, and says how old it is",
+    "max-stale=SECONDS: accept a response up to this old; the response reports its age",
 );
 
 /// The query parameter that applies a cache request to all nodes.
-const EVERYWHERE: Parameter = Query("everywhere", "true: the caches of all nodes");
+const EVERYWHERE: Parameter = Query("everywhere", "true: apply to the caches of all nodes");
 
 /// Returns all operations.
 pub(super) fn all() -> impl Iterator<Item = &'static Operation> {
@@ -39,24 +39,30 @@ const OPERATIONS: &[Operation] = &[
     op(GET, "images", "get_images")
         .with_summary("List images")
         .with_parameters(&[
-            Integer("limit", "Images of the page at most"),
-            Query("marker", "Id of the last image of the page before"),
-            Query("sort", "Keys with directions: name:asc,created_at:desc"),
+            Integer("limit", "Maximum number of images per page"),
+            Query("marker", "ID of the last image on the previous page"),
+            Query(
+                "sort",
+                "Sort keys with directions, such as name:asc,created_at:desc",
+            ),
             Query("sort_key", "A key to sort by; may be repeated"),
             Query("sort_dir", "asc or desc"),
-            Query("name", "Equal to this, or in:a,b"),
-            Query("id", "Equal to this, or in:a,b"),
-            Query("status", "Equal to this, or in:a,b"),
-            Query("disk_format", "Equal to this, or in:a,b"),
-            Query("container_format", "Equal to this, or in:a,b"),
-            Query("owner", "Equal to this"),
+            Query("name", "Exact value, or in:a,b for any of several"),
+            Query("id", "Exact value, or in:a,b for any of several"),
+            Query("status", "Exact value, or in:a,b for any of several"),
+            Query("disk_format", "Exact value, or in:a,b for any of several"),
+            Query(
+                "container_format",
+                "Exact value, or in:a,b for any of several",
+            ),
+            Query("owner", "Exact value"),
             Query("visibility", "public, private, shared, community or all"),
             Query("member_status", "accepted, pending, rejected or all"),
             Query("protected", "true or false"),
             Query("os_hidden", "true or false"),
-            Query("tag", "Has this tag; may be repeated"),
-            Integer("size_min", "Bytes at least"),
-            Integer("size_max", "Bytes at most"),
+            Query("tag", "Only images with this tag; may be repeated"),
+            Integer("size_min", "Minimum size in bytes"),
+            Integer("size_max", "Maximum size in bytes"),
             Query(
                 "created_at",
                 "A time, or an operator and a time: gt:2026-01-01T00:00:00Z",
@@ -74,14 +80,17 @@ const OPERATIONS: &[Operation] = &[
     op(GET, "images/{id}", "get_image")
         .with_summary("Show an image")
         .with_parameters(&[
-            Header("If-None-Match", "Answer 304 if the record has this tag"),
+            Header(
+                "If-None-Match",
+                "Return 304 if the image record has this ETag",
+            ),
             MAX_STALE,
         ])
         .with_response(200, Json("image"))
         .with_response(304, Nothing)
         .with_errors(&[400, 404, 412]),
     op(PATCH, "images/{id}", "modify_image")
-        .with_summary("Change an image")
+        .with_summary("Update an image")
         .with_parameters(&[IF_MATCH])
         .with_body(Patch)
         .with_response(200, Json("image"))
@@ -100,7 +109,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(304, Nothing)
         .with_errors(&[400, 403, 404, 412, 416]),
     op(HEAD, "images/{id}/file", "download_image")
-        .with_summary("Ask about image data")
+        .with_summary("Get the headers of a download without the data")
         .with_parameters(DOWNLOAD)
         .with_response(200, Nothing)
         .with_response(204, Nothing)
@@ -110,72 +119,69 @@ const OPERATIONS: &[Operation] = &[
         .with_summary("Upload image data")
         .with_parameters(&[
             IF_MATCH,
-            Header("x-image-meta-store", "The store that takes the data"),
-            Header("x-openstack-image-size", "Bytes that will come"),
+            Header("x-image-meta-store", "The store to upload to"),
+            Header("x-openstack-image-size", "Image size in bytes"),
             Header(
                 "Upload-Complete",
-                "?1 or ?0: begin an upload that can be resumed, with all of the data or a first \
+                "Start a resumable upload. ?1: the body is all of the data; ?0: it is the first \
                  part",
             ),
-            Header("Upload-Length", "Bytes of the whole"),
+            Header("Upload-Length", "Total upload size in bytes"),
         ])
         .with_body(Data)
         .with_response(204, Nothing)
         .with_response(201, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
     op(GET, "images/{id}/uploads/{upload}", "upload_image")
-        .with_summary("Ask how much of an upload is here")
+        .with_summary("Get the offset of a resumable upload")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     op(HEAD, "images/{id}/uploads/{upload}", "upload_image")
-        .with_summary("Ask how much of an upload is here")
+        .with_summary("Get the offset of a resumable upload")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     op(PATCH, "images/{id}/uploads/{upload}", "upload_image")
-        .with_summary("Go on with an upload")
+        .with_summary("Append a part to a resumable upload")
         .with_parameters(&[
             IF_MATCH,
-            Header("Upload-Offset", "Where the part goes on"),
+            Header("Upload-Offset", "Byte offset at which this part starts"),
             Header(
                 "Upload-Complete",
-                "?1: the data is whole with this part; ?0",
+                "?1: this is the last part; ?0: more parts follow",
             ),
-            Header("Upload-Length", "Bytes of the whole"),
+            Header("Upload-Length", "Total upload size in bytes"),
             Header(
                 "x-glimpse-hashes",
-                "With the last part, what the whole must hash to: md5=HEX, sha512=HEX. Needed if \
-                 any part is a delta",
+                "Expected hashes of the whole image, sent with the last part: md5=HEX, \
+                 sha512=HEX. Required if any part is a delta",
             ),
         ])
         .with_body(Part)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
     op(DELETE, "images/{id}/uploads/{upload}", "upload_image")
-        .with_summary("Give an upload up")
+        .with_summary("Cancel a resumable upload")
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412]),
     op(GET, "images/{id}/glimpse/v1/manifest", "download_image")
-        .with_summary("Get the names of the chunks of image data")
+        .with_summary("Get the manifest (chunk digests) of an image")
         .with_parameters(&[Query(
             "wait",
-            "false: 204 where they would have to be found by reading the data",
+            "false: return 204 if the manifest would first have to be built from the data",
         )])
         .with_response(200, Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     op(PUT, "images/{id}/glimpse/v1/delta", "upload_image")
         .with_summary(
-            "Upload image data, of which chunks may be those of images that the caller may \
+            "Upload image data as a delta, which can reuse chunks of images that the caller may \
              download",
         )
         .with_parameters(&[
             IF_MATCH,
-            Header("x-image-meta-store", "The store that takes the data"),
-            Header(
-                "x-openstack-image-size",
-                "Bytes of the image; 400 without it",
-            ),
+            Header("x-image-meta-store", "The store to upload to"),
+            Header("x-openstack-image-size", "Image size in bytes; required"),
         ])
         .with_body(Data)
         .with_response(204, Nothing)
@@ -187,24 +193,24 @@ const OPERATIONS: &[Operation] = &[
         )
         .with_parameters(&[Query(
             "at",
-            "1 to 64 indexes, such as 3,4,9; 400 without it",
+            "1 to 64 chunk indexes, such as 3,4,9; required",
         )])
         .with_response(200, Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     op(GET, "images/{id}/glimpse/v1/bootset", "download_image")
-        .with_summary("Get the chunks that the last boots of an image have read")
+        .with_summary("Get the chunks read by the most recent boots of an image")
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404]),
     op(POST, "images/{id}/glimpse/v1/bootset", "download_image")
-        .with_summary("Report the chunks that a boot has read")
+        .with_summary("Report the chunks read by a boot")
         .with_body(Json("boot"))
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
     op(POST, "glimpse/v1/events", "")
         .with_summary(
-            "Hear the id of each image whose ticket (Glimpse-Ticket: ?1 on a download) is \
-             outdated, until none is left; needs no token",
+            "Stream the ID of each image whose ticket (Glimpse-Ticket: ?1 on a download) is \
+             outdated, until no ticket is left; needs no auth token",
         )
         .with_body(Json("tickets"))
         .with_response(200, Lines)
@@ -236,24 +242,27 @@ const OPERATIONS: &[Operation] = &[
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
     op(POST, "images/{id}/actions/deactivate", "deactivate")
-        .with_summary("Withhold image data")
+        .with_summary("Deactivate an image")
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412]),
     op(POST, "images/{id}/actions/reactivate", "reactivate")
-        .with_summary("Give image data again")
+        .with_summary("Reactivate an image")
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412]),
     op(POST, "images/{id}/actions/restore", "context_is_admin")
-        .with_summary("Bring a deleted image back while its data is kept")
+        .with_summary("Restore a deleted image whose data is still retained")
         .with_response(204, Nothing)
         .with_errors(&[400, 404]),
     op(GET, "deleted_images", "context_is_admin")
-        .with_summary("List deleted images that can be brought back")
+        .with_summary("List deleted images that can be restored")
         .with_parameters(&[
-            Integer("limit", "Images of the page at most"),
-            Integer("marker", "Where the page begins, as the link to it says"),
+            Integer("limit", "Maximum number of images per page"),
+            Integer(
+                "marker",
+                "Start of the page, taken from the link to the next page",
+            ),
         ])
         .with_response(200, Json("deleted_images"))
         .with_errors(&[400, 403]),
@@ -263,7 +272,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412, 413]),
     op(DELETE, "images/{id}/tags/{tag}", "modify_image")
-        .with_summary("Take a tag off an image")
+        .with_summary("Remove a tag from an image")
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412]),
@@ -288,7 +297,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("member"))
         .with_errors(&[400, 403, 404, 408, 412, 413]),
     op(DELETE, "images/{id}/members/{member}", "delete_member")
-        .with_summary("End the sharing with a project")
+        .with_summary("Stop sharing an image with a project")
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 412]),
@@ -318,22 +327,22 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("stores"))
         .with_errors(&[400, 403, 404]),
     op(GET, "info/usage", "")
-        .with_summary("Show the usage of limits")
+        .with_summary("Show quota limits and usage")
         .with_response(200, Json("usage")),
     op(GET, "tasks", "tasks_api_access")
         .with_summary("List tasks")
         .with_parameters(&[
-            Integer("limit", "Tasks of the page at most"),
-            Query("marker", "Id of the last task of the page before"),
+            Integer("limit", "Maximum number of tasks per page"),
+            Query("marker", "ID of the last task on the previous page"),
             Query("status", "pending, processing, success or failure"),
             Query("type", "import"),
-            Query("sort_key", "created_at: the order is that of their making"),
+            Query("sort_key", "created_at: tasks are sorted by creation time"),
             Query("sort_dir", "asc or desc"),
         ])
         .with_response(200, Json("tasks"))
         .with_errors(&[400, 403]),
     op(POST, "tasks", "tasks_api_access")
-        .with_summary("Make a task")
+        .with_summary("Create a task")
         .with_body(Json("new_task"))
         .with_response(201, Json("task"))
         .with_errors(&[400, 403, 408, 413, 429]),
@@ -342,18 +351,18 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("task"))
         .with_errors(&[403, 404]),
     op(DELETE, "tasks/{id}", "tasks_api_access")
-        .with_summary("Never: tasks expire by themselves")
+        .with_summary("Not supported: tasks expire automatically")
         .with_errors(&[403, 404, 405]),
     op(POST, "tasks/{id}/actions/cancel", "tasks_api_access")
-        .with_summary("End a task")
+        .with_summary("Cancel a task")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409]),
     op(GET, "cache", "cache_list")
-        .with_summary("List what the cache holds and is to fetch")
+        .with_summary("List cached and queued images")
         .with_parameters(&[
             Query(
                 "detail",
-                "true: also what is there in part, and what could not be fetched",
+                "true: also list partly cached images and failed fetches",
             ),
             EVERYWHERE,
         ])
@@ -371,12 +380,12 @@ const OPERATIONS: &[Operation] = &[
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     op(POST, "cache/clean", "cache_clean")
-        .with_summary("Forget images that are gone")
+        .with_summary("Remove cache entries of images that no longer exist")
         .with_parameters(&[EVERYWHERE])
         .with_response(200, Nothing)
         .with_errors(&[403, 404]),
     op(POST, "cache/prune", "cache_prune")
-        .with_summary("Bring the cache below its bound")
+        .with_summary("Shrink the cache to its size limit")
         .with_response(200, Json("pruned"))
         .with_errors(&[403, 404]),
     op(PUT, "cache/{id}", "cache_image")
@@ -385,7 +394,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404]),
     op(DELETE, "cache/{id}", "cache_delete")
-        .with_summary("Drop an image from cache and queue")
+        .with_summary("Remove an image from the cache and the queue")
         .with_parameters(&[EVERYWHERE])
         .with_response(204, Nothing)
         .with_errors(&[403, 404]),
@@ -394,17 +403,17 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("nodes"))
         .with_errors(&[400, 403, 404]),
     op(PUT, "cache/pins/{id}", "cache_image")
-        .with_summary("Fetch an image into the cache, and keep it there")
+        .with_summary("Fetch an image into the cache and pin it")
         .with_parameters(&[EVERYWHERE])
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404, 409]),
     op(DELETE, "cache/pins/{id}", "cache_delete")
-        .with_summary("Let an image leave the cache again")
+        .with_summary("Unpin an image so that it can be evicted")
         .with_parameters(&[EVERYWHERE])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
     op(GET, "cache/explain/{id}", "cache_list")
-        .with_summary("Where the chunks of an image are, or came from for a request")
+        .with_summary("Show where an image's chunks are, or where a request read them from")
         .with_parameters(&[EVERYWHERE])
         .with_response(200, Json("explained"))
         .with_errors(&[400, 403, 404]),
@@ -417,7 +426,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("deleted"))
         .with_errors(&[403]),
     op(DELETE, "cached_images/{id}", "manage_image_cache")
-        .with_summary("Drop an image from the cache")
+        .with_summary("Remove an image from the cache")
         .with_response(200, Json("null"))
         .with_errors(&[403]),
     op(GET, "queued_images", "manage_image_cache")
@@ -433,7 +442,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("null"))
         .with_errors(&[400, 403, 404]),
     op(DELETE, "queued_images/{id}", "manage_image_cache")
-        .with_summary("Drop an image from the queue")
+        .with_summary("Remove an image from the queue")
         .with_response(200, Json("null"))
         .with_errors(&[403]),
 ];
@@ -441,12 +450,12 @@ const OPERATIONS: &[Operation] = &[
 const DOWNLOAD: &[Parameter] = &[
     Header(
         "Glimpse-Ticket",
-        "?1: the answer has a ticket for /v2/glimpse/v1/events",
+        "?1: return an invalidation token (ticket) for /v2/glimpse/v1/events",
     ),
-    Query("prefer", "Stores to read from first: a,b"),
-    Header("Range", "One range of bytes"),
-    Header("If-Range", "The tag that the range is of"),
-    Header("If-Match", "Only if the data has this tag"),
-    Header("If-None-Match", "Answer 304 if the data has this tag"),
+    Query("prefer", "Stores to read from first, such as a,b"),
+    Header("Range", "A single byte range"),
+    Header("If-Range", "Apply Range only if the data has this ETag"),
+    Header("If-Match", "Proceed only if the data has this ETag"),
+    Header("If-None-Match", "Return 304 if the data has this ETag"),
     MAX_STALE,
 ];

@@ -31,7 +31,7 @@ fn auth_error(app: &ApiState, cause: &AuthError) -> ApiError {
     let error = match cause {
         AuthError::Unauthorized(_) => with_cause(ApiError::new(StatusCode::UNAUTHORIZED, "")),
         AuthError::Unavailable(_) => {
-            let message = "The identity service cannot be asked; try again later";
+            let message = "The identity service is unavailable. Retry later.";
             return with_cause(ApiError::unavailable(message));
         }
     };

@@ -192,7 +192,7 @@ pub(crate) fn upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot
         app.metrics.refuse_upload("slots");
         ApiError::busy(match exhausted {
             SlotsExhausted::Node => "uploads",
-            SlotsExhausted::Project => "uploads of the project",
+            SlotsExhausted::Project => "uploads of this project",
         })
     })
 }
@@ -303,7 +303,7 @@ fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> ApiR
     };
     let member = app.registry.read_local().member(image.id, project)?;
     if member.is_some_and(|member| member.status == MemberStatus::Rejected) {
-        tracing::info!(image.id = %image.id, project.id = project, "a member downloads an image that it has rejected");
+        tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
     }
     Ok(())
 }
@@ -324,7 +324,7 @@ fn target_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedStore> {
     if !store.store.capabilities().writable {
         return Err(ApiError::new(
             StatusCode::GONE,
-            format!("store {name:?} takes no uploads"),
+            format!("store {name:?} is read-only"),
         ));
     }
     Ok(store.clone())
@@ -341,7 +341,7 @@ fn declared_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
     match (read("x-openstack-image-size")?, read("content-length")?) {
         (Some(declared), Some(length)) if declared != length => {
             Err(ApiError::bad_request(format!(
-                "x-openstack-image-size announces {declared} bytes, Content-Length {length} bytes"
+                "x-openstack-image-size is {declared} bytes, but Content-Length is {length} bytes"
             )))
         }
         (declared, length) => Ok(declared.or(length)),

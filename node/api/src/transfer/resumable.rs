@@ -119,7 +119,7 @@ async fn begin(
 ) -> ApiResult<(Arc<parts::ResumableUpload>, Option<Arc<Signature>>, Slot)> {
     if !is_supported_version(&head.headers) {
         return Err(ApiError::bad_request(format!(
-            "Upload-Draft-Interop-Version {INTEROP_VERSION} is spoken here, no other."
+            "Only Upload-Draft-Interop-Version {INTEROP_VERSION} is supported."
         )));
     }
     let length = part.length.clone();
@@ -131,7 +131,7 @@ async fn begin(
     let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
     let owner = accepted.image.attributes.owner.as_deref();
     if parts.count() >= limit || parts.count_of(owner) >= limit - limit / 4 {
-        return Err(ApiError::busy("uploads in parts"));
+        return Err(ApiError::busy("resumable uploads"));
     }
     let (registry, image, store) = (accepted.registry, accepted.image, accepted.store.name);
     let begun = resumable::begin(Arc::clone(app), registry, image, store, accepted.declared).await;
@@ -157,8 +157,8 @@ pub(crate) async fn handle_request(
         let mut request = request;
         *request.uri_mut() = path.parse().map_err(|_| no_upload())?;
         return cluster.relay(node, request).await.map_err(|error| {
-            tracing::warn!(image.id = id, peer.id = node, %error, "a request for an upload was not passed on");
-            with_connection_close(ApiError::unavailable("The node that has this upload does not answer."))
+            tracing::warn!(image.id = id, peer.id = node, %error, "cannot forward a request to the upload's node");
+            with_connection_close(ApiError::unavailable("The node that has this upload is unreachable. Retry later."))
         });
     }
     match *request.method() {
@@ -210,7 +210,7 @@ async fn append(
         let (image, found) = find(app, context, id, name).await?;
         precondition::check_subresource_write(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
-            return Err(ApiError::bad_request("A delta needs Upload-Length."));
+            return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
         part.check(&app.config)?;
         // The signature covers the whole image and is resolved with the token of the request that sends the last part.
@@ -299,7 +299,7 @@ async fn cancel(
     };
     match cancelled.map_err(|error| ApiError::of_upload(error, id))? {
         true => Ok(responses::no_content()),
-        false => Err(ApiError::conflict("The upload has come to its end.")
+        false => Err(ApiError::conflict("The upload has already ended.")
             .with_header(COMPLETE, complete_header(true))),
     }
 }
@@ -397,7 +397,7 @@ impl PartHeaders {
     fn check(&self, config: &Config) -> ApiResult<()> {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(
-                "{} must be md5=HEX, and may have other hashes after commas",
+                "{} must be md5=HEX, optionally followed by other hashes, separated by commas",
                 ExpectedHashes::HEADER
             )));
         }
@@ -409,7 +409,7 @@ impl PartHeaders {
         if !self.complete && size > 0 && size < limits.resumable_min_append {
             let minimum = limits.resumable_min_append;
             return Err(ApiError::bad_request(format!(
-                "a part that is not the last must have at least {minimum} bytes"
+                "every part except the last must have at least {minimum} bytes"
             ))
             .with_header(LIMIT, new_upload_limits(config)));
         }
@@ -473,7 +473,8 @@ fn append_response(
         AppendOutcome::Ended(response) => (failure_to_error(response), true),
         AppendOutcome::Failed(response) => (failure_to_error(response), false),
         AppendOutcome::Busy => {
-            let text = "Another request is at work on this upload; ask for its offset.";
+            let text = "Another request is writing to this upload. Query the upload's offset, \
+                        then retry.";
             (ApiError::conflict(text), false)
         }
         AppendOutcome::Elsewhere(expected) => (offset_mismatch(expected, offset), false),
@@ -481,7 +482,7 @@ fn append_response(
         AppendOutcome::Length => (inconsistent_length(), false),
         AppendOutcome::NoHashes => {
             let text = format!(
-                "The last part of an upload with a delta needs {}.",
+                "The last part of an upload with a delta requires {}.",
                 ExpectedHashes::HEADER
             );
             (ApiError::bad_request(text), false)

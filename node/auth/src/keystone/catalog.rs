@@ -62,8 +62,15 @@ pub(super) fn parse_response<T: DeserializeOwned>(
     what: &str,
 ) -> Result<T, Error> {
     if response.status != StatusCode::OK {
-        return Err(Error::Answer(format!("{what} with {}", response.status)));
+        return Err(Error::Answer(format!(
+            "{what} returned {}",
+            response.status
+        )));
     }
-    serde_json::from_slice(&response.body)
-        .map_err(|error| Error::Answer(format!("{what}: nonsense at byte {}", error.column())))
+    serde_json::from_slice(&response.body).map_err(|error| {
+        Error::Answer(format!(
+            "{what}: cannot parse the body at byte {}",
+            error.column()
+        ))
+    })
 }

@@ -93,7 +93,7 @@ impl Keystone {
         match services.into_iter().find(|service| service.kind == *kind) {
             Some(service) => Ok((service.id, self.region.clone())),
             None => Err(Error::Answer(format!(
-                "no service of type {kind:?} in its catalog"
+                "the catalog has no service of type {kind:?}"
             ))),
         }
     }

@@ -37,19 +37,22 @@ const ACCESS_RULES: HeaderName = HeaderName::from_static("openstack-identity-acc
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Keystone is unreachable.
-    #[error("the identity service cannot be reached: {0}")]
+    #[error("the identity service is unreachable: {0}")]
     Unreachable(String),
     /// Keystone did not respond within `auth.keystone.timeout`.
-    #[error("the identity service did not answer in time")]
+    #[error("the request to the identity service timed out")]
     Late,
     /// Keystone rejected the node's own user or application credential.
-    #[error("the identity service refuses this node's own account with status {0}")]
+    #[error(
+        "the identity service rejected this node's service account with status {0}; check the \
+         configured credentials"
+    )]
     Refused(StatusCode),
     /// Keystone sent an unexpected or invalid response.
-    #[error("the identity service answered wrongly: {0}")]
+    #[error("unexpected response from the identity service: {0}")]
     Answer(String),
     /// The call was not made, because too many validations are already running or queued.
-    #[error("auth.keystone.queued_validations are running or waiting")]
+    #[error("too many token validations are running or queued (auth.keystone.queued_validations)")]
     Busy,
 }
 
@@ -132,13 +135,13 @@ impl Keystone {
     fn track_health<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
         match &result {
-            Ok(_) if was_failing => tracing::info!("the identity service answers again"),
+            Ok(_) if was_failing => tracing::info!("the identity service is available again"),
             Err(cause) if !was_failing => {
                 let affected = match self.limits_endpoint {
                     Some(_) => "that need a project's limits",
                     None => "with new tokens",
                 };
-                tracing::error!(%cause, "the identity service cannot be asked: requests {affected} are 503");
+                tracing::error!(%cause, "the identity service is unavailable; requests {affected} fail with 503");
             }
             Ok(_) | Err(_) => {}
         }
@@ -188,7 +191,7 @@ impl Keystone {
                 Ok(is_valid.then_some((token, TokenFields::new(&body).is_admin_project)))
             }
             StatusCode::NOT_FOUND => Ok(None),
-            status => Err(Error::Answer(format!("a token's validation with {status}"))),
+            status => Err(Error::Answer(format!("token validation returned {status}"))),
         }
     }
 

@@ -162,7 +162,8 @@ impl OwnToken {
                 Ok(token)
             }
             (Err(cause), Some(token)) => {
-                tracing::warn!(%cause, "this node's token could not be renewed; the old one still holds");
+                tracing::warn!(%cause, "cannot renew this node's service token; using the old \
+                                        one, which is still valid");
                 Ok(token)
             }
             (Err(cause), None) => Err(cause),
@@ -181,12 +182,13 @@ impl OwnToken {
             return Err(Error::Refused(status));
         }
         if status != StatusCode::CREATED {
-            let cause = format!("a request for a token with {status}");
+            let cause = format!("the token request returned {status}");
             return Err(Error::Answer(cause));
         }
         let expires = parse_token(&response.body)?.expires_at;
         let value = response.headers.get(SUBJECT_TOKEN).cloned();
-        let mut value = value.ok_or_else(|| Error::Answer("without a token".to_owned()))?;
+        let mut value =
+            value.ok_or_else(|| Error::Answer("the response has no token".to_owned()))?;
         value.set_sensitive(true);
         Ok(IssuedToken {
             value,

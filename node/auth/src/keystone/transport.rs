@@ -57,7 +57,7 @@ pub enum TransportError {
     #[error("{0}")]
     Unreachable(String),
     /// The response body exceeds the given limit, in bytes.
-    #[error("with more than {0} bytes")]
+    #[error("the response is larger than {0} bytes")]
     TooLong(usize),
 }
 

@@ -116,15 +116,15 @@ pub const RULES: [DefaultRule; 67] = [
     base_rule(
         "default",
         ALWAYS,
-        "Rules that historically had an empty rule",
+        "Default for rules that were formerly empty",
     )
     .with_legacy(ADMIN),
+    base_rule("context_is_admin", ROLE_ADMIN, "Defines who is an admin"),
     base_rule(
-        "context_is_admin",
-        ROLE_ADMIN,
-        "Whether the caller is an admin",
+        "service_api",
+        ROLE_SERVICE,
+        "Defines who may make service-to-service calls",
     ),
-    base_rule("service_api", ROLE_SERVICE, "Calls between services"),
     rule(
         "add_image",
         ADMIN_OR_MEMBER_CREATES,
@@ -156,7 +156,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "modify_image",
         ADMIN_OR_MEMBER,
-        "Change an image",
+        "Update an image",
         &["PATCH /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
@@ -169,7 +169,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "communitize_image",
         ADMIN_OR_MEMBER,
-        "Make an image community",
+        "Set the visibility of an image to community",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
@@ -260,7 +260,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "modify_member",
         ADMIN_OR_SHARED,
-        "Answer to being made a member",
+        "Accept or reject a shared image",
         &["PUT /v2/images/{image_id}/members/{member_id}"],
     )
     .with_legacy(DEFAULT),
@@ -321,7 +321,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "tasks_api_access",
         ADMIN,
-        "All of the task API",
+        "Access the task API",
         &[
             "GET /v2/tasks/{task_id}",
             "GET /v2/tasks",
@@ -332,12 +332,12 @@ pub const RULES: [DefaultRule; 67] = [
     base_rule(
         "metadef_default",
         ALWAYS,
-        "Metadata definitions: rules that historically had an empty rule",
+        "Default for metadata definition rules that were formerly empty",
     ),
     base_rule(
         "metadef_admin",
         ADMIN,
-        "Metadata definitions: whether the caller manages them",
+        "Defines who may manage metadata definitions",
     ),
     rule(
         "get_metadef_namespace",
@@ -356,7 +356,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "modify_metadef_namespace",
         METADEF_ADMIN,
-        "Change a namespace",
+        "Update a namespace",
         &["PUT /v2/metadefs/namespaces/{namespace_name}"],
     ),
     rule(
@@ -388,7 +388,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "modify_metadef_object",
         METADEF_ADMIN,
-        "Change an object of a namespace",
+        "Update an object of a namespace",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     ),
     rule(
@@ -446,7 +446,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "modify_metadef_property",
         METADEF_ADMIN,
-        "Change a property definition",
+        "Update a property definition",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     ),
     rule(
@@ -478,7 +478,7 @@ pub const RULES: [DefaultRule; 67] = [
     rule(
         "modify_metadef_tag",
         METADEF_ADMIN,
-        "Change a tag definition",
+        "Update a tag definition",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
     rule(

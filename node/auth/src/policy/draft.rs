@@ -207,21 +207,21 @@ fn find_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
             .map(|name| format!("; did you mean `{name}`?"))
             .unwrap_or_default();
         warnings.push(format!(
-            "{subject} has no effect: this service has none of that name, and no other rule \
-             refers to it{hint}"
+            "{subject} has no effect: Glimpse has no rule of that name, and no other rule refers \
+             to it{hint}"
         ));
     }
     let checks = rule.check.flatten();
     for name in checks.iter().flat_map(|check| check.custom_properties()) {
         warnings.push(format!(
-            "{subject}: no image has an attribute `{name}`: `%({name})s` is the custom property \
-             of that name"
+            "{subject}: `{name}` is not an image attribute, so `%({name})s` refers to the custom \
+             property of that name"
         ));
     }
     for check in checks {
         if let Check::Equal(Subject::Caller(CallerAttribute::Service(name)), _) = check {
             warnings.push(format!(
-                "{subject}: `{name}` is not supported and matches no id; use `service_roles`"
+                "{subject}: `{name}` is not supported and matches no ID; use `service_roles`"
             ));
             break;
         }

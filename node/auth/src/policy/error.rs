@@ -81,7 +81,7 @@ pub enum PolicyError {
         circle: String,
     },
     /// A chain of rule references is too long.
-    #[error("{place}: rule `{rule}` refers to more than {max} rules below each other", max = draft::MAX_CHAIN)]
+    #[error("{place}: rule `{rule}` has references nested more than {max} rules deep", max = draft::MAX_CHAIN)]
     TooDeep {
         /// Where the rule is defined: a file and line, or the defaults.
         place: String,

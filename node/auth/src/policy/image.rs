@@ -30,7 +30,7 @@ pub enum Denied {
 impl Denied {
     /// Creates the denial for a rule that does not hold.
     pub(super) fn by_rule(rule: &str) -> Self {
-        Self::Forbidden(format!("the policy's {rule:?} does not hold"))
+        Self::Forbidden(format!("denied by policy rule {rule:?}"))
     }
 }
 
@@ -166,7 +166,7 @@ fn enforce(
 pub(super) fn require_project_scope(context: &Context) -> Result<(), Denied> {
     match context.foreign_scope {
         true => Err(Denied::Forbidden(
-            "the token's scope is no project".to_owned(),
+            "the token is not scoped to a project".to_owned(),
         )),
         false => Ok(()),
     }

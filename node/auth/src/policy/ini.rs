@@ -53,7 +53,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Section>, IniError> {
             }
             if let Some(first) = sections.iter().find(|section| section.name == name) {
                 let first = first.line;
-                let message = format!("section [{name}] is there twice, first in line {first}");
+                let message = format!("section [{name}] is defined twice, first on line {first}");
                 return Err(error(line, message));
             }
             sections.push(Section {
@@ -69,7 +69,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Section>, IniError> {
         };
         let key = key.trim().to_ascii_lowercase();
         let Some(section) = sections.last_mut() else {
-            return Err(error(line, format!("`{key}` stands in no section")));
+            return Err(error(line, format!("`{key}` is outside any section")));
         };
         if section.get(&key).is_some() {
             let message = format!("[{}] has `{key}` twice", section.name);

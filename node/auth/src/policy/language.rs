@@ -37,10 +37,10 @@ pub enum SyntaxError {
     #[error("`{0}` is not a check; a check is `kind:match`, `@` or `!`")]
     NotACheck(String),
     /// An `http:` or `https:` check is not a valid URL with a fixed host.
-    #[error("`{0}` is no URL of a server")]
+    #[error("`{0}` is not a valid URL with a fixed host")]
     Remote(String),
     /// The kind is not a known attribute of the caller.
-    #[error("the caller has no attribute `{0}`; it has {known}", known = CallerAttribute::NAMES.join(", "))]
+    #[error("the caller has no attribute `{0}`; use one of {known}", known = CallerAttribute::NAMES.join(", "))]
     UnknownCaller(String),
     /// A placeholder has no name (`%()s`).
     #[error("`{0}`: a name is missing in `%()s`")]
@@ -49,7 +49,7 @@ pub enum SyntaxError {
     #[error("`{0}`: a `%` must be part of `%(name)s`, or doubled")]
     Template(String),
     /// The rule is nested deeper than `MAX_DEPTH`.
-    #[error("nested deeper than {MAX_DEPTH}")]
+    #[error("the rule is nested more than {MAX_DEPTH} levels deep")]
     TooDeep,
 }
 

@@ -192,7 +192,7 @@ impl Policy {
     /// Returns warnings about likely mistakes in the files, and about files that can no longer be loaded.
     pub fn warnings(&self) -> Vec<Problem> {
         let failed = self.watched.lock().load_error.clone().map(|cause| {
-            format!("cannot be used as it is now, and the rules of before hold: {cause}")
+            format!("cannot be reloaded, so the previous rules stay in effect: {cause}")
         });
         let rules = self.rules.load();
         let messages = failed.into_iter().chain(rules.warnings().iter().cloned());

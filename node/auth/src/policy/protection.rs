@@ -94,7 +94,7 @@ impl Protections {
             }
             for (key, _, line) in &section.keys {
                 if !ACTIONS.contains(&key.as_str()) {
-                    let message = format!("`{key}` is none of {}", ACTIONS.join(", "));
+                    let message = format!("`{key}` is not one of {}", ACTIONS.join(", "));
                     return Err(invalid(*line, message));
                 }
             }
@@ -132,10 +132,10 @@ fn split_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static st
     let names = value.split([',', '\n']).map(str::trim);
     let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
     if names.contains(&"@") && names.contains(&"!") {
-        return Err("`@` and `!` exclude each other");
+        return Err("`@` and `!` cannot be combined");
     }
     if format == RuleFormat::Policies && names.len() > 1 {
-        return Err("takes the name of one rule; rules can be joined in the policy file");
+        return Err("only one rule name is allowed; combine rules in the policy file");
     }
     Ok(names)
 }
@@ -149,7 +149,7 @@ fn compile(pattern: &str) -> Result<Regex, String> {
             let cause = cause.to_string();
             let cause = cause.lines().last().unwrap_or_default();
             let cause = cause.trim_start_matches("error: ");
-            format!("[{pattern}] is no pattern: {cause}")
+            format!("[{pattern}] is not a valid regular expression: {cause}")
         })
 }
 

@@ -69,7 +69,7 @@ impl RemoteChecker {
             tracing::warn!(
                 rule = eval.rule,
                 %cause,
-                "a server that the policy asks gave no answer: refused"
+                "a remote policy check failed; denying access"
             );
         }
         result.ok()
@@ -83,11 +83,11 @@ impl RemoteChecker {
             url.port_or_known_default().unwrap_or_default()
         );
         if self.timed_out.contains_key(&host) {
-            return Err(format!("{host} was late a moment ago"));
+            return Err(format!("{host} was skipped because it timed out recently"));
         }
         let handle = Handle::try_current().map_err(|cause| cause.to_string())?;
         if handle.runtime_flavor() == RuntimeFlavor::CurrentThread {
-            return Err("there is no thread to wait on".to_owned());
+            return Err("remote checks need a multi-threaded runtime".to_owned());
         }
         let exchange = timeout(self.config.timeout, self.exchange(url, eval));
         match tokio::task::block_in_place(|| handle.block_on(exchange)) {
@@ -95,7 +95,9 @@ impl RemoteChecker {
             Ok(Err(cause)) => Err(cause),
             Err(_) => {
                 self.timed_out.insert(host.clone(), ());
-                Err(format!("{host}: no answer in time (auth.remote.timeout)"))
+                Err(format!(
+                    "{host}: the request timed out (auth.remote.timeout)"
+                ))
             }
         }
     }
@@ -109,7 +111,7 @@ impl RemoteChecker {
         let request = self.client.post(url).header(CONTENT_TYPE, kind).body(body);
         let mut response = request.send().await.map_err(text)?;
         if !response.status().is_success() {
-            return Err(format!("it answered {}", response.status()));
+            return Err(format!("the server returned {}", response.status()));
         }
         let mut received = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(text)? {

@@ -16,7 +16,7 @@ use crate::Context;
 
 /// The values of [`Rule::place`] for built-in rules.
 const DEFAULTS: &str = "the default rules";
-const DEFAULTS_WITH_LEGACY: &str = "the default rules, old ones included";
+const DEFAULTS_WITH_LEGACY: &str = "the default rules, including deprecated ones";
 
 /// One compiled rule.
 #[derive(Debug)]

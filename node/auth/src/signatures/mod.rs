@@ -51,7 +51,7 @@ pub enum InvalidSignature {
     #[error("img_signature_certificate_uuid is not a UUID")]
     Id,
     /// The key manager does not provide the certificate to this caller.
-    #[error("the certificate {id} cannot be had: {cause}")]
+    #[error("cannot retrieve the certificate {id}: {cause}")]
     NoCertificate {
         /// The ID of the certificate.
         id: Uuid,
@@ -62,10 +62,10 @@ pub enum InvalidSignature {
     #[error("the secret {0} is not an X.509 certificate")]
     NotACertificate(Uuid),
     /// The certificate has expired or is not valid yet.
-    #[error("the certificate is outside its period of validity")]
+    #[error("the certificate has expired or is not valid yet")]
     Dates,
     /// The certificate has no usable key of the declared type.
-    #[error("the certificate has no key of the type {0} that can be used")]
+    #[error("the certificate has no usable key of type {0}")]
     Key(KeyType),
 }
 

@@ -29,7 +29,8 @@ pub(crate) async fn listen(plane: Arc<DataPlane>) {
         if tickets.is_empty() {
             wait_for_new_tickets(&plane).await;
         } else if let Err(cause) = process_events(&plane, &tickets).await {
-            tracing::debug!(%cause, "changes are not told; edge.right_ttl is the bound");
+            tracing::debug!(%cause, "no change events from the upstream; revocations can take up \
+                                     to edge.authorization_ttl");
             upstream::sleep_health_interval(&plane.config.edge).await;
         }
     }
@@ -62,7 +63,11 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
             Some(piece) => piece,
             // The upstream ends the stream once it has reported every token.
             None if has_reported => return Ok(()),
-            None => return Err(EdgeError::InvalidResponse("its events have ended")),
+            None => {
+                return Err(EdgeError::InvalidResponse(
+                    "the event stream ended unexpectedly",
+                ));
+            }
         };
         for byte in piece {
             if byte != b'\n' && line.len() < MAX_LINE_BYTES {

@@ -169,7 +169,7 @@ impl Authorizer {
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);
         flight.await.unwrap_or(Err(match is_known {
             true => EdgeError::Busy,
-            false => EdgeError::Uncacheable("too many callers are new"),
+            false => EdgeError::Uncacheable("too many new callers are waiting for authorization"),
         }))
     }
 }

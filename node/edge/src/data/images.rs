@@ -146,7 +146,7 @@ pub(crate) async fn get_or_add_image(
     download: &DownloadHeaders,
 ) -> Result<Arc<Image>, EdgeError> {
     let mut attributes: DataAttributes = serde_json::from_slice(record)
-        .or(Err(EdgeError::Uncacheable("its record is unreadable")))?;
+        .or(Err(EdgeError::Uncacheable("its record cannot be parsed")))?;
     let etag = header_text(&download.headers, "etag");
     attributes.etag = etag
         .filter(|_| attributes.hash().is_none())
@@ -160,7 +160,7 @@ pub(crate) async fn get_or_add_image(
     ))?;
     if download.length.is_some_and(|length| length != size) {
         return Err(EdgeError::InvalidResponse(
-            "the data has another length than its record says",
+            "the data length differs from the size in the image record",
         ));
     }
     if let Some(known) = plane.images.get(id, &attributes.tag(id)) {
@@ -216,7 +216,7 @@ async fn manifest(
             match Manifest::decode(name, &body) {
                 Ok(manifest) if manifest.length() == size => Ok(Arc::new(manifest)),
                 Ok(_) | Err(_) => Err(EdgeError::InvalidResponse(
-                    "the manifest is not that of the image",
+                    "the manifest does not match the image",
                 )),
             }
         }
@@ -243,7 +243,8 @@ impl DataPlane {
         tracing::error!(
             image.id = %image.id,
             pause_s = pause.as_secs(),
-            "the upstream's data is not that of its hash: all of it is thrown away"
+            "the upstream's data does not match the image's hash; discarded the cached data; \
+             check the image at the upstream"
         );
         let mut replacement = Image::new(image.id, image.attributes.clone(), image.fetch_method());
         (replacement.mismatches, replacement.backoff_until) =

@@ -77,7 +77,7 @@ async fn fetch_by_index(
     }
     let frame = body.read_all(batch::HEADER_BYTES + len as usize).await?;
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
-    let invalid = EdgeError::InvalidResponse("it is not the chunk that was asked for");
+    let invalid = EdgeError::InvalidResponse("it does not contain the requested chunk");
     decoded.await.or(Err(EdgeError::Busy))?.or(Err(invalid))
 }
 
@@ -107,14 +107,14 @@ async fn fetch_by_range(
     }
     if head.headers.get(header::CONTENT_RANGE) != Some(&content_range(&part, image.size())) {
         return Err(EdgeError::InvalidResponse(
-            "it is not the range that was asked for",
+            "it does not contain the requested range",
         ));
     }
     check_data(reader, &head.headers)?;
     let bytes = body.read_all(len as usize).await?;
     match bytes.len() == len as usize {
         true => Ok(Some(bytes)),
-        false => Err(EdgeError::InvalidResponse("it is too short")),
+        false => Err(EdgeError::InvalidResponse("the body is too short")),
     }
 }
 
@@ -128,13 +128,13 @@ pub(super) fn check_data(reader: &Reader, headers: &HeaderMap) -> Result<(), Edg
     {
         plane.authorizations.invalidate_image(image.id);
         return Err(EdgeError::InvalidResponse(
-            "it has other data than the record says",
+            "its checksum differs from the one in the image record",
         ));
     }
     match headers.get(header::CONTENT_ENCODING) {
-        Some(coding) if coding != "identity" => {
-            Err(EdgeError::InvalidResponse("it has a content coding"))
-        }
+        Some(coding) if coding != "identity" => Err(EdgeError::InvalidResponse(
+            "it has an unexpected Content-Encoding",
+        )),
         Some(_) | None => Ok(()),
     }
 }

@@ -37,7 +37,7 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter()
     .without_max_times();
 
-const WRONG_CHUNK: EdgeError = EdgeError::InvalidResponse("a chunk is not that of its name");
+const WRONG_CHUNK: EdgeError = EdgeError::InvalidResponse("a chunk does not match its digest");
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
@@ -357,7 +357,7 @@ impl Source for ChunkFill {
     }
 
     fn damaged(&self, damage: Damage) {
-        tracing::warn!(image.id = %self.reader.image.id, chunk = self.index, ?damage, "a chunk is not that of its name");
+        tracing::warn!(image.id = %self.reader.image.id, chunk = self.index, ?damage, "chunk digest mismatch");
         if damage == Damage::Source {
             self.tries_peers.store(false, Ordering::Relaxed);
         }

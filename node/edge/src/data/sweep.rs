@@ -22,8 +22,9 @@ pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 /// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
 /// download.
 pub(super) fn check_size(plane: &DataPlane, image: &Image) -> Result<(), EdgeError> {
-    let too_large =
-        EdgeError::Uncacheable("it comes only whole, and is larger than half the cache");
+    let too_large = EdgeError::Uncacheable(
+        "the upstream does not support ranges, and the image is larger than half the cache",
+    );
     plane.has_room_for(image).then_some(()).ok_or(too_large)
 }
 
@@ -79,7 +80,7 @@ async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
         drop(timeout(reader.plane.config.edge.health_timeout, permit).await);
         let chunk = splitter.next(image.chunk_len(index)).await?;
         if chunk.len() < image.chunk_len(index) as usize {
-            return Err(EdgeError::InvalidResponse("it is too short"));
+            return Err(EdgeError::InvalidResponse("the body is too short"));
         }
         reader.store_chunk(index, chunk.clone()).await?;
         let sweep = &image.sweep.0;

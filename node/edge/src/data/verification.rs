@@ -100,7 +100,7 @@ impl ImageHasher {
             && hex::encode(digests.signed).eq_ignore_ascii_case(expected)
             && image.mark_verified(digests.manifest, VerifiedBy::from_algorithm(algorithm))
         {
-            tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "an image is verified");
+            tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "verified an image");
             return Ok(());
         }
         Err(reader.plane.discard(image))

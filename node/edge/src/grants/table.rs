@@ -315,7 +315,9 @@ impl GrantTable {
     /// has gone backwards, their age is unknown and none are restored.
     pub(super) fn restore(&mut self, saved: SavedGrants) -> [u8; 32] {
         let Some(since) = clock::now().0.checked_sub(saved.at.0) else {
-            tracing::warn!("the clock has gone back: all rights are to be confirmed anew");
+            tracing::warn!(
+                "the clock has gone backwards; all cached authorizations must be rechecked"
+            );
             return saved.salt;
         };
         let records: Vec<Bytes> = saved.records.into_iter().map(Bytes::from).collect();

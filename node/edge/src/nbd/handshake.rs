@@ -207,8 +207,8 @@ impl<'a, D: Disk> Handshake<'a, D> {
         let reason = match (self.image, named) {
             (None, Some(id)) => return Ok(id),
             (Some(id), _) if name.is_empty() || named == Some(id) => return Ok(id),
-            (None, None) => "the name of an export is the id of its image",
-            (Some(_), _) => "another image is exported here",
+            (None, None) => "the export name must be an image ID",
+            (Some(_), _) => "this listener exports a different image",
         };
         Err(DiskError::Denied(reason.to_owned()))
     }
@@ -234,7 +234,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
 
 async fn read_option(stream: &mut CountedStream) -> io::Result<(u32, Vec<u8>)> {
     if stream.read_u64().await? != OPTION_MAGIC {
-        return Err(protocol_error("no option"));
+        return Err(protocol_error("an option with an invalid magic number"));
     }
     let (option, length) = (stream.read_u32().await?, stream.read_u32().await?);
     if length > MAX_OPTION_BYTES {

@@ -87,7 +87,7 @@ impl<D: Disk> Server<D> {
                     Ok(_) if connections.len() >= server.limits.connections => {
                         counters.refused.inc();
                         if let Some(count) = refusals.record(Instant::now()) {
-                            tracing::warn!(count, "NBD connections are closed at once: too many");
+                            tracing::warn!(count, "rejecting NBD connections: the connection limit is reached");
                         }
                     }
                     Ok((stream, peer)) => {

@@ -73,7 +73,7 @@ impl RemoteDisk {
         match is_expected {
             true => Ok(response.body.into()),
             false => Err(DiskError::Denied(
-                "the server does not answer with the range that was asked for".to_owned(),
+                "the server did not return the requested range".to_owned(),
             )),
         }
     }

@@ -83,7 +83,7 @@ impl<D: Disk> Export<D> {
             }
             Command::Modify => Err(NbdError::ReadOnly),
             Command::BlockStatus | Command::Disconnect | Command::Unknown => {
-                Err(NbdError::Invalid("this command was not agreed on"))
+                Err(NbdError::Invalid("this command was not negotiated"))
             }
         }
     }
@@ -111,10 +111,12 @@ impl<D: Disk> Export<D> {
     fn range(&self, request: Request, flags: u16, max_len: u32) -> Result<Range<u64>, NbdError> {
         let end = request.offset.checked_add(request.length.into());
         match end.filter(|end| *end <= self.disk.size()) {
-            _ if request.flags & !flags != 0 => Err(NbdError::Invalid("a flag was not agreed on")),
+            _ if request.flags & !flags != 0 => Err(NbdError::Invalid("a flag was not negotiated")),
             _ if request.length > max_len => Err(NbdError::Invalid("the request is too long")),
             _ if request.length == 0 => Err(NbdError::Invalid("the request is empty")),
-            None => Err(NbdError::Invalid("the request goes past the end")),
+            None => Err(NbdError::Invalid(
+                "the request goes past the end of the export",
+            )),
             Some(end) => Ok(request.offset..end),
         }
     }

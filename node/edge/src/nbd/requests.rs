@@ -90,7 +90,7 @@ impl RequestParser {
 /// Parses a request header. Also returns the number of payload bytes that follow it.
 fn parse(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
     if bytes.get_u32() != MAGIC {
-        return Err(protocol_error("no request"));
+        return Err(protocol_error("a request with an invalid magic number"));
     }
     let (flags, kind) = (bytes.get_u16(), bytes.get_u16());
     let request = Request {

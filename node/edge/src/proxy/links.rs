@@ -75,7 +75,7 @@ impl<'a> Links<'a> {
         };
         let url = url.and_then(|url| HeaderValue::try_from(url).ok());
         let url = url.ok_or(EdgeError::InvalidResponse(
-            "it redirects elsewhere (edge.allowed_redirects)",
+            "it redirects to a URL that is not in edge.allowed_redirects",
         ))?;
         headers.insert(header::LOCATION, url);
         Ok(())

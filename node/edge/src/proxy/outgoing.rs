@@ -77,7 +77,8 @@ impl OutgoingBody {
         Body::from_stream(stream::try_unfold(None, move |flow: Option<GatedBody>| {
             let flow = flow.or_else(|| unread.lock().take());
             async move {
-                let mut flow = flow.ok_or_else(|| axum::Error::new("the body was sent already"))?;
+                let mut flow =
+                    flow.ok_or_else(|| axum::Error::new("the request body was already sent"))?;
                 Ok::<_, axum::Error>(flow.next().await?.map(|piece| (piece, Some(flow))))
             }
         }))

@@ -155,7 +155,7 @@ impl Endpoint {
     ) -> Result<Self, String> {
         let uri = Uri::try_from(url).map_err(|cause| format!("{url}: {cause}"))?;
         let (Some(scheme), Some(authority)) = (uri.scheme(), uri.authority()) else {
-            return Err(format!("{url} names no server"));
+            return Err(format!("{url} has no host"));
         };
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
@@ -296,9 +296,9 @@ impl Endpoint {
             Err(EdgeError::Timeout) if !is_silent => {}
             Err(EdgeError::Unreachable(cause)) => self.set_down_reason(Some(cause.clone())),
             Err(EdgeError::UpstreamStatus(status)) => {
-                self.set_down_reason(Some(format!("it answers {status}")))
+                self.set_down_reason(Some(format!("the health check returned {status}")))
             }
-            Err(_) => self.set_down_reason(Some("it does not answer in time".to_owned())),
+            Err(_) => self.set_down_reason(Some("the health check timed out".to_owned())),
         }
         if is_silent {
             let new = Connections::new(&self.connector, self.http2_only);
@@ -327,8 +327,12 @@ impl Endpoint {
     fn set_down_reason(&self, cause: Option<String>) {
         let before = std::mem::replace(&mut *self.down_reason.lock(), cause.clone());
         match (before, cause) {
-            (None, Some(cause)) => tracing::warn!(url = self.url, cause, "an address is not there"),
-            (Some(_), None) => tracing::info!(url = self.url, "an address is there again"),
+            (None, Some(cause)) => {
+                tracing::warn!(url = self.url, cause, "an upstream or peer address is down")
+            }
+            (Some(_), None) => {
+                tracing::info!(url = self.url, "an upstream or peer address is up again")
+            }
             (None, None) | (Some(_), Some(_)) => {}
         }
     }

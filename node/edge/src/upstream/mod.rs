@@ -162,12 +162,12 @@ impl Upstream {
             let is_offline = !self.endpoints.iter().any(|endpoint| endpoint.is_up());
             match (reach.offline_since, is_offline) {
                 (None, true) => {
-                    tracing::warn!("cut off from the upstream: only what is held is served");
+                    tracing::warn!("the upstream is unreachable; serving only from the cache");
                     reach.offline_since = Some(Instant::now());
                 }
                 (Some(since), false) => {
                     let seconds = since.elapsed().as_secs();
-                    tracing::info!(seconds, "the upstream is back");
+                    tracing::info!(seconds, "the upstream is reachable again");
                     (reach.offline_since, reach.recovered_at) = (None, Some(Instant::now()));
                     self.link.reset();
                 }

@@ -19,7 +19,7 @@ use super::{Endpoint, Link};
 use crate::error::EdgeError;
 
 pub(super) fn aborted_error() -> EdgeError {
-    EdgeError::Unreachable("nothing is heard of it any more".to_owned())
+    EdgeError::Unreachable("it stopped responding".to_owned())
 }
 
 /// A response body from the upstream or from another edge. Trailers are dropped.
@@ -83,7 +83,7 @@ impl UpstreamBody {
         let mut last = Instant::now();
         while let Some(piece) = self.next_piece().await? {
             if all.len() + piece.len() > max_bytes {
-                return Err(EdgeError::InvalidResponse("it is too long"));
+                return Err(EdgeError::InvalidResponse("the body is too long"));
             }
             let waited = std::mem::replace(&mut last, Instant::now()).elapsed();
             meter

@@ -326,7 +326,9 @@ impl<'de> Deserialize<'de> for Algorithm {
         let name = String::deserialize(deserializer)?;
         Self::parse(&name).ok_or_else(|| {
             let known = Self::ALL.map(Self::as_str).join(", ");
-            D::Error::custom(format!("{name:?} is no hash: {known}"))
+            D::Error::custom(format!(
+                "{name:?} is not a supported hash algorithm; use one of {known}"
+            ))
         })
     }
 }

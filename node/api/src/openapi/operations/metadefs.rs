@@ -38,9 +38,12 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_summary("List namespaces")
         .with_parameters(&[
             Query("visibility", "public or private"),
-            Query("resource_types", "Associated with one of these: a,b"),
-            Integer("limit", "Namespaces of the page at most"),
-            Query("marker", "Name of the last namespace of the page before"),
+            Query(
+                "resource_types",
+                "Only namespaces associated with one of these resource types, such as a,b",
+            ),
+            Integer("limit", "Maximum number of namespaces per page"),
+            Query("marker", "Name of the last namespace on the previous page"),
             Query("sort_key", "The key to sort by"),
             Query("sort_dir", "asc or desc"),
         ])
@@ -60,21 +63,21 @@ pub(super) const OPERATIONS: &[Operation] = &[
     .with_response(200, Json("any"))
     .with_errors(&[400, 403]),
     op(GET, NAMESPACE, "get_metadef_namespace")
-        .with_summary("Show a namespace with all in it")
+        .with_summary("Show a namespace and its contents")
         .with_parameters(RESOURCE_TYPE)
         .with_response(200, Json("metadefs.namespace"))
         .with_errors(&[400, 403, 404]),
     op(PUT, NAMESPACE, "modify_metadef_namespace")
-        .with_summary("Change a namespace")
+        .with_summary("Update a namespace")
         .with_body(Json("metadefs.namespace"))
         .with_response(200, Json("metadefs.namespace"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
     op(DELETE, NAMESPACE, "delete_metadef_namespace")
-        .with_summary("Delete a namespace with all in it")
+        .with_summary("Delete a namespace and its contents")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409]),
     read(ASSOCIATIONS, "get_metadef_resource_type")
-        .with_summary("List the associations of a namespace"),
+        .with_summary("List the resource type associations of a namespace"),
     op(POST, ASSOCIATIONS, "add_metadef_resource_type_association")
         .with_summary("Associate a resource type")
         .with_body(Json("metadefs.resource_type"))
@@ -103,26 +106,26 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_summary("Replace all tags")
         .with_parameters(&[Header(
             "X-Openstack-Append",
-            "True: add to the tags instead",
+            "True: append to the existing tags instead of replacing them",
         )])
         .with_body(Json("metadef_tags"))
         .with_response(201, Json("any"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
     delete(TAGS, "delete_metadef_tags").with_summary("Delete all tags"),
     delete(ASSOCIATION, "remove_metadef_resource_type_association")
-        .with_summary("End an association"),
+        .with_summary("Remove a resource type association"),
     read(PROPERTY, "get_metadef_property")
         .with_summary("Show a property")
         .with_parameters(RESOURCE_TYPE),
     op(PUT, PROPERTY, "modify_metadef_property")
-        .with_summary("Change a property")
+        .with_summary("Update a property")
         .with_body(Json("metadefs.property"))
         .with_response(200, Json("any"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
     delete(PROPERTY, "remove_metadef_property").with_summary("Delete a property"),
     read(OBJECT, "get_metadef_object").with_summary("Show an object"),
     op(PUT, OBJECT, "modify_metadef_object")
-        .with_summary("Change an object")
+        .with_summary("Update an object")
         .with_body(Json("metadefs.object"))
         .with_response(200, Json("any"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
@@ -141,13 +144,13 @@ pub(super) const OPERATIONS: &[Operation] = &[
 ];
 
 const PAGE: &[Parameter] = &[
-    Integer("limit", "Items of the page at most"),
-    Query("marker", "Name of the last item of the page before"),
+    Integer("limit", "Maximum number of items per page"),
+    Query("marker", "Name of the last item on the previous page"),
     Query("sort_key", "The key to sort by"),
     Query("sort_dir", "asc or desc"),
 ];
 
 const RESOURCE_TYPE: &[Parameter] = &[Query(
     "resource_type",
-    "Names as this resource type has them",
+    "Use the property name prefix of this resource type",
 )];

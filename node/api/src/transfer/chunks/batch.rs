@@ -42,7 +42,9 @@ pub(crate) async fn batch(
     let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
         let max = batch::MAX_CHUNKS_PER_REQUEST;
-        ApiError::bad_request(format!("at must be 1 to {max} indexes below {count}"))
+        ApiError::bad_request(format!(
+            "'at' must list 1 to {max} chunk indexes below {count}"
+        ))
     })?;
     let reader = Reader {
         class: match indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {

@@ -43,7 +43,7 @@ pub(crate) async fn add(
     let count = chunk_count(&image);
     let invalid = || {
         ApiError::bad_request(format!(
-            "chunks must be 1 to {MAX_BOOT_CHUNKS} indexes below {count}"
+            "'chunks' must list 1 to {MAX_BOOT_CHUNKS} chunk indexes below {count}"
         ))
     };
     let BootReport { chunks } = serde_json::from_value(report).map_err(|_| invalid())?;

@@ -79,7 +79,7 @@ pub(crate) async fn events(
 ) -> ApiResult {
     // Take the permit before reading the body, because this endpoint is unauthenticated.
     let permit = Arc::clone(&edges.streams).try_acquire_owned();
-    let permit = permit.map_err(|_| with_connection_close(ApiError::busy("streams of events")))?;
+    let permit = permit.map_err(|_| with_connection_close(ApiError::busy("event streams")))?;
     let tickets = parse_tickets(app, body).await?;
     app.metrics.http_event_streams.inc();
     let mut watch = EventStream {
@@ -113,7 +113,7 @@ pub(crate) async fn events(
 async fn parse_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<(ImageId, Hash)>> {
     let malformed = || {
         ApiError::bad_request(format!(
-            "The body must be {{\"tickets\": {{ID: TICKET}}}}, with {MAX_TICKETS} images at most."
+            "The body must be {{\"tickets\": {{ID: TICKET}}}}, with at most {MAX_TICKETS} images."
         ))
     };
     let read = to_bytes(body, MAX_BODY_BYTES);
@@ -162,7 +162,11 @@ impl EventStream {
     /// each.
     async fn remove_outdated(&mut self, since: Instant) -> ApiResult<String> {
         let limit = self.edges.config.patience;
-        let late = |_| ApiError::unavailable("This node cannot be sure what has changed.");
+        let late = |_| {
+            ApiError::unavailable(
+                "This node timed out while checking the registry for changes. Retry later.",
+            )
+        };
         timeout(limit, self.check_tickets(since))
             .await
             .map_err(late)?

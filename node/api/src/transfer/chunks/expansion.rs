@@ -96,17 +96,19 @@ impl Expansion {
         if self.remaining.is_empty() {
             return match self.read(1).await? {
                 None => Ok(None),
-                Some(_) => Err(malformed("goes on behind the last chunk")),
+                Some(_) => Err(malformed("has data after the last chunk")),
             };
         }
         let (entry, chunk) = (self.read_entry().await?, u64::from(CHUNK_SIZE));
         let max_len = self.remaining.end - self.remaining.start;
         let left = match entry {
             DeltaEntry::Raw(length) if (1..=max_len).contains(&length) => length,
-            DeltaEntry::Raw(_) => return Err(malformed("has bare bytes of a wrong length")),
+            DeltaEntry::Raw(_) => return Err(malformed("has a raw entry with an invalid length")),
             DeltaEntry::Zeros | DeltaEntry::Inline(_) | DeltaEntry::Reference(..) => {
                 if !self.remaining.start.is_multiple_of(chunk) {
-                    return Err(malformed("has a chunk that begins within another"));
+                    return Err(malformed(
+                        "has a chunk that does not start at a chunk boundary",
+                    ));
                 }
                 max_len.min(chunk)
             }
@@ -130,7 +132,7 @@ impl Expansion {
     }
 
     async fn read_entry(&mut self) -> ApiResult<DeltaEntry> {
-        let unknown = || malformed("has an entry of no known kind");
+        let unknown = || malformed("has an entry of an unknown type");
         let first = *self.read_required(1).await?.first().ok_or_else(unknown)?;
         let length = DeltaEntry::remaining_len(first).ok_or_else(unknown)?;
         let mut rest = Vec::with_capacity(length);
@@ -147,7 +149,7 @@ impl Expansion {
         if let Some((name, hasher)) = &mut entry.verifier {
             hasher.update(&piece);
             if entry.left == 0 && hasher.finalize() != name.0 {
-                return Err(malformed("has a chunk that is not what its name says"));
+                return Err(malformed("has a chunk that does not match its digest"));
             }
         }
         self.inline = Some(entry).filter(|entry| entry.left > 0);
@@ -185,7 +187,7 @@ impl Expansion {
     /// Reads between 1 and `max_len` bytes of the delta. Fails at the end of the body.
     async fn read_required(&mut self, max_len: usize) -> ApiResult<Bytes> {
         let piece = self.read(max_len).await?;
-        piece.ok_or_else(|| malformed("ends before the last chunk does"))
+        piece.ok_or_else(|| malformed("ends before the last chunk is complete"))
     }
 
     /// Reads up to `max_len` bytes of the delta, or returns `None` at the end of the body.
@@ -194,7 +196,7 @@ impl Expansion {
             let Some(frame) = self.entries.frame().await else {
                 return Ok(None);
             };
-            let frame = frame.map_err(|_| malformed("was cut off"))?;
+            let frame = frame.map_err(|_| malformed("was interrupted"))?;
             self.unread = frame.into_data().unwrap_or_default();
         }
         Ok(Some(self.unread.split_to(max_len.min(self.unread.len()))))

@@ -66,7 +66,7 @@ pub(crate) async fn delta(
     let headers = parts.headers;
     let expects_continue = headers.contains_key(header::EXPECT);
     let size = image_data::byte_count(&headers, SIZE_HEADER).and_then(|size| match size {
-        None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is needed"))),
+        None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is required"))),
         size => Ok(size),
     });
     let accepted = image_data::accept_upload(app, context, id, &headers, size, UploadTarget::Store);

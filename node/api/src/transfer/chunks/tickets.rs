@@ -36,7 +36,7 @@ pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
     };
     let made = tokio::time::timeout(edges.config.patience, make).await;
     if !matches!(made, Ok(Ok(()))) {
-        tracing::debug!(?made, "there is no key for tickets yet");
+        tracing::debug!(?made, "cannot create the key for invalidation tokens yet");
     }
 }
 

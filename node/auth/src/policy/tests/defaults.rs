@@ -128,10 +128,12 @@ fn a_rule_that_does_not_exist_allows_nothing() {
 /// Generates the expected content of `docs/reference/policy.md`.
 fn document() -> String {
     let mut text = "# Policy rules\n\n\
-        Every rule of this service, its default, what it said before (which holds beside it where\n\
-        `auth.enforce_new_defaults` is off), and the calls that it guards. This file is the table in\n\
-        `node/auth/src/policy/defaults.rs`, and a test keeps it so.\n\n\
-        | rule | default | before | calls |\n| --- | --- | --- | --- |\n"
+        This table lists every policy rule, its default, and the requests that it controls. If\n\
+        `auth.enforce_new_defaults` is off, the deprecated default also grants access. To override a rule, see\n\
+        [auth.md](../auth.md).\n\n\
+        This page is generated from `node/auth/src/policy/defaults.rs`. To update it, run the tests of\n\
+        `glimpse-auth` with `UPDATE_REFERENCE=1`.\n\n\
+        | Rule | Default | Deprecated default | Requests |\n| --- | --- | --- | --- |\n"
         .to_owned();
     let code = |text: &str| format!("`{text:?}`");
     for rule in RULES {
@@ -153,11 +155,11 @@ fn the_written_table_has_every_rule_as_it_is_in_code() {
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/reference/policy.md"
     );
-    if std::env::var_os("UPDATE_POLICY_MD").is_some() {
+    if std::env::var_os("UPDATE_REFERENCE").is_some() {
         std::fs::write(path, document()).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap();
-    assert_eq!(written, document(), "run the test with UPDATE_POLICY_MD=1");
+    assert_eq!(written, document(), "run the test with UPDATE_REFERENCE=1");
     let rows = written.lines().filter(|line| line.starts_with("| `"));
     assert_eq!(rows.count(), 67);
 }

@@ -99,7 +99,7 @@ fn errors_name_the_file_the_line_and_the_rule() {
         ),
         (
             "a: '@'\nb: http:x/\n",
-            "policy.yaml:2: rule `b`: `http:x/` is no URL",
+            "policy.yaml:2: rule `b`: `http:x/` is not a valid URL",
         ),
         ("a:\n", "rule `a` has no value"),
         ("a: ~\n", "policy.yaml:1: rule `a` has no value"),
@@ -265,7 +265,10 @@ fn a_changed_file_is_read_again_and_a_broken_one_leaves_the_rules_as_they_were()
         assert!(allows(&policy, "a", &["y"]));
         assert!(policy.is_stale());
         let warning = policy.warnings()[0].to_string();
-        assert!(warning.contains("the rules of before hold"), "{warning}");
+        assert!(
+            warning.contains("the previous rules stay in effect"),
+            "{warning}"
+        );
     }
     std::fs::remove_file(&path).unwrap();
     assert!(matches!(policy.reread(), ReloadOutcome::Kept(_)));

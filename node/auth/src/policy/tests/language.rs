@@ -82,10 +82,10 @@ fn a_rule_that_cannot_be_read_is_an_error() {
         ("not(role:a)", "no attribute `not(role`"),
         (":x", "not a check"),
         ("rule:", "not a check"),
-        ("http:host/%(id)s", "is no URL of a server"),
-        ("http://%(id)s/", "is no URL of a server"),
-        ("http://host%(id)s/", "is no URL of a server"),
-        ("role:a and https:", "is no URL of a server"),
+        ("http:host/%(id)s", "is not a valid URL with a fixed host"),
+        ("http://%(id)s/", "is not a valid URL with a fixed host"),
+        ("http://host%(id)s/", "is not a valid URL with a fixed host"),
+        ("role:a and https:", "is not a valid URL with a fixed host"),
         ("colour:red", "no attribute `colour`"),
         ("project_id:%()s", "a name is missing"),
         ("project_id:%(owner)d", "%(owner)d"),
@@ -209,7 +209,7 @@ fn checks_look_at_all_attributes_of_an_image_and_at_its_properties() {
     };
     assert!(
         one.message
-            .contains("no image has an attribute `projct_id`"),
+            .contains("`projct_id` is not an image attribute"),
         "{one}"
     );
 }

@@ -117,17 +117,17 @@ fn a_wrong_file_is_refused_with_its_line() {
         (
             "[a]\ncreat = x\n",
             RuleFormat::Roles,
-            ":2: `creat` is none of create, read",
+            ":2: `creat` is not one of create, read",
         ),
         (
             "create = x\n",
             RuleFormat::Roles,
-            ":1: `create` stands in no section",
+            ":1: `create` is outside any section",
         ),
         (
             "[a]\n[a]\n",
             RuleFormat::Roles,
-            ":2: section [a] is there twice",
+            ":2: section [a] is defined twice",
         ),
         (
             "[a]\nread = x\nread = y\n",
@@ -139,12 +139,12 @@ fn a_wrong_file_is_refused_with_its_line() {
         (
             "[a(]\ncreate=\nread=\nupdate=\ndelete=\n",
             RuleFormat::Roles,
-            ":1: [a(] is no pattern",
+            ":1: [a(] is not a valid regular expression",
         ),
         (
             "[a]\ncreate = mine, yours\nread=\nupdate=\ndelete=\n",
             RuleFormat::Policies,
-            ":2: [a] create: takes the name of one rule",
+            ":2: [a] create: only one rule name is allowed",
         ),
         (
             "[a]\ncreate =\nread = nowhere\nupdate=\ndelete=\n",
