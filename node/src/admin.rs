@@ -160,7 +160,8 @@ impl Admin {
             reasons.push(cause.to_string());
         } else if registry.leader == 0 {
             let last_error = cluster.and_then(|cluster| cluster.last_connect_error());
-            let last_error = last_error.map_or(String::new(), |cause| format!("; last, {cause}"));
+            let last_error =
+                last_error.map_or(String::new(), |cause| format!("; last error: {cause}"));
             reasons.push(format!("the registry has no leader{last_error}"));
         } else if cluster.is_some() {
             // A node that cannot keep up with its leader cannot serve reads.
@@ -168,7 +169,7 @@ impl Admin {
                 self.app.config.registry.timeout + membership_controller::FRESHNESS_INTERVAL * 2;
             let read = self.app.registry.last_read();
             if read.is_none_or(|read| read.elapsed() > max_age) {
-                reasons.push("the registry does not answer on this node".to_owned());
+                reasons.push("the registry is not responding on this node".to_owned());
             }
         }
         let own = self.identity.raft_id;
@@ -177,8 +178,8 @@ impl Admin {
             reasons.push("this node was removed from its cluster".to_owned());
         }
         if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
-            let text = "nodes of another cluster look for this one, which began without images: if its data directory \
-                        was lost, remove what is there and join them again (`glimpse cluster join --replace`)";
+            let text = "this node started without images, but nodes of another cluster are trying to reach it: if its \
+                data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace`)";
             reasons.push(text.to_owned());
         }
         if self.app.metrics.panicked_lately(NOT_READY_AFTER_PANIC) {
@@ -191,8 +192,8 @@ impl Admin {
     /// node from serving.
     fn pool_problems(&self, warnings: Vec<String>) -> Vec<Problem> {
         let since_start = self.app.cache.no_pool();
-        let since_start =
-            since_start.map(|cause| format!("the cache began without its pool: {cause}"));
+        let since_start = since_start
+            .map(|cause| format!("the node started without its disk cache (pool): {cause}"));
         let problems = since_start.into_iter().chain(warnings);
         problems
             .map(|problem| Problem::new("node.data_dir", problem))

@@ -64,7 +64,7 @@ impl App {
         let mut found = Vec::new();
         let keystone = self.auth.tokens().map(|tokens| tokens.keystone());
         if keystone.is_some_and(|keystone| keystone.is_failing()) {
-            let what = "the identity service cannot be asked: requests with new tokens are 503";
+            let what = "Keystone is unavailable: requests with new tokens get 503";
             found.push(Problem::new("auth.keystone.auth_url", what));
         }
         found.extend(self.stores.failing().map(|why| Problem::new("stores", why)));

@@ -73,7 +73,7 @@ pub enum BackupError {
         cause: io::Error,
     },
     /// The file is not a backup, or has an unsupported format version.
-    #[error("{}: this is no backup that this program knows", path.display())]
+    #[error("{}: the file is not a snapshot, or this version does not support its format", path.display())]
     Unknown {
         /// The path of the file.
         path: PathBuf,
@@ -87,7 +87,7 @@ pub enum BackupError {
         cause: glimpse_replication::Fault,
     },
     /// A data directory already exists, and the restore would overwrite it.
-    #[error("{} is a data directory already: move it away first", path.display())]
+    #[error("{} is already a data directory: move it away first", path.display())]
     There {
         /// The path of the data directory.
         path: PathBuf,
@@ -103,7 +103,8 @@ pub enum BackupError {
     Database(String),
     /// A remote store did not respond to the check before the restore.
     #[error(
-        "store {store:?}: {cause}. Nothing was restored: try again when the store works, or without it in the configuration"
+        "store {store:?}: {cause}. Nothing was restored: retry when the store is available, or remove it from the \
+         configuration"
     )]
     Unreachable {
         /// The name of the store.
@@ -376,7 +377,8 @@ async fn fill_database<T>(
     let (dir, memory) = scratch.allocate_path();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
-    let if_refused = "the database does not take these, and has to be made anew: restore to a replicated registry, change them there, and export that";
+    let if_refused = "the database rejected these records and must be recreated: restore to a replicated registry, \
+        fix them there, and export that registry";
     let export =
         export::copy_and_verify(database, cluster_id, &tables.view(), scratch, if_refused).await?;
     Ok((export, restored))

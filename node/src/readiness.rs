@@ -57,10 +57,10 @@ impl Disks {
                 min_free_bytes: config.registry.segment_size,
                 ..required("the registry", data_dir.join("registry"))
             },
-            required("the folder of manifests", data_dir.join("manifests")),
+            required("the manifest directory", data_dir.join("manifests")),
             WatchedDir {
                 is_required: false,
-                ..required("the pool of the cache", data_dir.join("cache"))
+                ..required("the disk cache (pool)", data_dir.join("cache"))
             },
         ];
         for store in &config.stores {
@@ -113,7 +113,7 @@ impl Disks {
         match tokio::time::timeout(CHECK_TIMEOUT, look).await {
             Ok(Some(found)) => found,
             Ok(None) | Err(_) => {
-                let silent = vec!["the disks do not answer".to_owned()];
+                let silent = vec!["the disks are not responding".to_owned()];
                 Found {
                     reasons: silent.clone(),
                     warnings: silent,
@@ -128,7 +128,7 @@ impl WatchedDir {
         let (label, path, needed) = (&self.label, self.path.display(), self.min_free_bytes);
         let system = match rustix::fs::statvfs(&self.path) {
             Ok(system) => system,
-            Err(cause) => return Some(format!("{label} is not there: {cause}, {path}")),
+            Err(cause) => return Some(format!("{label} is not accessible: {cause}, {path}")),
         };
         if system.f_flag.contains(StatVfsMountFlags::RDONLY) {
             return Some(format!("{label} is mounted read-only, {path}"));
@@ -139,7 +139,7 @@ impl WatchedDir {
         let free = system.f_bavail.saturating_mul(system.f_frsize);
         (free < needed).then(|| {
             format!(
-                "{label} has too little room for its log: {free} bytes free, {needed} needed \
+                "{label} has too little free space for its log: {free} bytes free, {needed} needed \
                  (registry.segment_size), in {path}"
             )
         })
@@ -180,13 +180,16 @@ mod tests {
             "{log}"
         );
         assert!(
-            manifests.starts_with("the folder of manifests is not there"),
+            manifests.starts_with("the manifest directory is not accessible"),
             "{manifests}"
         );
-        assert!(store.starts_with("store \"local\" is not there"), "{store}");
+        assert!(
+            store.starts_with("store \"local\" is not accessible"),
+            "{store}"
+        );
         let pool = warnings.concat();
         assert!(
-            pool.starts_with("the pool of the cache is not there"),
+            pool.starts_with("the disk cache (pool) is not accessible"),
             "{pool}"
         );
     }
@@ -195,6 +198,6 @@ mod tests {
     async fn a_disk_that_hangs_is_a_reason_and_is_not_asked_again_meanwhile() {
         let disks = Disks::of(&Config::default());
         let _hung = disks.check_limiter.acquire().await.unwrap();
-        assert_eq!(disks.look().await.reasons, ["the disks do not answer"]);
+        assert_eq!(disks.look().await.reasons, ["the disks are not responding"]);
     }
 }

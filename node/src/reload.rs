@@ -35,10 +35,10 @@ pub enum ReloadError {
     #[error("log.level: {0}")]
     Log(String),
     /// The reloadable changes are valid only together with changes that need a restart.
-    #[error("only after a restart: {_0}")]
+    #[error("these changes are valid only after a restart: {_0}")]
     Together(Problem),
     /// The limit on reloads is reached. It exists because each changed configuration stays in memory.
-    #[error("the configuration was changed too often since the start: restart the node")]
+    #[error("the configuration was reloaded too many times since startup: restart the node")]
     TooOften,
 }
 
@@ -62,11 +62,11 @@ pub fn reload(app: &App) -> Result<Reloaded, ReloadError> {
             let pending = i64::try_from(restart.len()).unwrap_or(i64::MAX);
             app.metrics.config_pending_restart.set(pending);
             for key in restart {
-                tracing::warn!(key, "has changed and needs a restart");
+                tracing::warn!(key, "a changed key takes effect only after a restart");
             }
         }
         Err(cause) => {
-            tracing::error!(%cause, "the configuration is not reloaded: all is as it was")
+            tracing::error!(%cause, "cannot reload the configuration; the previous one stays in effect")
         }
     }
     done

@@ -170,7 +170,7 @@ pub(crate) async fn handle_admin_request(
 ) -> Result<Reply, Refusal> {
     let known = founders::nodes_with_founders(&cluster.members, registry)?;
     if !known.nodes.is_empty() && !known.live().any(|node| identity.may_act_as(&node.name)) {
-        return Err("the certificate is not one of a member".into());
+        return Err("the certificate does not belong to a cluster member".into());
     }
     let status = registry.status();
     // Only these requests go to the leader. Any member can handle the others.
@@ -221,14 +221,14 @@ pub(crate) async fn handle_admin_request(
         AdminRequest::Remove(ref name) | AdminRequest::Abandon(ref name) => {
             let node = named(name)?;
             if known.live().count() == 1 {
-                return Err("no other node would be left".into());
+                return Err("the last node of a cluster cannot be removed".into());
             }
             if matches!(question, AdminRequest::Remove(_))
                 && let Some(images) = handler.sole_data(name).await?
             {
                 return Err(format!(
-                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or \
-                     say --lose-data"
+                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or pass \
+                     --lose-data"
                 ).into());
             }
             founders::register_absent_founder(registry, node).await?;
@@ -238,13 +238,13 @@ pub(crate) async fn handle_admin_request(
         AdminRequest::Promote(name) => {
             let raft_id = named(&name)?.raft_id;
             let member = status.members.iter().find(|one| one.raft_id == raft_id);
-            let member = member.ok_or("it has not joined yet")?;
+            let member = member.ok_or("the node has not joined yet")?;
             if member.votes {
-                return Err("it votes already".into());
+                return Err("the node is already a voter".into());
             }
             let limit = cluster.config.timeout;
             if member.silent.is_none_or(|silent| silent > limit) {
-                return Err("it is not heard".into());
+                return Err("the leader has not heard from the node recently".into());
             }
             let change = MemberChange {
                 voters: vec![raft_id],
@@ -257,7 +257,8 @@ pub(crate) async fn handle_admin_request(
             let to = name.as_deref().map(named).transpose()?;
             let to = to.map(|node| node.raft_id);
             if to != Some(status.leader) && !registry.hand_over(to, cluster.config.timeout).await {
-                return Err("no other node leads: it may lack part of the log, or not vote".into());
+                return Err("no other node took over as leader: the target may be behind with the log, or may not be a \
+                    voter".into());
             }
             Ok(Reply::Done)
         }
@@ -403,7 +404,7 @@ pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainB
 async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply, String> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
-        return Err("cluster.listen is empty: this node is alone".to_owned());
+        return Err("cluster.listen is empty: this node is not part of a cluster".to_owned());
     }
     let wants = ConnectionPurpose::Ask {
         question,
@@ -448,7 +449,7 @@ async fn exchange(
             let cause = format_connect_error(&error, under_tls);
             Err(format!("{name} ({address}): {cause}"))
         }
-        Err(_) => Err(format!("{name} ({address}) does not answer in time")),
+        Err(_) => Err(format!("{name} ({address}) did not respond in time")),
     }
 }
 
@@ -462,11 +463,13 @@ fn format_connect_error(error: &io::Error, under_tls: bool) -> String {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
     );
     let speaks = match (under_tls, is_plain, is_garbled) {
-        (true, true, _) => "it does not speak TLS",
-        (false, _, true) => "it does not speak as nodes do without TLS",
+        (true, true, _) => "the peer does not use TLS",
+        (false, _, true) => "the peer does not speak the cluster protocol without TLS",
         _ => return error.to_string(),
     };
-    format!("{speaks}: is that its cluster.listen, and has it the same cluster.tls as this node?")
+    format!(
+        "{speaks}: check that the address is its cluster.listen, and that its cluster.tls matches this node's"
+    )
 }
 
 #[cfg(test)]

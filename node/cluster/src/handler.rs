@@ -49,7 +49,10 @@ pub(crate) async fn serve(
     let service = service_fn(async |request: Request<Incoming>| {
         let request = request.map(Body::new);
         let answer = if cluster.members.get(from).is_none() {
-            tracing::debug!(peer.id = from, "a node asks that is no member any more");
+            tracing::debug!(
+                peer.id = from,
+                "received a request from a node that is no longer a member"
+            );
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await

@@ -33,7 +33,7 @@ pub(crate) async fn handle_join(
     replaces: bool,
 ) -> Result<Reply, Refusal> {
     if !identity.may_act_as(&node.name) {
-        return Err("its certificate is not for its name".into());
+        return Err("the node's certificate does not match its node.name".into());
     }
     let known = founders::nodes_with_founders(&cluster.members, registry)?;
     let joined = Reply::Joined {
@@ -51,7 +51,7 @@ pub(crate) async fn handle_join(
     }
     let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
-        return Err("its id is another node's".into());
+        return Err("the node's ID is already used by another node".into());
     }
     if replaces && known.live().all(|other| other.name != node.name) {
         return Err(format!("there is no node {:?} to replace", node.name).into());
@@ -69,7 +69,9 @@ pub(crate) async fn handle_join(
         }
         let reply = admin::query_membership(cluster, other, node.raft_id).await;
         if reply.is_some() {
-            return Err(format!("node {name:?} works: stop it first, or remove it").into());
+            return Err(
+                format!("node {name:?} is still running: stop it first, or remove it").into(),
+            );
         }
         founders::register_absent_founder(registry, other).await?;
     }
@@ -97,15 +99,18 @@ pub(crate) async fn handle_join(
 pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
     let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
     if config.registry.is_database() {
-        return Err("nodes on one database find each other there: just start it. If the registry was imported from there, first set \
-             registry.type to \"replicated\" and remove registry.url".to_owned());
+        return Err("nodes that share a database do not need to join: start this node. If the registry was imported \
+            from that database, first set registry.type to \"replicated\" and remove registry.url".to_owned());
     }
     if config.cluster.listen.is_empty() {
-        return Err("cluster.listen is empty: the others could not reach this node".to_owned());
+        return Err(
+            "cluster.listen is empty: set it so that the other nodes can reach this node"
+                .to_owned(),
+        );
     }
     if !config.cluster.bootstrap.is_empty() {
-        let why =
-            "cluster.bootstrap is for the first nodes of a new cluster: leave it empty to join one";
+        let why = "cluster.bootstrap is only for the first nodes of a new cluster: leave it empty to join an existing \
+            cluster";
         return Err(why.to_owned());
     }
     let root = &config.node.data_dir;
@@ -114,8 +119,8 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
     // Raft.
     if existing.is_some() && !DataDir::is_database_at(root) {
         return Err(format!(
-            "{} is a data directory already, and only a new node can join: if this node has joined, start it. Otherwise \
-             move the directory away, and put back any store directory that is inside it",
+            "cannot join: {} is already initialized. If this node has already joined, start it. Otherwise move the \
+             directory away, and put back any store directory that is inside it",
             root.display()
         ));
     }
@@ -158,7 +163,7 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
     };
     members.push(own);
     let mut message = format!(
-        "a member of cluster {cluster_id} with {} others; its data directory is {}: now start the node\n",
+        "Joined cluster {cluster_id}. Other members: {}. The data directory is {}. Now start the node.\n",
         members.len() - 1,
         std::path::absolute(root)
             .unwrap_or_else(|_| root.clone())
@@ -175,14 +180,15 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         }
         Some(_) => {
             return Err(format!(
-                "the cluster knows this node now, but has not come from the database of {}: remove the node there, or join \
-                 again with --replace and a new node.data_dir",
+                "this node was added to the cluster, but the cluster was not imported from the database that {} \
+                 belongs to: remove the node from the cluster, or join again with --replace and a new node.data_dir",
                 root.display()
             ));
         }
     };
     made.map_err(|error| {
-        format!("the cluster knows this node, but its data directory was not made: {error}; join again with --replace")
+        format!("this node was added to the cluster, but its data directory could not be created: {error}; join again \
+            with --replace")
     })?;
     if replaces {
         let question = AdminRequest::SoleData(config.node.name.clone());
@@ -192,12 +198,12 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         };
         match request_node(config, name, address, wants).await {
             Ok(Reply::SoleData(Some(images))) => message.push_str(&format!(
-                "only the node before had the data of {images}: they can be read again if its directories of stores are \
-                 here, and are lost otherwise\n"
+                "Only the replaced node had the data of {images}. That data is lost unless this node has the replaced \
+                 node's store directories.\n"
             )),
             Ok(_) => {}
             Err(cause) => message.push_str(&format!(
-                "whether the node before alone had the data of images is not known: {cause}\n"
+                "Could not check whether the replaced node had the only copy of any image: {cause}\n"
             )),
         }
     }

@@ -59,7 +59,7 @@ impl Listener {
             let (stream, address) = match self.0.accept().await {
                 Ok((stream, address)) => (stream, address.ip()),
                 Err(error) => {
-                    tracing::warn!(%error, "a peer's connection was not taken");
+                    tracing::warn!(%error, "cannot accept a connection from a peer");
                     tokio::time::sleep(cluster.config.timeout / 10).await;
                     continue;
                 }
@@ -83,9 +83,7 @@ impl Listener {
             }
             let known = connections.len().saturating_sub(unidentified.len());
             if known >= max_connections {
-                tracing::warn!(
-                    "a connection to the port between nodes was dropped: there are too many"
-                );
+                tracing::warn!("dropped a connection to the cluster port: too many connections");
                 continue;
             }
             let (cluster, registry, served) =
@@ -94,7 +92,7 @@ impl Listener {
             let unknown = Arc::downgrade(&pending);
             let connection = connections.spawn(async move {
                 if let Err(error) = receive(stream, pending, &cluster, &registry, &served).await {
-                    tracing::debug!(%error, "a connection to the port between nodes broke");
+                    tracing::debug!(%error, "a connection to the cluster port failed");
                 }
             });
             unidentified.push_back(UnidentifiedConnection {
@@ -136,7 +134,8 @@ async fn receive(
     // Only older versions are rejected. A newer peer knows how to talk to this node.
     if hello.version < MIN_VERSION {
         let cause = format!(
-            "it speaks version {} of the protocol, this node {MIN_VERSION} to {VERSION}",
+            "the connecting node uses version {} of the cluster protocol, but its peer supports only {MIN_VERSION} to \
+             {VERSION}",
             hello.version
         );
         return reply(stream, Err(cause.into())).await;
@@ -147,13 +146,14 @@ async fn receive(
         (ConnectionPurpose::Send(greeting), _) => (greeting, false),
         (ConnectionPurpose::Call(greeting), _) => (greeting, true),
         (ConnectionPurpose::Join { .. } | ConnectionPurpose::Ask { .. }, None) => {
-            let cause = "it is waiting for a quorum of the nodes in cluster.bootstrap";
+            let cause =
+                "the contacted node is waiting for a quorum of the nodes in cluster.bootstrap";
             return reply(stream, Err(cause.into())).await;
         }
         // The joining node would wait forever for a Raft log.
         (ConnectionPurpose::Join { .. }, Some(_)) if is_database => {
-            let cause = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
-                       import, join the node that has made it";
+            let cause = "the contacted node keeps its registry in a database: give this node the same [registry] and \
+                start it without joining. After an import, join the node that ran the import";
             return reply(stream, Err(cause.into())).await;
         }
         (
@@ -200,7 +200,7 @@ async fn receive(
                 peer.id = from,
                 peer.name = greeting.from.name,
                 cause,
-                "a node is not let in"
+                "rejected a connection from a node"
             );
         }
         return reply(stream, Err(cause.into())).await;
@@ -236,7 +236,7 @@ async fn receive(
     if let Some(peer) = cluster.members.get(from)
         && has_process_exited(&peer.address, limit).await
     {
-        tracing::info!(peer.name, "the process of a peer has ended");
+        tracing::info!(peer.name, "a peer's process has exited");
         registry.gone(from);
     }
     ended

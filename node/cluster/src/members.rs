@@ -30,23 +30,26 @@ use crate::{connection::PeerIdentity, wire::Greeting};
 pub enum MembersError {
     /// The node started standalone and has images that the other founding nodes would not know about.
     #[error(
-        "cluster.bootstrap: this node began alone, and others join it (`glimpse cluster join`): leave it empty. If it is one \
-         of that list, its file MEMBERS is lost: replace the node (`glimpse cluster join --replace`)"
+        "cluster.bootstrap: this node was first started without a cluster, so leave the list empty and add other \
+         nodes with `glimpse cluster join`. If it was a founding node, its MEMBERS file is lost: replace the node \
+         (`glimpse cluster join --replace`)"
     )]
     BeganAlone,
     /// The node is a cluster member, but `cluster.listen` is not set.
     #[error(
-        "cluster.listen: this node is a member of a cluster, and needs the address where the others reach it"
+        "cluster.listen: must be set, because this node is a cluster member and the other nodes need to reach it"
     )]
     Listen,
     /// `cluster.bootstrap` does not include this node.
-    #[error("cluster.bootstrap: must name this node, {name:?}, and the others (first start)")]
+    #[error(
+        "cluster.bootstrap: at the first start, the list must include this node, {name:?}, and the other founding nodes"
+    )]
     Unnamed {
         /// This node's `node.name`.
         name: String,
     },
     /// The data directory was created for a different `cluster.bootstrap`.
-    #[error("cluster.bootstrap: another list than at the first start of this data directory")]
+    #[error("cluster.bootstrap: the list has changed since the first start of this data directory")]
     OtherList,
     /// The persisted member list cannot be read or written.
     #[error(transparent)]
@@ -374,15 +377,16 @@ impl Members {
         is_new: bool,
     ) -> Result<(), String> {
         if !self.is_addressed_by(greeting) {
-            return Err("it looks for a node of another cluster".to_owned());
+            return Err("the two nodes belong to different clusters".to_owned());
         }
         if !identity.may_act_as(&greeting.from.name) {
-            return Err("its certificate is not for its name".to_owned());
+            return Err("the node's certificate does not match its node.name".to_owned());
         }
         let needed = *self.features.lock();
         if greeting.features < needed {
             return Err(format!(
-                "its program is too old: it knows the registry up to {}, and the cluster needs {needed}",
+                "the node's version is too old: it supports registry features up to {}, but the cluster needs \
+                 {needed}; upgrade it",
                 greeting.features
             ));
         }
@@ -413,12 +417,13 @@ impl Members {
             let Some(member) = find_by_id(members, from.raft_id) else {
                 match is_new {
                     true => members.push(from.clone()),
-                    false => refused = Err("it is no member".to_owned()),
+                    false => refused = Err("the node is not a member of the cluster; if it was removed, stop \
+                        it".to_owned()),
                 }
                 return Ok(());
             };
             if !identity.may_act_as(&member.name) {
-                refused = Err(format!("its certificate is not for {:?}", member.name));
+                refused = Err(format!("the node's certificate is not valid for {:?}", member.name));
                 return Ok(());
             }
             let other_disk = member.disk.is_some() && member.disk != from.disk;
@@ -431,10 +436,10 @@ impl Members {
                 (last, start) => last.is_some() && start.is_none(),
             };
             if other_disk || older {
-                let how = if other_disk { "another" } else { "older" };
+                let how = if other_disk { "replaced" } else { "rolled back" };
                 refused = Err(format!(
-                    "the data directory of {:?} is {how} than it was: what it had acknowledged may be lost, and \
-                     it must not vote",
+                    "the data directory of {:?} was {how}: the node may have lost acknowledged writes and must not \
+                     vote; replace it (`glimpse cluster join --replace`)",
                     member.name
                 ));
                 return Ok(());

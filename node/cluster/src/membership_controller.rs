@@ -32,10 +32,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
         let failed = step(&cluster, &registry).await.err();
         // Log only when the error changes.
         if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
-            tracing::warn!(
-                cause,
-                "the members of the cluster cannot be looked after now"
-            );
+            tracing::warn!(cause, "cannot update the cluster membership now");
         }
         last_error = failed;
     }
@@ -86,7 +83,7 @@ pub async fn reconcile(
     if let Some(node) = myself.filter(|node| needs_registration(node, &known.nodes)) {
         match registry.put_node(node, false).await {
             Ok(()) | Err(Error::Unavailable(_)) => {}
-            Err(error) => return Err(format!("this node cannot make itself known: {error}")),
+            Err(error) => return Err(format!("this node cannot register itself: {error}")),
         }
     }
     match plan::next_step(own, known, &status, timeout) {
@@ -96,7 +93,7 @@ pub async fn reconcile(
             Ok(())
         }
         MembershipStep::Change(change) => {
-            tracing::info!(?change, "changing the members of the group");
+            tracing::info!(?change, "changing the cluster membership");
             match registry.change_members(&change).await {
                 Ok(()) | Err(Error::Unavailable(_)) => Ok(()),
                 Err(error) => Err(error.to_string()),

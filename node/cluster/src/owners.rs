@@ -126,7 +126,7 @@ impl Cluster {
         {
             tracing::warn!(
                 peer.name = peer.name,
-                "a node is slow: for a while others read for it what it was to read for all"
+                "a peer is slow; other nodes temporarily take over its share of store reads"
             );
         }
     }
@@ -142,9 +142,9 @@ impl Cluster {
                 Some(error) => tracing::warn!(
                     peer.name = peer.name,
                     %error,
-                    "a node does not answer: others read for it what it was to read for all"
+                    "a peer is not responding; other nodes take over its share of store reads"
                 ),
-                None => tracing::info!(peer.name = peer.name, "a node answers again"),
+                None => tracing::info!(peer.name = peer.name, "a peer is responding again"),
             }
         }
     }

@@ -187,7 +187,7 @@ impl Cluster {
         // The task ends when the sender is dropped.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(peer.name, %error, "a connection for requests to a node broke");
+                tracing::debug!(peer.name, %error, "a request connection to a peer failed");
             }
         });
         Ok(sender)

@@ -109,14 +109,14 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
                 match send_all(stream, &mut queue).await {
                     Ok(()) => return,
                     Err(error) => {
-                        tracing::info!(peer.name, %error, "the connection to a peer broke");
+                        tracing::info!(peer.name, %error, "lost the connection to a peer");
                     }
                 }
             }
             // Log only when the error changes.
             Err(error) if error.to_string() != last_error => {
                 last_error = error.to_string();
-                tracing::warn!(peer.name, cause = last_error, "a peer is not reached");
+                tracing::warn!(peer.name, cause = last_error, "cannot connect to a peer");
                 *cluster.last_connect_error.lock() = Some(format!("{}: {last_error}", peer.name));
             }
             Err(_) => {}
@@ -138,7 +138,7 @@ pub(crate) async fn open(
     let wants = wants(cluster.greeting(peer.raft_id));
     let (stream, reply) = connection::connect(&peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
-        let cause = format!("it does not let this one in: {cause}");
+        let cause = format!("the peer rejected this node: {cause}");
         return Err(io::Error::other(cause));
     }
     let Reply::Welcome(greeting) = reply else {
@@ -151,7 +151,9 @@ pub(crate) async fn open(
         .check(&greeting, &PeerIdentity::Unauthenticated, &status, false);
     match checked.await {
         Ok(()) if greeting.from.raft_id == peer.raft_id => Ok(stream),
-        Ok(()) => Err(io::Error::other("another member is there")),
+        Ok(()) => Err(io::Error::other(
+            "a different member is listening at that address",
+        )),
         Err(cause) => Err(io::Error::other(cause)),
     }
 }

@@ -95,15 +95,11 @@ pub(crate) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::R
             match send(node, &cluster, &id, &message).await {
                 Ok(()) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
-                    tracing::info!(
-                        peer.id = node,
-                        took_ms,
-                        "a node has a snapshot of the registry"
-                    );
+                    tracing::info!(peer.id = node, took_ms, "sent a snapshot of the registry");
                     break;
                 }
                 Err(error) => {
-                    tracing::warn!(peer.id = node, attempt, %error, "sending a snapshot was cut");
+                    tracing::warn!(peer.id = node, attempt, %error, "sending a snapshot was interrupted");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -144,7 +140,9 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     };
     match response.status() {
         StatusCode::OK => Ok(()),
-        status => Err(io::Error::other(format!("it answers {status}"))),
+        status => Err(io::Error::other(format!(
+            "the peer responded with {status}"
+        ))),
     }
 }
 
@@ -238,7 +236,7 @@ impl Cluster {
                     // The file cannot be resumed, and it may be filling the disk.
                     drop(tokio::fs::remove_file(&receiver.path).await);
                 }
-                tracing::warn!(peer.id = from, %error, "receiving a snapshot was cut");
+                tracing::warn!(peer.id = from, %error, "receiving a snapshot was interrupted");
                 StatusCode::SERVICE_UNAVAILABLE.into_response()
             }
         }
@@ -273,7 +271,7 @@ impl SnapshotReceiver {
             // Only the wait for data is cancellable. A cancelled file write would continue in the background.
             let next = tokio::select! {
                 next = timeout(limit, pieces.next()) => next,
-                () = &mut deposed => break Err(io::Error::other("another node leads now")),
+                () = &mut deposed => break Err(io::Error::other("the leader has changed")),
             };
             limit = block_timeout;
             match next {
@@ -399,7 +397,13 @@ mod tests {
             }
         };
         let result = incoming.write_body(&mut partial, body, Duration::MAX, deposed);
-        assert!(result.await.unwrap_err().to_string().contains("leads now"));
+        assert!(
+            result
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("the leader has changed")
+        );
         assert_eq!(partial.bytes, 5);
     }
 

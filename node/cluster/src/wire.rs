@@ -17,7 +17,7 @@ pub(crate) const VERSION: u32 = 2;
 pub(crate) const MIN_VERSION: u32 = 2;
 
 /// The error text for a [`Reply`] that does not match the request.
-pub(crate) const UNEXPECTED_REPLY: &str = "an answer to another question";
+pub(crate) const UNEXPECTED_REPLY: &str = "the peer sent an unexpected response";
 
 /// Maximum length of a handshake line in bytes.
 const MAX_LINE_BYTES: u64 = 64 << 10;
@@ -119,12 +119,13 @@ pub(crate) async fn read_json_line<T: DeserializeOwned>(
             byte => line.push(byte),
         }
     }
-    serde_json::from_slice(&line).map_err(|_| invalid("not a word of this protocol"))
+    serde_json::from_slice(&line)
+        .map_err(|_| invalid("received a message that is not in the cluster protocol"))
 }
 
 /// Writes one length-prefixed message.
 pub(crate) async fn write(out: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(message.len()).map_err(|_| invalid("a message that is too long"))?;
+    let length = u32::try_from(message.len()).map_err(|_| invalid("the message is too long"))?;
     out.write_u32_le(length).await?;
     out.write_all(message).await
 }
@@ -140,7 +141,7 @@ pub(crate) async fn read(
         Err(error) => return Err(error),
     };
     if length > max_bytes {
-        return Err(invalid("a message that is longer than cluster.max_message"));
+        return Err(invalid("the message is longer than cluster.max_message"));
     }
     // Allocate as data arrives instead of trusting the announced length.
     let mut message = Vec::new();

@@ -362,14 +362,14 @@ impl ChunkBody {
         if self.response_started {
             self.plane.data.counters.downloads_broken.add(1);
             if throttle.first(image, "broken off") {
-                tracing::error!(image.id = %image, offset, %error, "download broken off");
+                tracing::error!(image.id = %image, offset, %error, "download aborted");
             }
         } else if throttle.first(image, "not begun") {
             tracing::error!(
                 image.id = %image,
                 offset,
                 %error,
-                "download refused: its first chunk cannot be had"
+                "download failed: cannot read its first chunk"
             );
         }
     }
@@ -382,7 +382,7 @@ fn spawn_prefetch(
 ) -> impl Future<Output = Result<Found, Error>> + Send {
     let task = AbortOnDropHandle::new(tokio::spawn(fetch));
     async move {
-        let ended = |_| Err(Error::Source("a fetch ahead did not end".into()));
+        let ended = |_| Err(Error::Source("a read-ahead task did not finish".into()));
         task.await.unwrap_or_else(ended)
     }
 }

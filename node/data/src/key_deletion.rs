@@ -153,13 +153,21 @@ impl KeyToDelete {
     pub async fn delete_key(self, services: &Services) {
         let (image, secret) = (self.image, self.secret);
         let Some(token) = &self.token else {
-            tracing::warn!(image.id = %image, %secret, "the image's encryption key stays: who has deleted the image is of another project");
+            tracing::warn!(
+                image.id = %image,
+                %secret,
+                "the image's encryption key was not deleted: the image was deleted by a user of another project"
+            );
             services.metrics.purger_left_keys.inc();
             return;
         };
         let defer = || {
             if !matches!(services.registry.has_note(&key(image)), Ok(true)) {
-                tracing::warn!(image.id = %image, %secret, "the image's encryption key cannot be remembered, and will stay");
+                tracing::warn!(
+                    image.id = %image,
+                    %secret,
+                    "the image's encryption key will not be deleted: its deletion could not be queued"
+                );
                 services.metrics.purger_unremembered_keys.inc();
             }
         };
@@ -168,14 +176,18 @@ impl KeyToDelete {
         }
         let deleted = delete_as(services, secret, Option::as_ref(token)).await;
         if let Err(error) = ignore_missing_key(image, deleted) {
-            tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
+            tracing::warn!(image.id = %image, %secret, %error, "cannot delete the image's encryption key");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return defer();
             }
             services.metrics.purger_left_keys.inc();
         }
         if let Err(error) = remove_pending_deletion(services, image).await {
-            tracing::debug!(image.id = %image, %error, "the note on a key is left to the purger");
+            tracing::debug!(
+                image.id = %image,
+                %error,
+                "cannot remove a key deletion from the queue; the purger will remove it"
+            );
         }
     }
 }
@@ -236,7 +248,7 @@ fn ignore_missing_key(
     deleted: Result<(), key_manager::Error>,
 ) -> Result<(), key_manager::Error> {
     match deleted {
-        Ok(()) => tracing::info!(image.id = %image, "the image's encryption key is deleted"),
+        Ok(()) => tracing::info!(image.id = %image, "deleted the image's encryption key"),
         Err(key_manager::Error::NotFound) => {}
         Err(error) => return Err(error),
     }

@@ -89,7 +89,7 @@ pub fn open(
         if store.https_insecure {
             tracing::warn!(
                 store = store.name,
-                "a store takes whatever certificate its servers show (https_insecure)"
+                "a store does not verify the certificates of its servers (https_insecure)"
             );
         }
         let health = opened
@@ -222,7 +222,7 @@ fn open_files(
     if opened.len() > 1 {
         return Ok(Arc::new(SpreadStore::new(opened)));
     }
-    let only = opened.pop().ok_or("it has no directory")?;
+    let only = opened.pop().ok_or("the store has no directory")?;
     Ok(Arc::new(only.1))
 }
 
@@ -244,15 +244,14 @@ fn open_directory(
             tracing::warn!(
                 store = store.name,
                 before = other.store,
-                "a store has another name than when its directory was taken: images of the old name \
-                 get the new one when they are read"
+                "a store was renamed; image locations with the old name are updated when they are read"
             );
             owner = other;
         }
         Err(problem @ NotOurs::Other { .. }) => return Err(problem.to_string()),
         Err(problem) if roots.is_empty() => return Err(problem.to_string()),
         Err(problem) => {
-            tracing::error!(store = store.name, %problem, "a store is closed: its uploads are answered 503");
+            tracing::error!(store = store.name, %problem, "a store is closed: uploads to it get 503");
         }
     }
     FileStore::open(file::Config {
@@ -326,8 +325,8 @@ fn warn_of_missing(config: &Config, known: &StoreRoots) {
             tracing::warn!(
                 store = name,
                 directories = ?roots,
-                "a store of an earlier start is not configured: images in it are answered 503, unless \
-                 another store has its directory"
+                "a store from an earlier start is no longer configured: downloads of its images get 503, unless \
+                 another store uses its directory"
             );
         }
     }

@@ -78,7 +78,7 @@ pub(super) async fn run_check(
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        let message = "a node is examined from its own machine only";
+        let message = "checks can be run only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
     let Some((_, examine)) = CHECKS.iter().find(|(known, _)| *known == name) else {
@@ -107,26 +107,29 @@ fn problems_to_findings(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
 }
 
 fn check_configuration(admin: &Admin) -> Vec<Finding> {
-    problems_to_findings(admin.app.advice(), "change it, unless it is meant")
+    problems_to_findings(
+        admin.app.advice(),
+        "change the setting, unless it is intentional",
+    )
 }
 
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
 async fn check_node(admin: &Admin) -> CheckResult {
     let Found { reasons, warnings } = admin.disks.look().await;
-    let remedy = "send it no requests until that is put right";
+    let remedy = "send no requests to this node until that is fixed";
     let not_ready = |why| Finding::new("this node", why, remedy);
     let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
     found.extend(problems_to_findings(
         admin.pool_problems(warnings),
-        "see to that disk, and restart the node",
+        "repair that disk, and restart the node",
     ));
     found.extend(problems_to_findings(
         admin.app.torn_write_warnings(),
-        "check the latest changes, and `glimpse doctor orphans` once no image is `saving`; then remove that file",
+        "check the latest changes, and run `glimpse doctor orphans` once no image is `saving`; then remove that file",
     ));
     found.extend(problems_to_findings(
         admin.app.outages(),
-        "bring it back; work on it waits until then",
+        "make it available again; work that needs it waits until then",
     ));
     Ok(found)
 }
@@ -142,7 +145,7 @@ async fn check_registry(admin: &Admin) -> CheckResult {
         if let Ok(Err(glimpse_sql::Error::Schema(problem))) =
             tokio::task::spawn_blocking(identify).await
         {
-            let remedy = "no node starts on it until that is put right";
+            let remedy = "fix the schema; no node can start on this database until then";
             found.push(Finding::new("the database", problem, remedy));
         }
     }
@@ -178,11 +181,11 @@ fn check_workers(admin: &Admin) -> Vec<Finding> {
         }
         if notes::settings(registry, name).dry_run {
             let remedy = format!("glimpse worker set {name} dry_run=");
-            report("changes nothing: a dry run".into(), remedy);
+            report("is in a dry run and changes nothing".into(), remedy);
         }
         if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
             let problem = format!("has failed {times} times in a row: {error}");
-            report(problem, "it tries again".into());
+            report(problem, "the worker retries automatically".into());
         }
         if let count @ 1.. = status.report.quarantined {
             let problem = format!("has {count} items in quarantine");

@@ -45,7 +45,7 @@ pub(super) async fn run_command(
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        let message = "workers take orders from their own machine only";
+        let message = "workers can be controlled only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
     let Some(worker) = workers_named(&admin, &name).next() else {
@@ -55,7 +55,7 @@ pub(super) async fn run_command(
     let conflict = |message: &str| error_response(StatusCode::CONFLICT, message);
     let done = match order.as_str() {
         "run" if notes::is_paused(registry, &name) => {
-            return conflict("it is paused: resume it first");
+            return conflict("the worker is paused: resume it first");
         }
         "run" => {
             workers_named(&admin, &name).for_each(|worker| worker.hurry());
@@ -67,11 +67,12 @@ pub(super) async fn run_command(
         }
         "confirm" => {
             return conflict(
-                "on this node it waits for no confirmation: `glimpse worker run reaper` on each node has it search now",
+                "the worker is not waiting for a confirmation on this node: to search for orphans now, run `glimpse \
+                 worker run reaper` on each node",
             );
         }
         "pause" if !worker.can_pause => {
-            return conflict("it cannot be paused: what it has to say cannot wait");
+            return conflict("this worker cannot be paused, because its work must not be delayed");
         }
         "pause" => notes::set_paused(registry, &name, true).await,
         "resume" => notes::set_paused(registry, &name, false).await,
@@ -87,17 +88,17 @@ pub(super) async fn run_command(
             }
         }
         _ => {
-            let message = "the orders are run, pause, resume, set and confirm";
+            let message = "unknown command; the commands are run, pause, resume, set and confirm";
             return error_response(StatusCode::NOT_FOUND, message);
         }
     };
     match done {
         Ok(()) => {
-            tracing::info!(worker = name, order, "a worker was given an order");
+            tracing::info!(worker = name, order, "a worker received a command");
             status_response(&admin, workers_named(&admin, &name))
         }
         Err(Error::Rejected(Rejection::NodeTooOld)) => {
-            conflict("not before all nodes of the cluster are updated")
+            conflict("this command is available only after all nodes of the cluster are upgraded")
         }
         Err(error) => unavailable(error),
     }
@@ -128,7 +129,8 @@ fn apply_settings_query(
             Some("rate") => settings.rate = value.map(parse_size).transpose().map_err(invalid)?,
             Some("items_per_second") => {
                 let count = value.map(str::parse).transpose();
-                settings.items_per_second = count.map_err(|_| invalid("no whole number".into()))?;
+                settings.items_per_second =
+                    count.map_err(|_| invalid("must be a whole number".into()))?;
             }
             Some("window") => {
                 let window = value.map(|value| value.to_owned().try_into());
@@ -136,17 +138,17 @@ fn apply_settings_query(
             }
             Some("dry_run") => {
                 let is_dry = value.unwrap_or("false").parse();
-                settings.dry_run = is_dry.map_err(|_| invalid("neither true nor false".into()))?;
+                settings.dry_run = is_dry.map_err(|_| invalid("must be true or false".into()))?;
             }
             _ if key == "dry_run" && worker.name == Importer::NAME => {
-                let why = "the importer has none: it only carries out the orders of clients, who wait for them. \
-                           `glimpse task list` shows those, and a pause holds them back";
+                let why = "the importer has no dry run, because it only executes requests that clients are waiting \
+                    for. `glimpse task list` shows them, and pausing the importer holds them back";
                 return Err(invalid(why.into()));
             }
             _ if supported.is_empty() => return Err(format!("{} has no settings", worker.name)),
             _ => {
                 let keys = supported.join(", ");
-                return Err(invalid(format!("{} heeds only {keys}", worker.name)));
+                return Err(invalid(format!("{} supports only {keys}", worker.name)));
             }
         }
     }
@@ -182,7 +184,10 @@ fn workers_named<'a>(
 fn unknown_worker(admin: &Admin) -> Response {
     let mut names = Vec::from_iter(admin.workers.iter().map(|worker| worker.name));
     names.dedup();
-    let why = format!("there is no such worker; there are {}", names.join(", "));
+    let why = format!(
+        "there is no such worker; the workers are {}",
+        names.join(", ")
+    );
     error_response(StatusCode::NOT_FOUND, why)
 }
 

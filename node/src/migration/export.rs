@@ -17,7 +17,8 @@ const CAUGHT_UP_ROUND_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of catch-up rounds before the export proceeds anyway.
 const MAX_CATCH_UP_ROUNDS: usize = 20;
 
-const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
+const REFUSED: &str = "the database rejected these records: fix them and run this command again; the registry is \
+    unchanged and still in use";
 
 /// The stage at which an export stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,6 +54,7 @@ pub(crate) async fn run(
     node.follow()?;
     let (cluster_id, copy) = node.snapshot(scratch)?;
     let source = copy.view();
+    // Do not reword this text: a repeated export compares it with the note that an earlier version may have stored.
     let why = format!(
         "the registry has moved to {}: start this node on that (docs/migrate.md)",
         to.target
@@ -97,8 +99,7 @@ pub(crate) async fn run(
 
 async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()> {
     let in_doubt = |error| {
-        let advice =
-            "the registry may be closed now: run this again, or else `glimpse registry reopen`";
+        let advice = "the registry may be closed now: run this command again, or run `glimpse registry reopen`";
         Error::Refused(format!("{}\n{advice}", Error::with_findings(&error)))
     };
     node.set_closed(Some(why)).map_err(in_doubt)?;
@@ -109,7 +110,7 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
     }
     export.open().await.map_err(|error| {
         Error::Refused(format!(
-            "{error}\nthe registry is closed, and the database may be too: run this again"
+            "{error}\nthe registry is closed, and the database may be closed too: run this command again"
         ))
     })
 }
@@ -127,7 +128,7 @@ pub(crate) async fn copy_and_verify(
     let mut export = Export::begin(to, cluster_id, source, (&path, memory), clock).await?;
     export.copy(source).await?;
     fail_on_findings(export.refused(), if_refused)?;
-    let advice = "the rows are not as the registry; the database stays closed";
+    let advice = "the exported rows differ from the registry; the database stays closed";
     fail_on_findings(export.compare(source).await?, advice)?;
     Ok(export)
 }

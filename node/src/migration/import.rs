@@ -100,7 +100,7 @@ pub(crate) async fn run(
         let (begun, [differences, flaws]) = (Instant::now(), import.compare().await?);
         fail_on_findings(
             differences,
-            "the copy is not as the rows; nothing was closed",
+            "the imported copy differs from the database; nothing was closed",
         )?;
         state.is_compared = true;
         DataDir::keep_import(data_dir.root(), &state)?;
@@ -112,21 +112,23 @@ pub(crate) async fn run(
     done.flaws.extend(unreached.clone());
     done.counts = import.counts()?;
     if own_record.is_none() && import.view().cluster()?.live().next().is_some() {
-        let why = "the nodes on this database know each other: this one needs node.name and cluster.listen to reach them";
+        let why = "the nodes on this database form a cluster: set node.name and cluster.listen so that this node can \
+            reach them";
         return Err(Error::Refused(why.to_owned()));
     }
     if !options.cut_over && !has_closed {
         return Ok(done);
     }
     if !options.accept_flaws && !has_closed {
-        let advice = "the new registry would not serve these as they are: put them right, or say --accept-flaws";
+        let advice = "the new registry would not serve these records as they are: fix them, or pass --accept-problems";
         fail_on_findings([import.flaws()?, unreached].concat(), advice)?;
     }
     if let Some(own_record) = own_record.filter(|_| !has_closed) {
         import.introduce(own_record).await?;
     }
     let why = format!(
-        "the registry has moved from the database to node {:?}: make this one replicated, and have it join that (docs/migrate.md)",
+        "the registry has moved from the database to node {:?}: set registry.type to \"replicated\" on this node \
+         and join that node (docs/migrate.md)",
         config.node.name
     );
     let begun = Instant::now();
@@ -160,7 +162,8 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
         *is_found.entry(&location.store).or_insert(false) |=
             places.any(|(place, _)| place.join(name).exists());
     }
-    let wrong = "this node has none of its files: give it the same directory";
+    let wrong =
+        "this node has none of the store's files: configure the same directory on this node";
     let lacking = is_found.into_iter().filter(|(_, is_found)| !is_found);
     Ok(Vec::from_iter(lacking.map(|(store, _)| {
         Finding::new(format!("store {store:?}"), wrong)
@@ -173,7 +176,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     let (root, now) = (&config.node.data_dir, SystemClock::default().wall());
     let refused = |what| {
         Error::Refused(format!(
-            "{} is the data directory of {what}: take a new node.data_dir",
+            "{} is the data directory of {what}: use a new node.data_dir",
             root.display()
         ))
     };
@@ -184,7 +187,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     let state = state.transpose()?.flatten();
     if state.is_none() && existing.as_ref().is_some_and(DataDir::has_registry) {
         return Err(refused(
-            "a replicated registry already; if that is of an import, it has ended. For another one",
+            "an existing replicated registry; if an import created it, that import has finished. To run another import",
         ));
     }
     glimpse_sql::require_glance(from).await?;
@@ -193,7 +196,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     if let Some(data_dir) = &existing
         && data_dir.identity().cluster_id != cluster_id
     {
-        return Err(refused("another cluster than that of this database"));
+        return Err(refused("a cluster that does not use this database"));
     }
     for store in &config.stores {
         let owner = Owner {

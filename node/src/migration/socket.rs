@@ -60,7 +60,9 @@ fn check_peer_user(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
     ];
     match trusted.contains(&user) {
         true => Ok(()),
-        false => Err(io::Error::other(format!("user {user} is at the other end"))),
+        false => Err(io::Error::other(format!(
+            "the other end of the socket belongs to user {user}"
+        ))),
     }
 }
 
@@ -153,25 +155,30 @@ impl SocketSession {
                 let view = self.runtime.block_on(registry.read_last())?;
                 return Ok((self.cluster_id.clone().into(), Some(view)));
             }
-            _ if config.is_database() => return Err(refused("its registry is in a database")),
+            _ if config.is_database() => {
+                return Err(refused("this node keeps its registry in a database"));
+            }
             SocketRequest::Follow => {
                 let follower = registry.follow(config.history.try_into().unwrap_or(usize::MAX));
                 self.follower =
-                    Some(follower.ok_or_else(|| refused("another export is under way"))?);
+                    Some(follower.ok_or_else(|| refused("another export is in progress"))?);
             }
             SocketRequest::Changes => {
                 let Some(follower) = &self.follower else {
-                    return Err(refused("nobody follows"));
+                    return Err(refused("no export is in progress"));
                 };
                 let records = follower.next(config.page).map_err(|cause| {
                     refused(&format!(
-                        "{cause} (registry.history): run this again, which has less to do"
+                        "{cause} (registry.history): run this command again; it will have less to copy"
                     ))
                 })?;
                 return Ok((records.encode()?, None));
             }
             SocketRequest::SetClosed(why) => {
-                tracing::warn!(closed = why, "an operator closes or opens the registry");
+                tracing::warn!(
+                    closed = why,
+                    "an operator is closing or reopening the registry"
+                );
                 self.runtime.block_on(registry.set_closed(why))?;
             }
         }
@@ -194,7 +201,7 @@ impl Client {
         };
         connect().map_err(|cause: io::Error| {
             Error::Refused(format!(
-                "no node runs on {} (node.data_dir) here: {cause}",
+                "no node is running on {} (node.data_dir) on this machine: {cause}",
                 data_dir.display()
             ))
         })
@@ -214,11 +221,11 @@ impl Client {
         match exchange() {
             Ok((true, bytes)) => Ok(bytes),
             Ok((false, why)) => Err(Error::Refused(format!(
-                "the node says: {}",
+                "the node reported an error: {}",
                 String::from_utf8_lossy(&why)
             ))),
             Err(cause) => Err(Error::Refused(format!(
-                "the node does not answer (only root and its own user may ask): {cause}"
+                "the node did not respond (it accepts only root and the user that it runs as): {cause}"
             ))),
         }
     }

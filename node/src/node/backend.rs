@@ -55,10 +55,11 @@ impl MetadataBackend {
     /// Rejects a data directory that belongs to another registry, because its images would appear to be missing and its
     /// uploads would have no owner.
     pub(super) async fn check_data_dir(&self, data_dir: &DataDir) -> Result<(), StartError> {
-        let mut advice = "set [registry] as it was, or take a new node.data_dir";
+        let mut advice = "restore the previous [registry] settings, or use a new node.data_dir";
         let other = match self {
             Self::Replicated if data_dir.is_of_database() => {
-                advice = "set [registry] as it was; or, if that was imported, have this node join (`glimpse cluster join`)";
+                advice = "restore the previous [registry] settings or, if the database was imported, join this node \
+                    to the new cluster (`glimpse cluster join`)";
                 "a database"
             }
             Self::Replicated => return Ok(()),

@@ -82,7 +82,7 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
         any(async move || {
             let missed = cluster
                 .last_connect_error()
-                .map(|cause| format!("; last, {cause}"));
+                .map(|cause| format!("; last error: {cause}"));
             let reason = format!(
                 "the registry has no leader: waiting for a quorum of the nodes in cluster.bootstrap{}",
                 missed.unwrap_or_default()

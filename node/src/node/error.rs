@@ -77,7 +77,7 @@ pub enum StartError {
     #[error("stopped before the cluster had formed")]
     Stopped,
     /// A startup task panicked or was cancelled.
-    #[error("the start was broken off: {0}")]
+    #[error("startup was interrupted: {0}")]
     Aborted(#[from] tokio::task::JoinError),
 }
 
@@ -132,17 +132,18 @@ fn registry_error_advice(cause: &glimpse_registry::OpenError) -> String {
     use glimpse_registry::OpenError;
     use glimpse_replication::{SYNC_MARKER, StartError as Group};
     let damaged = format!(
-        "; nothing was repaired or made anew. Keep a copy of the directory, check the disk, {RECOVERY_ADVICE}"
+        "; nothing was repaired or rebuilt. Keep a copy of the directory, check the disk, {RECOVERY_ADVICE}"
     );
     match cause {
         OpenError::Tables(_) | OpenError::Replication(Group::Damaged(_) | Group::Fault(_)) => {
             damaged
         }
         OpenError::Replication(Group::LostWrites(_)) => format!(
-            "{damaged}. A node that is alone can also start without the lost writes: rename log/{SYNC_MARKER} to log/torn-{SYNC_MARKER} there"
+            "{damaged}. A node without a cluster can also start without the lost writes: rename log/{SYNC_MARKER} to \
+             log/torn-{SYNC_MARKER} in that directory"
         ),
         OpenError::Format { .. } | OpenError::Replication(Group::Format { .. }) => {
-            "; nothing was touched: start a version of this program that knows it".to_owned()
+            "; nothing was changed: start a version of Glimpse that supports this format".to_owned()
         }
         OpenError::Io { .. } | OpenError::Replication(Group::Io(_) | Group::Config(_)) => {
             String::new()
@@ -157,7 +158,7 @@ pub enum RunError {
     #[error("the registry has failed: {0}")]
     Faulted(String),
     /// A component did not stop cleanly. Acknowledged writes are still durable.
-    #[error("{part} did not stop in order: {cause}")]
+    #[error("{part} did not stop cleanly: {cause}")]
     Stop {
         /// The name of the component.
         part: &'static str,

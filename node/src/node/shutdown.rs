@@ -20,7 +20,7 @@ impl Node {
         match &fault {
             None => tracing::info!(
                 seconds = self.app.config.limits.drain_timeout.as_secs(),
-                "stopping: running transfers may take so long to end (limits.drain_timeout)"
+                "stopping: waiting for running transfers to finish (limits.drain_timeout)"
             ),
             Some(cause) => tracing::error!(cause, "stopping: the registry has failed"),
         }
@@ -42,7 +42,7 @@ impl Node {
             && status.members.iter().any(can_lead)
             && !registry.hand_over(None, election).await
         {
-            tracing::warn!("no other node took over: the others have to elect one");
+            tracing::warn!("no other node took over as leader; the remaining nodes must elect one");
         }
     }
 
@@ -69,7 +69,7 @@ impl Node {
             timeout(half, self.workers.stopped())
         );
         if !settled {
-            tracing::warn!("uploads are still being given up; the reaper resolves them");
+            tracing::warn!("some uploads are still being aborted; the reaper will clean them up");
         }
         if let Err(late) = workers {
             record_error(&mut result, "the workers", late);
@@ -78,7 +78,7 @@ impl Node {
         if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
             // Nothing to release: the node runs alone, or the registry cannot take its leases back.
         } else if let Err(late) = timeout(half, glimpse_workers::release_leases(&self.app)).await {
-            tracing::debug!(%late, "the duties of this node end with their leases");
+            tracing::debug!(%late, "cannot release this node's singleton leases; they will expire");
         }
         drop(leaderless);
         match timeout_at(deadline, self.app.registry.stop()).await {
@@ -89,7 +89,12 @@ impl Node {
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
             let saved = app.data.cached.save();
-            saved.unwrap_or_else(|cause| tracing::warn!(cause, "hits of cached images are lost"));
+            saved.unwrap_or_else(|cause| {
+                tracing::warn!(
+                    cause,
+                    "cannot save the cache statistics; the latest counts are lost"
+                )
+            });
             app.cache.checkpoint()
         });
         match timeout_at(deadline, checkpoint).await {
@@ -126,7 +131,7 @@ async fn stop_if_leaderless(app: Arc<App>) {
         }
         tokio::time::sleep(config.registry.tick).await;
     }
-    tracing::info!("no leader is heard: what waits for the registry is broken off");
+    tracing::info!("no leader is reachable; aborting requests that wait for the registry");
     // The regular shutdown stops the registry again and reports any failure.
     drop(app.registry.stop().await);
 }
@@ -137,7 +142,7 @@ fn record_error(
     part: &'static str,
     cause: impl std::fmt::Display,
 ) {
-    tracing::error!(part, %cause, "did not stop in order");
+    tracing::error!(part, %cause, "a component did not stop cleanly");
     if result.is_ok() {
         *result = Err(RunError::Stop {
             part,

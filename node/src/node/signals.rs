@@ -33,7 +33,7 @@ pub async fn serve(
                 _ = interrupt.recv() => {}
             }
             if on_signal.is_cancelled() {
-                tracing::error!("told again: ending at once");
+                tracing::error!("received a second stop signal; exiting immediately");
                 log.flush(Duration::from_secs(1));
                 std::process::exit(1);
             }
@@ -44,10 +44,12 @@ pub async fn serve(
         let edge = glimpse_edge::RunningEdge::start(config)
             .await
             .map_err(StartError::from);
-        let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
+        let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
         let _hangups = AbortOnDropHandle::new(tokio::spawn(async move {
             while hangup.recv().await.is_some() {
-                tracing::warn!("an edge takes changed keys only by a restart");
+                tracing::warn!(
+                    "an edge cannot reload its configuration; restart it to apply changes"
+                );
             }
         }));
         let part = "the cache";
@@ -62,7 +64,7 @@ pub async fn serve(
     let node = match Node::start_unless(config, stop.cancelled()).await {
         Err(StartError::Stopped) => return Ok(()),
         started => {
-            started.inspect_err(|cause| tracing::error!(%cause, "the node does not start"))?
+            started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?
         }
     };
     let app = Arc::clone(&node.app);

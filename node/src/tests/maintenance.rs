@@ -227,7 +227,7 @@ async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_othe
     let report = run(&mut updater).await;
     let told = format!("{:?}", report.findings);
     assert!(
-        told.contains("unsafe") && told.contains("not what"),
+        told.contains("unsafe") && told.contains("inconsistent with the image record"),
         "{told}"
     );
     let described = [away, other, hostile, sound].map(|id| rig.record(id).manifest.is_some());

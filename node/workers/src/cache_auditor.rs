@@ -97,7 +97,7 @@ impl CacheAuditor {
         let too_slow = takes > self.walk.interval;
         if too_slow && !self.too_slow {
             tracing::warn!(
-                "the cache is not audited within cache.audit_interval: cache.audit_rate is too low for what is in memory"
+                "the cache cannot be verified within cache.audit_interval; raise cache.audit_rate"
             );
         }
         self.too_slow = too_slow;
@@ -146,7 +146,7 @@ impl Worker for CacheAuditor {
         Report {
             passes: self.passes,
             last_pass: self.last_pass,
-            cursor: Some(format!("place {} of {}", self.walk.next, cache.places())),
+            cursor: Some(format!("slot {} of {}", self.walk.next, cache.places())),
             found: damaged,
             healed: damaged,
             ..Report::default()

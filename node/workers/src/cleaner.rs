@@ -60,7 +60,10 @@ async fn select_evictions(services: &Services) -> Result<BTreeMap<ImageId, Strin
     let known = cached.known();
     let view = services.registry.read().await?;
     let gone = run_blocking(move || cached::unreadable_images(&view, known)).await?;
-    evictions.extend(gone.into_iter().map(|id| (id, "is gone".to_owned())));
+    evictions.extend(
+        gone.into_iter()
+            .map(|id| (id, "no longer exists".to_owned())),
+    );
     Ok(evictions)
 }
 
@@ -77,7 +80,9 @@ impl Worker for Cleaner {
         let count = evictions.len() as u64;
         self.totals.findings.clear();
         if notes::settings(&services.registry, Self::NAME).dry_run {
-            let finding = |(id, why)| Finding::for_image(id, why, "it is dropped from the cache");
+            let finding = |(id, why)| {
+                Finding::for_image(id, why, "the cleaner would evict it from the cache")
+            };
             self.totals.findings = evictions.into_iter().map(finding).collect();
         } else if count > 0 {
             evict(services, evictions.into_keys().collect()).await?;

@@ -50,7 +50,7 @@ impl Importer {
     fn start(&mut self) -> Result<(), StepError> {
         while let Some(ended) = self.jobs.try_join_next() {
             if let Err(error) = ended {
-                tracing::error!(%error, "a job died");
+                tracing::error!(%error, "an import job ended unexpectedly");
             }
         }
         let last = self.services.registry.read_local();
@@ -132,7 +132,7 @@ impl Importer {
             tracing::info!(
                 unfinished,
                 removed,
-                "removed staged files that nobody needs"
+                "removed staged files that are no longer needed"
             );
         }
         let now = registry.clock();

@@ -36,7 +36,7 @@ impl Worker for PolicyReader {
             Ok(ReloadOutcome::Unchanged) => {}
             Ok(ReloadOutcome::Replaced) => {
                 metrics.policy_reloads.inc();
-                tracing::info!("the policy was read again: its files have changed");
+                tracing::info!("reloaded the policy because its files changed");
                 for warning in self.services.policy.warnings() {
                     tracing::warn!(key = warning.key, "{}", warning.message);
                 }
@@ -45,7 +45,7 @@ impl Worker for PolicyReader {
                 metrics.policy_reload_failures.inc();
                 tracing::error!(
                     cause,
-                    "the policy's files have changed and cannot be used: the rules of before hold"
+                    "the changed policy files cannot be loaded; the previous rules stay in effect"
                 );
             }
             // The task can fail if the runtime is shutting down.

@@ -143,11 +143,16 @@ impl Prefetcher {
             return Vec::new();
         };
         let queued = self.services.data.cached.queue().into_iter();
-        let queued = queued
-            .map(|id| Finding::for_image(id, "waits in the queue", "the prefetcher fetches it"));
+        let queued = queued.map(|id| {
+            Finding::for_image(
+                id,
+                "is queued for prefetching",
+                "the prefetcher would fetch it",
+            )
+        });
         let of_sets = unpinned.iter().map(|id| {
-            let remedy = "the prefetcher pins and fetches it, if it fits";
-            Finding::for_image(*id, "is in a pinned set, and not pinned", remedy)
+            let remedy = "the prefetcher would pin and fetch it, if it fits";
+            Finding::for_image(*id, "is in a pinned set, but is not pinned", remedy)
         });
         queued.chain(of_sets).take(Report::MOST_FINDINGS).collect()
     }
@@ -166,7 +171,7 @@ impl Prefetcher {
     /// Fetches the next chunks of an image. Returns true once the image is complete.
     async fn advance(&mut self, image: Option<Arc<Image>>) -> Result<bool, PrefetchError> {
         let Some(image) = image.filter(|image| image.status == Status::Active) else {
-            let cause = "the image is not active any more";
+            let cause = "the image is no longer active";
             return Err(PrefetchError::Permanent(cause.to_owned()));
         };
         let mut job = match self.job.take() {
@@ -246,7 +251,7 @@ impl Prefetcher {
                 Err(StepError::Prefetch { image: id, cause })
             }
             PrefetchError::Transient(cause) | PrefetchError::Permanent(cause) => {
-                tracing::warn!(image.id = %id, cause, "not fetched into the cache: given up");
+                tracing::warn!(image.id = %id, cause, "gave up fetching an image into the cache");
                 cached.note_failed(id, cause, self.services.registry.clock());
                 self.services.metrics.cache_prefetch_failures.inc();
                 self.save().await?;
@@ -323,7 +328,7 @@ impl PrefetchJob {
         let ended = self.next == manifest.chunk_count();
         let names = manifest.names();
         if ended && !is_local && services.cache.count_held(names) < names.len() {
-            return Err(transient("the cache did not keep all of it"));
+            return Err(transient("the cache did not keep all chunks of the image"));
         }
         Ok(ended)
     }
@@ -415,6 +420,6 @@ pub fn diagnose_pins(services: &Services) -> Vec<Finding> {
 
 fn abandoned_finding(failure: cached::PrefetchFailure) -> Finding {
     let wrong = format!("was not fetched into the cache: {}", failure.cause);
-    let remedy = "see to the cause, then queue it again";
+    let remedy = "fix the cause, then queue the image again";
     Finding::for_image(failure.image, wrong, remedy)
 }

@@ -130,7 +130,10 @@ impl Reaper {
                 self.collector.step_removals += 1;
                 match registry.delete_image(image.id, Some(image.version)).await {
                     Ok(()) => {
-                        tracing::info!(image.id = %image.id, "a deleted image's time is over")
+                        tracing::info!(
+                            image.id = %image.id,
+                            "permanently deleted an image at the end of its retention period"
+                        )
                     }
                     Err(glimpse_registry::Error::Rejected(_)) => {}
                     Err(error) => return Err(error.into()),
@@ -180,7 +183,7 @@ impl Reaper {
                 Ok(true) => {
                     self.collector.step_removals += 1;
                     self.services.data.counters.uploads_reaped.add(1);
-                    tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
+                    tracing::info!(image.id = %dead.image, dead.store, "cleaned up an abandoned upload");
                 }
                 Ok(false) => {}
                 Err(CleanupError::Registry(error)) => return Err(error.into()),
@@ -324,7 +327,7 @@ impl Worker for Reaper {
             // Report progress despite the error, so that a long queue is not slowed by the backoff for a recurring
             // failure.
             Err(error) if is_cut_short && progress != Progress::Idle => {
-                tracing::warn!(worker = Self::NAME, %error, "a part of a step failed and will be tried again");
+                tracing::warn!(worker = Self::NAME, %error, "part of a worker step failed and will be retried");
                 Ok(progress)
             }
             outcome => outcome.map(|()| progress),

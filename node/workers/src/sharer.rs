@@ -158,7 +158,12 @@ async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut
     if let Err(error) = &result
         && !matches!(error, StoreError::NotFound)
     {
-        tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
+        tracing::warn!(
+            image.id = %object.image,
+            store = object.store,
+            %error,
+            "cannot set the ACL of an image in its store yet"
+        );
     } else {
         wanted.stale_since = None;
     }

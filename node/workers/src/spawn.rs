@@ -34,7 +34,7 @@ impl WorkersHandle {
     pub async fn stopped(mut self) {
         while let Some(ended) = self.tasks.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "a worker died");
+                tracing::error!(%error, "a worker ended unexpectedly");
             }
         }
     }
@@ -150,7 +150,7 @@ pub async fn release_leases(services: &Services) {
         if duty.incarnation == services.registry.incarnation()
             && let Err(error) = services.registry.leave_duty(&duty.name).await
         {
-            tracing::debug!(%error, "the duties of this node end with their leases");
+            tracing::debug!(%error, "cannot release this node's singleton leases; they will expire");
         }
     }
 }

@@ -119,9 +119,9 @@ pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), Error> 
     }
     let bytes = plane.cache.forget(own);
     for id in images {
-        tracing::info!(image.id = %id, "dropped from the cache");
+        tracing::info!(image.id = %id, "evicted an image from the cache");
     }
-    tracing::debug!(bytes, "chunks that no other image names were dropped");
+    tracing::debug!(bytes, "evicted chunks that no other image uses");
     Ok(())
 }
 

@@ -45,9 +45,9 @@ pub fn apply_pins(
         let bytes = chunks * u64::from(CHUNK_SIZE) + unknown + size;
         if bytes > max_bytes {
             let cause = format!(
-                "Pinned images would take {bytes} bytes of the cache, which are more than {max_bytes}."
+                "Pinned images would take {bytes} bytes of the cache, but the limit is {max_bytes}."
             );
-            tracing::warn!(image.id = %id, cause, "an image is not pinned any more");
+            tracing::warn!(image.id = %id, cause, "unpinned an image");
             cached.pin(id, false);
             cached.note_failed(id, cause, plane.registry.clock());
             continue;

@@ -17,7 +17,7 @@ pub async fn save_periodically(plane: Arc<DataPlane>) {
     loop {
         tokio::time::sleep(plane.config.cache.accounts_interval).await;
         if let Err(cause) = save(&plane).await {
-            tracing::warn!(cause, "hits of cached images are not written");
+            tracing::warn!(cause, "cannot save the cache statistics");
         }
     }
 }

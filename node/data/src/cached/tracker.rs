@@ -108,7 +108,11 @@ impl CachedImageTracker {
             .and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
         let saved: StateFile = saved.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "hits and the queue of the cache begin anew");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "cannot read the cache state file; starting with empty statistics and an empty queue"
+                );
             }
             StateFile::default()
         });

@@ -63,7 +63,7 @@ impl Services {
         let names = names.inspect_err(|error| {
             self.metrics.refuse_download("manifest");
             if self.data.said.first(image.id, "no manifest") {
-                tracing::error!(image.id = %image.id, %error, "no manifest");
+                tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
             }
         })?;
         Ok(Some(Download {
@@ -194,7 +194,7 @@ async fn open_trusted(
     let body = TrustedBody::open(plane, image, place, part.clone(), chunks).await;
     let opened = body.inspect_err(|error| {
         if services.data.said.first(image, "reading failed") {
-            tracing::warn!(image.id = %image, store = place.name, %error, "a trusted store does not give an image");
+            tracing::warn!(image.id = %image, store = place.name, %error, "cannot read an image from a trusted store");
         }
     });
     opened.ok()

@@ -94,7 +94,7 @@ impl Outages {
             let lasted = outage.last.duration_since(outage.began);
             outage.last.elapsed() < (lasted / 2).min(self.max_backoff)
         })?;
-        Some(format!("{} (it is not asked again yet)", outage.cause))
+        Some(format!("{} (waiting before the next retry)", outage.cause))
     }
 
     /// Returns whether corruption was recently found in this copy, in which case other copies should be tried first.

@@ -39,7 +39,7 @@ pub(crate) async fn fetch_from_peers(
         let (bodies, kept) = (Arc::clone(&plane.manifests), manifest.clone());
         let kept = tokio::task::spawn_blocking(move || bodies.put(&kept)).await;
         if !matches!(kept, Ok(Ok(_))) {
-            tracing::warn!(image.id = %image.id, "a manifest of another node is not kept here");
+            tracing::warn!(image.id = %image.id, "cannot save a manifest received from a peer");
         }
         return Some(manifest);
     }

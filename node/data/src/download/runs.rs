@@ -141,7 +141,7 @@ impl RunResponse {
     async fn read_chunk(&mut self) -> Result<(), StoreError> {
         let len = (self.remaining.end - self.remaining.start).min(CHUNK_SIZE.into()) as u32;
         while !self.chunk.fill_from(&mut self.piece, len) {
-            let short = || StoreError::Damaged("it ends early".to_owned());
+            let short = || StoreError::Damaged("the object ends too early".to_owned());
             self.piece = self.pieces.try_next().await?.ok_or_else(short)?;
         }
         let pieces = mem::take(&mut self.chunk).into_pieces();

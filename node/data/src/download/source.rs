@@ -339,7 +339,8 @@ impl ChunkSource {
         let Some(location) = self.last() else { return };
         self.report_suspect_copy(location);
         if let Some((outages, request)) = self.outages(location) {
-            let error = StoreError::Damaged("it is not the image's data".to_owned());
+            let error =
+                StoreError::Damaged("the object does not match the image's data".to_owned());
             outages.record(&request, Some(&error));
         }
     }
@@ -447,7 +448,7 @@ impl Source for ChunkSource {
                 offset = self.offset,
                 segment,
                 slot,
-                "a cached chunk was damaged on disk; it is filled again"
+                "a cached chunk was damaged on disk; fetching it again"
             ),
             Damage::Source if self.should_log("damaged source") => {
                 if let Some(name) = &*self.supplied_by.lock() {
@@ -455,7 +456,7 @@ impl Source for ChunkSource {
                         image.id = %image,
                         offset = self.offset,
                         peer.name = name,
-                        "another node gave damaged data"
+                        "a peer returned damaged data"
                     );
                 }
                 let from = self.last();
@@ -464,13 +465,13 @@ impl Source for ChunkSource {
                     offset = self.offset,
                     store = from.map(|location| &location.name),
                     location = from.map(|location| redact_url(&location.url)),
-                    "a store gave damaged data"
+                    "a store returned damaged data"
                 );
             }
             Damage::Memory if self.should_log("damaged memory") => tracing::error!(
                 image.id = %image,
                 offset = self.offset,
-                "a cached chunk was damaged in memory; it is filled again"
+                "a cached chunk was damaged in memory; fetching it again"
             ),
             Damage::Memory | Damage::Slot { .. } | Damage::Source => {}
         }

@@ -54,7 +54,8 @@ impl TrustedBody {
             let first = rest.next().await.transpose()?;
             Ok((first, rest))
         });
-        let too_slow = |_| StoreError::Unavailable(format!("it took longer than {time_limit:?}"));
+        let too_slow =
+            |_| StoreError::Unavailable(format!("the read took longer than {time_limit:?}"));
         let (first, rest) = begun.await.map_err(too_slow)??;
         chunks.record_bypass(all, &place.name);
         Ok(Self {
@@ -105,8 +106,9 @@ impl Body for TrustedBody {
         let cut = || StoreError::Damaged("the object ends too early".to_owned());
         let part = next.unwrap_or_else(|| Err(cut())).and_then(|part| {
             let left = this.left.checked_sub(part.len() as u64);
-            this.left =
-                left.ok_or_else(|| StoreError::Damaged("more came than was asked for".to_owned()))?;
+            this.left = left.ok_or_else(|| {
+                StoreError::Damaged("the store returned more data than requested".to_owned())
+            })?;
             Ok(part)
         });
         let counters = &this.plane.data.counters;
@@ -115,7 +117,7 @@ impl Body for TrustedBody {
             this.chunks.record_failure(error);
             counters.downloads_broken.add(1);
             if this.plane.data.said.first(this.image, "broken off") {
-                tracing::error!(image.id = %this.image, %error, "download broken off");
+                tracing::error!(image.id = %this.image, %error, "download aborted");
             }
         })?;
         counters.download_bytes.add(part.len() as u64);

@@ -35,14 +35,14 @@ pub enum Error {
     #[error(transparent)]
     Registry(#[from] glimpse_registry::Error),
     /// The image record changed while the data was being read.
-    #[error("its record has changed meanwhile")]
+    #[error("the image record changed during the read")]
     Changed,
     /// The data was rejected, and reading it again would not change that.
-    #[error("its data is {0}")]
+    #[error("the image data is {0}")]
     Refused(&'static str),
 }
 
-const DATA_MISMATCH: Error = Error::Refused("not what its record says");
+const DATA_MISMATCH: Error = Error::Refused("inconsistent with the image record");
 const UNSAFE: Error = Error::Refused("unsafe");
 
 /// A background read of one image that is in progress.

@@ -51,7 +51,7 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
         store = store.name,
         url = redact_url(url),
         cause,
-        "a location is refused"
+        "rejected a location"
     );
     None
 }
@@ -65,7 +65,8 @@ pub(crate) async fn record(
     digests: &Digests,
     algorithm: Algorithm,
 ) -> Result<(), ManifestError> {
-    let failed = |error: RegistryError| ManifestError::Task(format!("recording it: {error}"));
+    let failed =
+        |error: RegistryError| ManifestError::Task(format!("cannot record the manifest: {error}"));
     let (name, _) = digests.manifest.encode();
     let reference = ManifestRef {
         name: name.0,

@@ -31,25 +31,29 @@ impl LoadedManifest {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ManifestError {
     /// No manifest with this digest is stored on this node.
-    #[error("the manifest of the image is not held here")]
+    #[error("the manifest of the image is not stored on this node")]
     Missing,
     /// The manifest does not match the image record.
-    #[error("the manifest does not describe the image")]
+    #[error("the manifest does not match the image record")]
     Mismatch,
     /// The stored manifest does not match its digest or cannot be decoded.
     #[error("the manifest of the image is damaged")]
     Damaged,
     /// The manifest cannot be rebuilt, because no store returns data that matches the record.
-    #[error("the manifest of the image is lost, and no store has the data that it is made from")]
+    #[error(
+        "the manifest of the image is missing and cannot be rebuilt: no store has matching data"
+    )]
     Lost,
     /// The store is unreachable, so the state of the data is unknown.
-    #[error("the data of the image cannot be reached now")]
+    #[error("the image data is currently unreachable")]
     Away,
     /// Every location returned data, but none of it matches the record.
-    #[error("the data at the image's locations is not the image's")]
+    #[error("the data at the image's locations does not match the image record")]
     Differs,
     /// Too many manifests are being rebuilt.
-    #[error("the manifest of the image is lost, and others are made anew first")]
+    #[error(
+        "the manifest of the image must be rebuilt, but too many other manifests are being rebuilt"
+    )]
     Busy,
     /// Reading the stored manifest failed.
     #[error(transparent)]

@@ -88,12 +88,12 @@ impl ManifestPass {
             Some(_) => tracing::warn!(
                 image.id = %image.id,
                 bytes = length,
-                "the manifest is lost or damaged; computing it from the data"
+                "the manifest is not available on this node or from a peer; computing it from the data"
             ),
             None => tracing::info!(
                 image.id = %image.id,
                 bytes = length,
-                "the data came without a manifest; computing it"
+                "the image has no manifest yet; computing it from the data"
             ),
         }
         let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
@@ -125,7 +125,7 @@ impl ManifestPass {
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));
                 }
-                Ok(Some(_)) => "the data is not the image's".to_owned(),
+                Ok(Some(_)) => "the data does not match the image record".to_owned(),
                 Ok(None) => "the data is unsafe".to_owned(),
                 Err(failure) => {
                     differs = false;
@@ -137,7 +137,7 @@ impl ManifestPass {
                 store = location.name,
                 location = redact_url(url),
                 failure,
-                "no manifest from this location"
+                "cannot compute the manifest from this location"
             );
         }
         Err(match (differs, unavailable) {
@@ -168,7 +168,7 @@ impl ManifestPass {
                 store = location.name,
                 location = redact_url(&location.url),
                 failure,
-                "reading the data by several ranges at once failed; all is read again in one stream"
+                "reading ranges in parallel failed; reading the data again as one stream"
             );
         }
         let whole = match length {
@@ -208,7 +208,7 @@ impl ManifestPass {
                 Some(chunk) = writes.next() => {
                     let (chunk, len) = chunk?;
                     self.progress.publish_chunk(manifest.chunk_count(), chunk, len);
-                    manifest.append(chunk, len).ok_or("more chunks than can be counted")?;
+                    manifest.append(chunk, len).ok_or("the image has too many chunks")?;
                 }
                 piece = stream.next(), if !ended && writes.len() < MAX_CONCURRENT_WRITES => {
                     let Some(piece) = piece else {
@@ -268,7 +268,7 @@ impl ManifestPass {
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");
         match self.is_needed() {
             true => Ok(()),
-            false => Err("the image was deleted or needs it no more".to_owned()),
+            false => Err("the image was deleted or no longer needs the manifest".to_owned()),
         }
     }
 
@@ -320,13 +320,13 @@ pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &M
     let saved = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
     let failure = match saved {
         Ok(Ok(_)) => {
-            tracing::info!(image.id = %image.id, "the manifest is there again");
+            tracing::info!(image.id = %image.id, "saved the manifest");
             return;
         }
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    tracing::error!(image.id = %image.id, failure, "the manifest could not be kept");
+    tracing::error!(image.id = %image.id, failure, "cannot save the manifest");
 }
 
 #[cfg(test)]

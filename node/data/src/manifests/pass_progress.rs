@@ -92,7 +92,7 @@ impl PassProgress {
 }
 
 fn gone() -> ManifestError {
-    ManifestError::Task("nobody reads the data any more".into())
+    ManifestError::Task("the computation of the manifest has stopped".into())
 }
 
 /// The chunk digests of an image, either complete or still being computed.

@@ -105,7 +105,8 @@ impl Drop for PassGuard<'_> {
             row.failed_at = Some(Instant::now());
         }
         drop(table);
-        let died = ManifestError::Task("the pass over the data died".into());
+        let died =
+            ManifestError::Task("the task that computes the manifest ended unexpectedly".into());
         self.pass.progress.publish_outcome(Err(died));
     }
 }

@@ -36,7 +36,7 @@ fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     let chunk = async move {
         let found = find(&plane, &wanted).await;
         let found = found.inspect_err(|error| {
-            tracing::debug!(chunk = ?wanted.name, error, "another node does not get a chunk");
+            tracing::debug!(chunk = ?wanted.name, error, "cannot serve a chunk to a peer");
         });
         let bytes = found.ok()?;
         plane.data.counters.bytes_to_nodes.add(bytes.len() as u64);

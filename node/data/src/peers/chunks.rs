@@ -338,7 +338,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Res
         Effort::AwaitFetch | Effort::ReadStore { .. } => cache.has_or_gets(name),
     };
     if !is_available {
-        return Err("it is not held".to_owned());
+        return Err("the chunk is not cached".to_owned());
     }
     let source = Arc::new(CacheOnlySource {
         verify_limiter: Arc::clone(&plane.data.checks),
@@ -347,7 +347,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Res
     let found = cache.chunk(name, wanted.length, source, Turn::Due);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let found = timeout(plane.config.cache.peer_timeout, found).await;
-    let found = found.map_err(|_| "it is not at hand yet")?;
+    let found = found.map_err(|_| "the chunk is not available yet")?;
     Ok(found.map_err(|error| error.to_string())?.bytes)
 }
 
@@ -366,7 +366,7 @@ impl Source for CacheOnlySource {
     }
 
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
-        Err("it is not held any more".to_owned())
+        Err("the chunk is no longer cached".to_owned())
     }
 }
 

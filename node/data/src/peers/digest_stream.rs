@@ -71,7 +71,7 @@ pub(crate) async fn follow_owner(
         cluster.record_response(&node, received.as_ref().err());
         let followed = match received {
             Ok(Some((found, name))) => check(plane, image.id, found, name).await,
-            Ok(None) => Err("it could not be read there".to_owned()),
+            Ok(None) => Err("the peer could not read the image".to_owned()),
             // The owner is unreachable, so the next one takes over.
             Err(_) => continue,
         };
@@ -80,7 +80,12 @@ pub(crate) async fn follow_owner(
             Err(cause) => cause,
         };
         let (id, name) = (image.id, &node.name);
-        tracing::info!(image.id = %id, peer.name = name, cause, "an image that another node was to read for all is read elsewhere");
+        tracing::info!(
+            image.id = %id,
+            peer.name = name,
+            cause,
+            "a peer could not compute the manifest; falling back to another node"
+        );
         // The failure may be transient, so one more owner tries before each node reads for itself.
         tried += 1;
         if tried == MAX_OWNERS_TRIED {
@@ -130,7 +135,7 @@ async fn check(
     let recorded = now.and_then(|now| now.manifest);
     let recorded = recorded.is_some_and(|manifest| manifest.name == name.0);
     if !recorded || found.encode().0 != name {
-        return Err("what it found is not what is recorded".to_owned());
+        return Err("the peer's manifest does not match the image record".to_owned());
     }
     Ok(plane.data.manifests.insert(name, found))
 }
@@ -142,7 +147,7 @@ pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     tokio::spawn(async move {
         if let Err(error) = send_digests(&plane, id, &sender).await {
             let error = error.to_string();
-            tracing::debug!(image.id = %id, error, "another node is not told an image's chunks");
+            tracing::debug!(image.id = %id, error, "cannot send an image's chunk digests to a peer");
         }
     });
     messages::body(stream::poll_fn(move |cx| receiver.poll_recv(cx)))

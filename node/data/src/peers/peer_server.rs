@@ -61,7 +61,7 @@ async fn serve_data(
 }
 
 fn unknown() -> StoreError {
-    StoreError::Unsupported("there is no such request between nodes")
+    StoreError::Unsupported("the peer does not support this request")
 }
 
 /// Handles a request to `/{kind}/{store}/{what}` against this node's own part of a store.
@@ -114,7 +114,7 @@ pub async fn handle_request(plane: &Arc<DataPlane>, from: u64, request: &Parts) 
     serve_data(plane, from, request)
         .await
         .unwrap_or_else(|error| {
-            tracing::debug!(%error, "another node does not get what it asked for");
+            tracing::debug!(%error, "cannot serve a peer's request");
             error_to_status(&error).into_response()
         })
 }

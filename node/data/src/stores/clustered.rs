@@ -164,7 +164,13 @@ impl ClusteredFileStore {
             match removed.await {
                 Ok(_) | Err(StoreError::NotFound) => {}
                 Err(error) => {
-                    tracing::info!(store = self.name, key, peer.name = node.name, %error, "what was put may stay");
+                    tracing::info!(
+                        store = self.name,
+                        key,
+                        peer.name = node.name,
+                        %error,
+                        "cannot remove an object on a peer; it may remain as an orphan"
+                    );
                 }
             }
         }
@@ -253,7 +259,7 @@ pub fn error_to_status(error: &StoreError) -> StatusCode {
 }
 
 fn status_to_error(status: StatusCode) -> StoreError {
-    let text = || format!("it answers {status}");
+    let text = || format!("the peer responded with {status}");
     match status {
         StatusCode::NOT_FOUND => StoreError::NotFound,
         StatusCode::FORBIDDEN => StoreError::Denied(text()),

@@ -40,7 +40,8 @@ pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
     match find(store, cluster_id).await? {
         None => Ok(()),
         Some(_) => Err(StoreError::Unavailable(format!(
-            "a restore has given it to another cluster; to use it here again, stop that cluster and delete the object {}",
+            "a restore has assigned the store to another cluster; to use it here again, stop that cluster and delete \
+             the object {}",
             key(cluster_id)
         ))),
     }
@@ -63,7 +64,7 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
         fenced = String::from_utf8_lossy(&pieces.concat()).into_owned();
     }
     Err(StoreError::Unsupported(
-        "it has too many fences: delete those of clusters that no longer exist",
+        "the store has too many fence objects: delete those of clusters that no longer exist",
     ))
 }
 

@@ -88,7 +88,7 @@ pub async fn probe(store: &dyn Store, time_limit: Duration) -> Result<(), StoreE
     // Only "not found" is an error. Credentials that cannot inspect the bucket or container may still be able to use
     // its objects.
     if let Ok(Err(StoreError::NotFound)) = timeout(time_limit, store.find_place()).await {
-        let why = "its bucket or container is not there (create_bucket, create_container)";
+        let why = "the bucket or container does not exist; create it, or set create_bucket or create_container";
         return Err(StoreError::Unavailable(why.to_owned()));
     }
     Ok(())
@@ -116,8 +116,8 @@ pub async fn watch(named: NamedStore) {
         };
         let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());
         match (before, failure) {
-            (None, Some(error)) => tracing::error!(store = name, %error, "a store cannot be used"),
-            (Some(_), None) => tracing::info!(store = name, "a store is back"),
+            (None, Some(error)) => tracing::error!(store = name, %error, "a store is unavailable"),
+            (Some(_), None) => tracing::info!(store = name, "a store is available again"),
             (None, None) | (Some(_), Some(_)) => {}
         }
         sleep(pause).await;

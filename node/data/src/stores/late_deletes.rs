@@ -92,8 +92,8 @@ impl Layer for LateDeletes {
             && let Some(until) = blocked_until(registry, &note)?
         {
             return Err(StoreError::Unavailable(format!(
-                "a delete of this image's object got no answer and may still be carried out: retry in {} s \
-                 (workers.reaper.late_delete_window)",
+                "an earlier request to delete this image's object got no response and may still take effect: retry in \
+                 {} s (workers.reaper.late_delete_window)",
                 until.since(registry.clock()).as_secs() + 1
             )));
         }

@@ -32,11 +32,11 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
     // Box the future, since otherwise this rare path would enlarge the future of every request.
     match Box::pin(registry.set_data(image.id, image.version, attributes, data, None)).await {
         Ok(saved) => {
-            tracing::info!(image.id = %image.id, "locations were brought up to date");
+            tracing::info!(image.id = %image.id, "updated the locations of an image");
             Arc::new(saved)
         }
         Err(error) => {
-            tracing::debug!(image.id = %image.id, %error, "healed locations were not saved");
+            tracing::debug!(image.id = %image.id, %error, "cannot save the corrected locations");
             repaired
         }
     }

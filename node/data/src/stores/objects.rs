@@ -56,7 +56,7 @@ pub async fn finish(
     });
     let (stored, kept) = tokio::join!(writer.finish(), keep);
     let kept = kept
-        .map_err(|error| TransferError::Fault(format!("keeping the manifest: {error}")))
+        .map_err(|error| TransferError::Fault(format!("cannot save the manifest: {error}")))
         .and_then(|kept| kept.map_err(manifest_write_error));
     let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
         // `Exists` means that the object is not ours. After any other error, ours may have become visible anyway.
@@ -69,7 +69,7 @@ pub async fn finish(
     let kept = kept.and_then(|kept| match written == size {
         true => Ok(kept),
         false => Err(TransferError::Fault(format!(
-            "the store kept {written} bytes of {size}"
+            "the store wrote {written} of {size} bytes"
         ))),
     });
     let (name, manifest) = match kept {
@@ -106,7 +106,12 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     match glimpse_store::discard_attempts(store, key).await {
         // Unfinished parts do not block later uploads, and permission to list them may never be granted.
         Err(error @ StoreError::Denied(_)) => {
-            tracing::warn!(store = named.name, key, %error, "parts of unfinished uploads may stay");
+            tracing::warn!(
+                store = named.name,
+                key,
+                %error,
+                "cannot remove the parts of unfinished uploads; they may remain in the store"
+            );
         }
         discarded => discarded?,
     }
@@ -115,7 +120,12 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
         match remove_uploaded(named, &url).await {
             // The project's account may never become accessible. If it does, the orphan scan removes the object.
             Err(error @ StoreError::Denied(_)) if store.projects().is_some() => {
-                tracing::warn!(store = named.name, key, %error, "an upload's object may stay");
+                tracing::warn!(
+                    store = named.name,
+                    key,
+                    %error,
+                    "cannot remove an upload's object; it may remain in the store"
+                );
             }
             outcome => removed |= outcome?,
         }
@@ -132,7 +142,7 @@ pub async fn remove_uploaded(named: &NamedStore, url: &str) -> Result<bool, Stor
         Ok(Stat { foreign: true, .. }) | Err(StoreError::BadLocation) => tracing::error!(
             store = named.name,
             url,
-            "this was not put by an upload and stays, but no image of this id can be uploaded"
+            "an object that no upload wrote blocks uploads to this image ID; it is left in place"
         ),
         Err(StoreError::NotFound) => {}
         Err(error) => return Err(error),
@@ -176,8 +186,8 @@ pub async fn remove(store: &dyn Store, url: &str) -> Result<bool, StoreError> {
 /// Converts a failure to write the manifest into the error that the client would get if writing the data had failed.
 fn manifest_write_error(error: glimpse_cache::Error) -> TransferError {
     use glimpse_cache::Error;
-    tracing::error!(%error, "a manifest could not be kept");
-    let what = || "its manifests cannot be written".to_owned();
+    tracing::error!(%error, "cannot save a manifest");
+    let what = || "the manifest cannot be written".to_owned();
     TransferError::Store(match error {
         Error::Full(_) => StoreError::Full,
         Error::Denied(_) | Error::ReadOnly(_) => StoreError::Denied(what()),

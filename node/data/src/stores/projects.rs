@@ -75,7 +75,13 @@ pub async fn ensure_trust(
             && named.health.check().is_ok()
             && let Err(error) = projects.entrust(&user).await
         {
-            tracing::info!(store = named.name, user.id = id, project.id = project, %error, "a user gives no trust");
+            tracing::info!(
+                store = named.name,
+                user.id = id,
+                project.id = project,
+                %error,
+                "cannot create a Keystone trust for a user"
+            );
         }
     }
 }

@@ -78,11 +78,21 @@ pub async fn quarantine_object(
         };
         match copy(store, &url, size, id, registry.clock()).await {
             Ok(key) => {
-                tracing::warn!(image.id = %id, store = named.name, key, "quarantined an object that no record names");
+                tracing::warn!(
+                    image.id = %id,
+                    store = named.name,
+                    key,
+                    "quarantined an object that no image refers to"
+                );
             }
             Err(error @ StoreError::Unavailable(_)) => return Err(error),
             Err(error) => {
-                tracing::error!(image.id = %id, store = named.name, %error, "an object that no record names cannot be quarantined, and stays in place");
+                tracing::error!(
+                    image.id = %id,
+                    store = named.name,
+                    %error,
+                    "cannot quarantine an object that no image refers to; it is left in place"
+                );
                 return Ok(false);
             }
         }
@@ -129,7 +139,7 @@ async fn copy(
         Err(StoreError::Exists) => {
             glimpse_store::discard_attempts(store, &key).await?;
             Err(StoreError::unavailable(
-                "an earlier copy to quarantine is incomplete",
+                "an earlier copy of the object in quarantine is incomplete",
             ))
         }
         Err(error) => Err(error),

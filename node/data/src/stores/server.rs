@@ -50,7 +50,7 @@ fn open_with_layers(
             Arc::new(TenantStore::open(store.swift.clone(), settings)?)
         }
         "swift" => Arc::new(SwiftStore::open(store.swift.clone(), settings)?),
-        _ => return Err(StoreError::Unsupported("there is no such driver")),
+        _ => return Err(StoreError::Unsupported("the store type is not supported")),
     };
     let limit = Limit::new(store.concurrent_calls);
     Ok(guarded(layers(driver), limit, deadline, retry))

@@ -38,11 +38,16 @@ impl Shares {
         let shares = match serde_json::from_str(&text) {
             Ok(MetadataFile::One(share)) => vec![share],
             Ok(MetadataFile::Several(shares)) => shares,
-            Err(_) => return Err("is no JSON object of texts, nor a list of such".to_owned()),
+            Err(_) => {
+                return Err(
+                    "must be a JSON object with string values, or a list of such objects"
+                        .to_owned(),
+                );
+            }
         };
         let lacks = |share: &Metadata| REQUIRED_KEYS.iter().any(|key| !share.contains_key(*key));
         if shares.iter().any(lacks) {
-            return Err("needs `id` and `mountpoint` of each share".to_owned());
+            return Err("needs `id` and `mountpoint` for each share".to_owned());
         }
         let shares = Self(shares);
         let is_on_none = |directory: &&Path| {
@@ -50,7 +55,10 @@ impl Shares {
         };
         match directories.find(is_on_none) {
             None => Ok(shares),
-            Some(directory) => Err(format!("has no `mountpoint` above {}", directory.display())),
+            Some(directory) => Err(format!(
+                "has no `mountpoint` that contains {}",
+                directory.display()
+            )),
         }
     }
 

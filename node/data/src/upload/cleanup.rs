@@ -64,12 +64,16 @@ impl UploadTask {
             match self.remove_key().await {
                 Ok(()) => {
                     self.removal_failed = false;
-                    tracing::info!(image.id = %self.lease.id, "uploaded data was removed late");
+                    tracing::info!(image.id = %self.lease.id, "removed uploaded data after a delay");
                     self.abort_upload().await;
                 }
                 Err(StoreError::Unavailable(_)) => {}
                 Err(error) => {
-                    tracing::warn!(image.id = %self.lease.id, %error, "uploaded data is left to the reaper");
+                    tracing::warn!(
+                        image.id = %self.lease.id,
+                        %error,
+                        "cannot remove uploaded data; the reaper will remove it"
+                    );
                     return;
                 }
             }
@@ -94,7 +98,7 @@ impl UploadTask {
             }
             tokio::time::sleep(delay).await;
         }
-        tracing::warn!(image.id = %self.lease.id, "giving an upload up failed; the reaper will");
+        tracing::warn!(image.id = %self.lease.id, "cannot abort an upload; the reaper will abort it");
     }
 
     /// Discards the rest of the request body, draining it unless the client sent `Expect: 100-continue`.

@@ -94,11 +94,18 @@ async fn remove(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> 
     match plane.place(store) {
         _ if !dead.has_object => {}
         // The data is unreachable, so the image need not wait for its removal.
-        None => tracing::warn!(image.id = %id, store, "a dead upload went to a store that is gone"),
+        None => {
+            tracing::warn!(image.id = %id, store, "the store of an abandoned upload is no longer configured")
+        }
         Some(named) => {
             let removed = objects::remove_key_everywhere(named, &id.to_string()).await;
             let removed = removed.inspect_err(|error| {
-                tracing::warn!(image.id = %id, store, %error, "a dead upload's data stays, and so does the upload");
+                tracing::warn!(
+                    image.id = %id,
+                    store,
+                    %error,
+                    "cannot remove the data of an abandoned upload; the upload stays open"
+                );
             })?;
             let counters = &plane.data.counters;
             counters.objects_reaped.add(u64::from(removed));

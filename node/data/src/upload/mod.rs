@@ -77,10 +77,10 @@ pub enum UploadError {
     #[error("the image was deleted during the upload; its data was removed")]
     Gone,
     /// Another node aborted the upload because its lease had expired (409).
-    #[error("the upload was abandoned because it gave no sign of life; upload again")]
+    #[error("the upload was aborted because its lease expired; upload the image again")]
     Abandoned,
     /// The registry did not respond (503). The image may end up either active or queued.
-    #[error("the outcome of the upload is not known yet; look at the image's status")]
+    #[error("the outcome of the upload is not known yet; check the image's status")]
     Unknown,
 }
 

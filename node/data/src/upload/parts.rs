@@ -396,7 +396,7 @@ impl ResumableUploads {
             let upload = image.as_ref().and_then(|image| image.upload.as_ref());
             let gone = image.is_some() && upload.is_none_or(|upload| upload.id != part.upload);
             if gone && let Err(error) = self.settle(&part, image.as_deref()).await {
-                tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay");
+                tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload");
             }
         }
         let dir = self.dir.clone();
@@ -479,7 +479,7 @@ fn parse(bytes: &[u8]) -> Result<ResumableState, String> {
     let text = String::from_utf8_lossy(bytes);
     let (_, members) = text.split_once(',').unwrap_or_default();
     if text.starts_with(CHECKSUM_PREFIX) && with_checksum(members) != text {
-        return Err("it does not match its checksum".to_owned());
+        return Err("the file does not match its checksum".to_owned());
     }
     serde_json::from_slice(bytes).map_err(|error| error.to_string())
 }

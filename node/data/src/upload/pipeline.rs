@@ -104,7 +104,9 @@ pub enum TooSlow {
     #[error("no data arrived for {0:?}")]
     Silent(Duration),
     /// The rate fell below `limits.upload_min_rate`.
-    #[error("only {bytes} bytes arrived within {time:?}; at least {min_rate} in a second must")]
+    #[error(
+        "only {bytes} bytes arrived within {time:?}; the minimum rate is {min_rate} bytes per second"
+    )]
     Drip {
         /// Bytes received during the measured period.
         bytes: u64,
@@ -138,13 +140,13 @@ pub enum TransferError {
     #[error(transparent)]
     Refused(#[from] FormatError),
     /// The data does not match the image's signature (400).
-    #[error("Signature verification failed: the data is not what was signed")]
+    #[error("Signature verification failed: the data does not match the signature")]
     NotSigned,
     /// The data does not match the hashes that the client supplied (400).
-    #[error("the data has not the hashes that were told")]
+    #[error("the data does not match the supplied hashes")]
     NotExpected,
     /// The connection broke.
-    #[error("the upload was cut off after {received} bytes: {cause}")]
+    #[error("the upload was interrupted after {received} bytes: {cause}")]
     Cut {
         /// The number of bytes received.
         received: u64,
@@ -364,6 +366,8 @@ impl PipelineSink {
         let hashed = self.hashers.update(&piece).await;
         hashed.map_err(|error| TransferError::Fault(error.to_string()))?;
         let stored = self.pieces.send(piece).await;
-        stored.map_err(|_| TransferError::Fault("the store has stopped".to_owned()))
+        stored.map_err(|_| {
+            TransferError::Fault("the write to the store ended unexpectedly".to_owned())
+        })
     }
 }

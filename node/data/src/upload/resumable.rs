@@ -328,7 +328,7 @@ impl AppendTask {
             Err(error) => Err(error),
         };
         if let Err(error) = ended {
-            tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
+            tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload yet");
         }
         AppendOutcome::Ended(FinalResponse::done())
     }
@@ -509,11 +509,11 @@ impl AppendTask {
         state.ended = Some(response.clone());
         let (plane, part) = (&self.plane, &self.upload);
         if let Err(error) = plane.staging.parts.end(part, state).await {
-            tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
+            tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload yet");
         }
         // On failure, the reaper retries.
         if let Err(error) = end(plane, part, state).await {
-            tracing::warn!(image.id = %part.image, %error, "a refused upload stays for now");
+            tracing::warn!(image.id = %part.image, %error, "cannot clean up a rejected upload; the reaper will retry");
         }
         AppendOutcome::Ended(response)
     }

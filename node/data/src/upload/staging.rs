@@ -165,7 +165,7 @@ pub async fn remove_unneeded(
             match store.delete(&found.url).await {
                 Ok(()) => removed += 1,
                 Err(StoreError::NotFound) => {}
-                Err(error) => tracing::warn!(image.id = %id, %error, "a staged file stays"),
+                Err(error) => tracing::warn!(image.id = %id, %error, "cannot remove a staged file"),
             }
         }
     }

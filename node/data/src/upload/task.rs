@@ -221,7 +221,7 @@ impl UploadTask {
             Ok(received) => received,
             Err(broken) => {
                 if let Err(error) = writer.abort().await {
-                    tracing::warn!(image.id = key, %error, "removing a cut upload's data failed");
+                    tracing::warn!(image.id = key, %error, "cannot remove the data of an interrupted upload");
                 }
                 return Err(broken);
             }

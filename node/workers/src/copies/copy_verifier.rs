@@ -135,7 +135,7 @@ impl CopyVerifier {
         self.offset += digest.update(storage, pieces).await?;
         if self.offset != end {
             // This is a store failure, not a defect of the object, whose size was correct.
-            let cause = "an answer of another length than was asked for";
+            let cause = "the store returned a different length than requested";
             return Err(StoreError::unavailable(cause));
         }
         if end < stat.size {
@@ -236,7 +236,7 @@ impl RunningDigest {
                 "hash".to_owned()
             }
         };
-        let mismatch = format!("its bytes do not agree with the image's {what}");
+        let mismatch = format!("the data does not match the image's {what}");
         Ok(Some(mismatch))
     }
 }

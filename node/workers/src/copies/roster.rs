@@ -235,7 +235,7 @@ impl HeartbeatWorker {
             if beats == HEARTBEATS_PER_TIMEOUT {
                 tracing::warn!(
                     peer.name = node.name,
-                    "a node is absent: others take its work over"
+                    "a node is down; other nodes take over its work"
                 );
             }
             now.insert(node.raft_id, MissedHeartbeats { last, beats });

@@ -15,7 +15,11 @@ pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str
         Err(error) => Err(error.to_string()),
     };
     note.unwrap_or_else(|error| {
-        tracing::warn!(key, error, "a worker's note cannot be read: it begins anew");
+        tracing::warn!(
+            key,
+            error,
+            "cannot read a worker's saved state; starting from the beginning"
+        );
         T::default()
     })
 }

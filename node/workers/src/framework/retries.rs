@@ -111,7 +111,7 @@ impl<K: Ord + Hash> RetryTable<K> {
                     "failed {} times: {}",
                     failing.consecutive_failures, failing.cause
                 ),
-                "it is tried again now and then, and by `glimpse worker run`",
+                "the worker retries it periodically; to retry now, use `glimpse worker run`",
             )
         };
         let told = self.quarantined().take(Report::MOST_FINDINGS).map(finding);

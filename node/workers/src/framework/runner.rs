@@ -98,7 +98,7 @@ pub(crate) async fn run<W: Worker>(
         control.status.lock().report = capped_report(&worker);
         let pause = record_step(&mut control.status.lock(), &result, rest, config);
         if let Err(error) = &result {
-            tracing::warn!(worker = W::NAME, %error, "a step failed and will be tried again");
+            tracing::warn!(worker = W::NAME, %error, "a worker step failed and will be retried");
         }
         let wait = async {
             match (pause, result) {

@@ -69,7 +69,12 @@ pub(super) async fn run(
     let folder = tempfile::Builder::new()
         .prefix(WORK_DIR_PREFIX)
         .tempdir_in(&staging.root)
-        .map_err(|error| format!("no directory for the conversion: {}", error.kind()))?;
+        .map_err(|error| {
+            format!(
+                "cannot create a directory for the conversion: {}",
+                error.kind()
+            )
+        })?;
     // Register the directory so that the staging sweeper sees it is in use.
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
@@ -85,7 +90,7 @@ pub(super) async fn run(
     let args = ["info", "--output=json", "-f", source, &input];
     let json = qemu_img(config, folder.path(), &info_limits, &args).await?;
     let info: Value =
-        serde_json::from_slice(&json).map_err(|_| "The image cannot be looked at.")?;
+        serde_json::from_slice(&json).map_err(|_| "The image cannot be inspected.")?;
     let size = validate_info(&info, source, vmdk_allowed)?;
     if size > cap {
         return Err(format!(
@@ -108,7 +113,7 @@ pub(super) async fn run(
     let args = ["convert", "-f", source, "-O", target, &input, &output];
     qemu_img(config, folder.path(), &limits, &args).await?;
     let metadata = tokio::fs::metadata(&out).await;
-    let metadata = metadata.map_err(|_| "The conversion made nothing.")?;
+    let metadata = metadata.map_err(|_| "The conversion produced no output.")?;
     Ok(Converted {
         file: out,
         size: metadata.len(),
@@ -129,7 +134,7 @@ fn qemu_name(format: &str) -> &str {
 /// file, is not in the declared format, or has a VMDK type that is not allowed.
 fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, String> {
     if info.get("format").and_then(Value::as_str) != Some(source) {
-        return Err("The image is of another format than declared.".to_owned());
+        return Err("The image is not in the declared format.".to_owned());
     }
     for key in ["backing-filename", "full-backing-filename"] {
         if info.get(key).is_some() {
@@ -148,7 +153,7 @@ fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<
         }
     }
     let size = info.get("virtual-size").and_then(Value::as_u64);
-    size.ok_or_else(|| "The image cannot be looked at.".to_owned())
+    size.ok_or_else(|| "The image cannot be inspected.".to_owned())
 }
 
 /// Runs `qemu-img` under the given resource limits and returns its standard output.
@@ -194,7 +199,7 @@ async fn qemu_img(
             tracing::warn!(%status, command = args.first(), "qemu-img failed");
             Err("The image cannot be converted.".to_owned())
         }
-        Err(error) => Err(format!("qemu-img cannot be waited for: {}", error.kind())),
+        Err(error) => Err(format!("cannot wait for qemu-img: {}", error.kind())),
     }
 }
 

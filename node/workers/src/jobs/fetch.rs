@@ -254,7 +254,7 @@ impl ImportJob {
         };
         let check_hash = |received: &Received| match &expected.hash {
             Some(hash) if !hash.value.eq_ignore_ascii_case(&received.digests.hash) => Err(
-                TransferError::Fault("the data is not what its hash says".to_owned()),
+                TransferError::Fault("the data does not match the expected hash".to_owned()),
             ),
             Some(_) | None => Ok(()),
         };

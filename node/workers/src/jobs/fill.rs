@@ -71,7 +71,7 @@ impl ImportJob {
                 (sources, image.size.unwrap_or(0), image.manifest)
             }
         };
-        let mut failure = failed("no store that is configured here has the data");
+        let mut failure = failed("no store configured on this node has the data");
         let to = self.store(store)?;
         let config = &self.services.config;
         for source in &sources {
@@ -110,7 +110,7 @@ impl ImportJob {
     ) -> Result<UploadedData, TransferError> {
         let found = source.stat(url).await?.size;
         if found != size {
-            let cause = format!("there are {found} bytes where {size} should be");
+            let cause = format!("found {found} bytes, expected {size}");
             return Err(TransferError::Fault(cause));
         }
         let data = match size {
@@ -121,7 +121,7 @@ impl ImportJob {
             let found = received.digests.manifest.encode().0;
             match expected {
                 Some(expected) if expected.name != found.0 => Err(TransferError::Fault(
-                    "the data is not what it was".to_owned(),
+                    "the data does not match the image's manifest".to_owned(),
                 )),
                 Some(_) | None => Ok(()),
             }

@@ -83,9 +83,9 @@ impl ImportJob {
             };
             let differs = matches!(error, ManifestError::Differs);
             if differs || tries == 0 {
-                tracing::warn!(image.id = %self.image, %error, "the data at a location is not hashed");
+                tracing::warn!(image.id = %self.image, %error, "cannot compute the hashes of the data at a location");
                 let text = match differs {
-                    true => "The data at the location is not what its hash says.",
+                    true => "The data at the location does not match the expected hash.",
                     false => "The data at the location could not be read.",
                 };
                 return match image.status == Status::Importing {

@@ -72,10 +72,10 @@ enum JobFailure {
     #[error("{0}")]
     Rejected(String),
     /// The job was interrupted through its cancellation token.
-    #[error("it was broken off")]
+    #[error("the task was interrupted")]
     Interrupted,
     /// This process no longer owns the task, or the registry is shutting down. The job must not change anything.
-    #[error("the task is not ours any more")]
+    #[error("this node no longer owns the task")]
     OwnershipLost,
 }
 
@@ -212,7 +212,7 @@ impl ImportJob {
                 self.services.metrics.count_task(outcome);
             }
             JobFailure::OwnershipLost | JobFailure::Interrupted => {
-                tracing::info!(task.id = %self.id, image.id = %self.image, "a task was given up");
+                tracing::info!(task.id = %self.id, image.id = %self.image, "stopped working on a task");
             }
         }
     }
@@ -310,7 +310,7 @@ impl ImportJob {
             None => JobFailure::OwnershipLost,
             Some(task) if task.run.cancelled => Rejection::TaskCancelled.into(),
             Some(_) if image.is_none() => Rejection::ImageNotFound.into(),
-            Some(_) => failed("The import was broken off."),
+            Some(_) => failed("The import was interrupted."),
         }
     }
 }

@@ -88,7 +88,7 @@ impl ImportJob {
                 let old = std::mem::replace(&mut staged, next);
                 let store = &self.services.staging.named.store;
                 if let Err(error) = objects::remove(store.as_ref(), &old.location.url).await {
-                    tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
+                    tracing::warn!(image.id = %self.image, %error, "cannot remove staged data yet");
                 }
             }
         }

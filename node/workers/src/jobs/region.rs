@@ -33,23 +33,24 @@ impl ImportJob {
         let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
         else {
             return Err(failed(
-                "The node ended before the data was fetched, and keeps no token: it has to be asked again.",
+                "The node stopped before the data was fetched, and tokens are not kept across restarts. Request the \
+                 import again.",
             ));
         };
         let kind = &self.services.config.auth.keystone.service_type;
         let lookup = tokens.keystone().endpoint(&token, kind, interface, region);
         let endpoint = lookup.await;
-        let endpoint = endpoint.map_err(|_| failed("The identity service cannot be asked."))?;
+        let endpoint = endpoint.map_err(|_| failed("The identity service is unavailable."))?;
         let endpoint = endpoint.ok_or_else(|| {
             failed("The catalog has no image service with this region and interface.")
         })?;
         let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
         let record = self.fetch_remote_record(&url, &token).await?;
         if record.get("status").and_then(Value::as_str) != Some("active") {
-            return Err(failed("The image of the other region is not active."));
+            return Err(failed("The image in the other region is not active."));
         }
         let size = record.get("size").and_then(Value::as_u64);
-        let size = size.ok_or_else(|| failed("The image of the other region has no size."))?;
+        let size = size.ok_or_else(|| failed("The image in the other region has no size."))?;
         let local = self.image()?;
         let change = remote_image::copy_metadata(&self.services, &context, &local, &record);
         let expected = ExpectedData {
@@ -77,8 +78,9 @@ impl ImportJob {
         while let Some(piece) = self.await_response(fetch.next()).await? {
             text.extend_from_slice(&piece);
         }
-        serde_json::from_slice(&text)
-            .map_err(|_| failed("The image service of the other region makes no sense."))
+        serde_json::from_slice(&text).map_err(|_| {
+            failed("The image service of the other region returned an invalid response.")
+        })
     }
 }
 

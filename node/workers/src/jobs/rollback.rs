@@ -16,7 +16,12 @@ impl ImportJob {
         self.services.data.manifests.forget(self.image);
         let remove = || async move {
             self.remove().await.inspect_err(|error| {
-                tracing::warn!(task.id = %self.id, image.id = %self.image, %error, "undoing an import failed and will be tried again");
+                tracing::warn!(
+                    task.id = %self.id,
+                    image.id = %self.image,
+                    %error,
+                    "rolling back an import failed and will be retried"
+                );
             })
         };
         let removing = remove.retry(RETRY_BACKOFF);
@@ -90,7 +95,7 @@ impl ImportJob {
                 image.id = key,
                 store = named.name,
                 ?removed,
-                "data of a failed import may stay for now"
+                "cannot remove the data of a failed import yet"
             );
         }
         Ok(())

@@ -31,7 +31,7 @@ impl ImportJob {
         if task.made.plan.must_succeed
             && let Some(store) = task.run.failed.first()
         {
-            return Err(failed(format!("Store {store} took no data.")));
+            return Err(failed(format!("The import into store {store} failed.")));
         }
         let task = if task.remaining().next().is_none() {
             task
@@ -43,7 +43,7 @@ impl ImportJob {
         };
         if task.run.done.is_empty() {
             let stores = task.run.failed.join(", ");
-            return Err(failed(format!("No store took the data: {stores}")));
+            return Err(failed(format!("The import failed in all stores: {stores}")));
         }
         self.unstage().await;
         let message = format!("{} to {}", self.progress(), task.run.done.join(", "));
@@ -62,7 +62,7 @@ impl ImportJob {
     /// Returns the store with this name, or fails if it is not configured on this node.
     pub(super) fn store(&self, name: &str) -> Result<&NamedStore, JobFailure> {
         let store = self.services.stores.get(name);
-        store.ok_or_else(|| failed(format!("store {name:?} is not configured here")))
+        store.ok_or_else(|| failed(format!("store {name:?} is not configured on this node")))
     }
 
     /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
@@ -157,7 +157,13 @@ impl ImportJob {
                 }
                 Err(failure @ (JobFailure::Failed(_) | JobFailure::Rejected(_))) => {
                     let message = failure.to_string();
-                    tracing::warn!(task.id = %self.id, image.id = %self.image, store, message, "a store took no data");
+                    tracing::warn!(
+                        task.id = %self.id,
+                        image.id = %self.image,
+                        store,
+                        message,
+                        "the import into a store failed"
+                    );
                     let step = Step::StoreFailed {
                         store: store.clone(),
                     };
@@ -181,7 +187,7 @@ impl ImportJob {
             && let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref())
             && let Err(error) = objects::remove(store, &staged.location.url).await
         {
-            tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
+            tracing::warn!(image.id = %self.image, %error, "cannot remove staged data yet");
         }
     }
 
@@ -193,7 +199,7 @@ impl ImportJob {
             Err(RegistryError::Rejected(Rejection::TaskLost)) => return Ok(()),
             Err(error) => return Err(error.into()),
         }
-        tracing::info!(task.id = %self.id, image.id = %self.image, "a task is done");
+        tracing::info!(task.id = %self.id, image.id = %self.image, "a task finished");
         Ok(())
     }
 }

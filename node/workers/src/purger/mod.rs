@@ -154,7 +154,7 @@ impl Purger {
         let state = ImageState::load(&view, image, &deletion)?;
         drop(view);
         let outcome = match decide_key_action(state, now, &self.config) {
-            KeyAction::Wait => Err("its image is not deleted yet".to_owned()),
+            KeyAction::Wait => Err("the image is not deleted yet".to_owned()),
             KeyAction::Cancel => Ok(()),
             KeyAction::Delete => {
                 let deleted = deletion.delete_key(&services, image).await;
@@ -162,7 +162,11 @@ impl Purger {
                 deleted.map_err(|error| error.to_string())
             }
             KeyAction::GiveUp => {
-                tracing::error!(image.id = %image, secret = deletion.secret, "the encryption key of a deleted image is given up");
+                tracing::error!(
+                    image.id = %image,
+                    secret = deletion.secret,
+                    "gave up deleting the encryption key of a deleted image"
+                );
                 services.metrics.purger_left_keys.inc();
                 Ok(())
             }
@@ -245,14 +249,15 @@ impl Worker for Purger {
         let next_pass = self.services.registry.clock().plus(left);
         let ids = (self.would_free > 0).then(|| {
             let wrong = format!("{} are older than keep_ids", self.would_free);
-            Finding::new("ids of deleted images", wrong, "the purger frees them")
+            Finding::new("IDs of deleted images", wrong, "the purger would free them")
         });
         let keys = self.pending_deletions.iter().map(|(image, PendingKeyDeletion { secret, .. })| {
-            let cause = self.causes.get(image).map_or("not tried", String::as_str);
+            let cause = self.causes.get(image).map_or("not attempted yet", String::as_str);
             Finding::new(
                 format!("encryption key of image {image}"),
-                format!("it is not deleted: {cause}"),
-                format!("the purger tries again; if it is refused, have its owner delete secret {secret}"),
+                format!("has not been deleted: {cause}"),
+                format!("the purger retries; if the key manager refuses, ask the key's owner to delete secret \
+                    {secret}"),
             )
         });
         let findings = ids.into_iter().chain(keys).take(Report::MOST_FINDINGS);

@@ -185,7 +185,7 @@ impl Collector {
         let removed = match removed.unwrap_or_else(|_| Err(StoreError::silent(time))) {
             Ok(removed) => removed,
             Err(error @ (StoreError::InUse | StoreError::Denied(_))) => {
-                tracing::warn!(image.id = %id, store = name, %error, "what keeps uploads out stays");
+                tracing::warn!(image.id = %id, store = name, %error, "cannot remove an object that blocks uploads");
                 false
             }
             // The removal may still take effect, so keep the upload open until its lease expires. It is then cleaned
@@ -194,7 +194,7 @@ impl Collector {
         };
         if removed {
             self.storage.counters.orphans_reaped.add(1);
-            tracing::warn!(image.id = %id, store = name, "removed what kept an upload out");
+            tracing::warn!(image.id = %id, store = name, "removed an object that blocked an upload");
         }
         match registry.abort_upload(id, upload).await {
             Ok(()) | Err(Error::Rejected(_)) => Ok(removed),

@@ -74,7 +74,12 @@ impl<'a> DeleteAction<'a> {
         let Some(other) = references.other_image(&view, named, url, id)? else {
             return Ok(self);
         };
-        tracing::warn!(image.id = %id, %other, url = redact_url(url), "an object stays, because another image has it too");
+        tracing::warn!(
+            image.id = %id,
+            %other,
+            url = redact_url(url),
+            "kept an object because another image also uses it"
+        );
         let image = view.image(id)?;
         let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
         Ok(match is_replaced {
@@ -157,7 +162,11 @@ impl Collector {
                         let forgotten = stored_boots::delete_if_no_data(registry, pending.image_id);
                         // A full registry rejects this write, and that must not block the removal of data.
                         if let Err(error) = forgotten.await {
-                            tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");
+                            tracing::warn!(
+                                image.id = %pending.image_id,
+                                %error,
+                                "cannot remove the boot set of a deleted image"
+                            );
                         }
                         self.totals.healed += 1;
                         self.step_removals += 1;
@@ -195,7 +204,11 @@ impl Collector {
         let named = match action {
             DeleteAction::Remove(named) => named,
             DeleteAction::Forget => {
-                tracing::info!(image.id = %pending.image_id, url = redact_url(&location.url), "a location is given up, and its data stays");
+                tracing::info!(
+                    image.id = %pending.image_id,
+                    url = redact_url(&location.url),
+                    "removed a location without deleting its data"
+                );
                 return Ok(());
             }
             DeleteAction::Shared => return Err(StoreError::InUse),
@@ -277,7 +290,7 @@ impl Collector {
         {
             self.warned = Some(Instant::now());
             let store = &oldest.location.store;
-            tracing::warn!(image.id = %oldest.image_id, store, "deleted data has waited too long for its removal");
+            tracing::warn!(image.id = %oldest.image_id, store, "the removal of deleted data is overdue");
         }
     }
 
@@ -304,7 +317,7 @@ impl Collector {
             let (wrong, remedy) = match self.is_overdue(pending) {
                 true => (
                     "deleted, and overdue for removal",
-                    "the log says why it stays",
+                    "see the log for the cause",
                 ),
                 false if is_suspended => ("deleted", "the reaper would remove it"),
                 false => break,

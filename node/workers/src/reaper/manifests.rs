@@ -55,7 +55,7 @@ impl Reaper {
             let remove = self.with_manifest_store(move |store| store.remove_older(name, grace));
             if remove.await? {
                 self.services.data.counters.manifests_reaped.add(1);
-                tracing::info!(manifest = ?name, "removed a manifest that no image names");
+                tracing::info!(manifest = ?name, "removed a manifest that no image refers to");
             }
         }
         Ok(())

@@ -16,7 +16,8 @@ pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Op
     Some(Finding::new(
         format!("object {} in store {store}", object.key),
         format!(
-            "quarantined until {}: {} bytes were under the id of image {image}, whose record does not name them",
+            "quarantined until {}: {} bytes were stored under the ID of image {image}, but its record does not refer \
+             to them",
             timestamp::text(expiry),
             object.size
         ),

@@ -241,35 +241,41 @@ impl StoreScan {
 
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
         let (mut findings, subject) = (Vec::new(), format!("store {store}"));
-        let mut remedy = "after workers.reaper.orphan_grace the reaper removes it. If it is complete and its image exists, the reaper quarantines it or leaves it in place";
+        let mut remedy = "the reaper removes it after workers.reaper.orphan_grace. If it is complete and its image \
+            exists, the reaper quarantines it or leaves it in place";
         if self.exceeds_orphan_limit(config) {
             findings.push(Finding::new(
                 &subject,
-                format!("too much looks orphaned: {} of {} objects", self.orphans, self.objects),
-                "make sure that it is the right directory, bucket or pool; then `glimpse worker confirm reaper`",
+                format!("too many objects look orphaned: {} of {}", self.orphans, self.objects),
+                "check that the store uses the right directory, bucket or pool; then run `glimpse worker confirm \
+                 reaper`",
             ));
-            remedy = "it stays until that is confirmed";
+            remedy = "it is kept until you run `glimpse worker confirm reaper`";
         }
         if let ObjectCount(count @ 1.., key) = &self.unrecorded {
             findings.push(Finding::new(
                 &subject,
-                format!("{count} objects, such as {key}, are of images whose record names other stores only"),
-                "they stay, since one place may have two names: if this one has not, remove them by hand",
+                format!("{count} objects, such as {key}, belong to images whose records list only other stores"),
+                "they are kept, because two stores may refer to the same storage; if that is not the case, remove \
+                 them manually",
             ));
         }
         let ObjectCount(count, key) = &self.foreign;
         if decide::exceeds_orphan_limit(*count, self.objects, config) {
             findings.push(Finding::new(
                 &subject,
-                format!("{count} objects, such as {key}, are of images that this registry has never had"),
-                "they stay: unless another service shares the store, it is the wrong one, or newer than the registry",
+                format!("{count} objects, such as {key}, belong to images that this registry has never had"),
+                "they are kept. Unless another service shares the store, either the wrong store is configured or the \
+                 store is newer than the registry",
             ));
         }
         findings.extend(self.unknown_images.iter().map(|(key, url)| {
             Finding::new(
                 format!("object {key} in store {store}"),
-                "the registry has no image of that id",
-                format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME` with the image's former formats, project and visibility"),
+                "the registry has no image with that ID",
+                format!("it is never deleted. Unless it belongs to another service, recover it: `glimpse store get \
+                    {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file \
+                    FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
         let orphan = |item: &StoreItem| {
@@ -283,7 +289,7 @@ impl StoreScan {
                 StoreItem::Attempt(_) => ("unfinished upload", remedy.to_owned()),
             };
             let subject = format!("{what} {} in store {store}", item.key());
-            Finding::new(subject, "an orphan: no record owns it", remedy)
+            Finding::new(subject, "is an orphan: no image refers to it", remedy)
         };
         let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
         findings

@@ -96,7 +96,7 @@ impl Collector {
                 store,
                 orphans = scan.orphans,
                 objects = scan.objects,
-                "too much looks orphaned: it stays until `glimpse worker confirm reaper`"
+                "too many objects look orphaned; they are kept until you run `glimpse worker confirm reaper`"
             );
         }
     }
@@ -161,7 +161,7 @@ impl Collector {
                     "removing an unfinished upload"
                 );
                 let discarded = store.discard(attempt).await.inspect_err(|error| {
-                    tracing::warn!(image.id = key, store = name, %error, "an unfinished upload stays");
+                    tracing::warn!(image.id = key, store = name, %error, "cannot remove an unfinished upload");
                 });
                 return Ok(discarded.is_ok());
             }
@@ -175,7 +175,7 @@ impl Collector {
         }
         let references = References::scan(&view, named).await?;
         if let Some(other) = references.other_image(&view, named, url, id)? {
-            tracing::warn!(image.id = key, %other, store = name, "an object stays, because another image has it");
+            tracing::warn!(image.id = key, %other, store = name, "kept an object because another image uses it");
             return Ok(false);
         }
         // Another node may scan the same directory, and an image without data may receive some meanwhile. The reaper
@@ -201,7 +201,7 @@ impl Collector {
             }
             Ok(false) => Ok(false),
             Err(error) => {
-                tracing::warn!(image.id = key, store = name, %error, "an orphan stays");
+                tracing::warn!(image.id = key, store = name, %error, "cannot remove an orphan");
                 Ok(false)
             }
         }

@@ -99,7 +99,7 @@ impl RegistryAuditor {
         if self.checkpoint.is_due()
             && let Err(error) = self.checkpoint.save(&self.bookmark).await
         {
-            tracing::warn!(%error, "how far the audit of the registry is, is not noted");
+            tracing::warn!(%error, "cannot save the progress of the registry audit");
         }
     }
 

@@ -124,18 +124,18 @@ impl InconsistencyTracker {
             if before == SuspectStage::Suspected && is_old {
                 self.totals.found += 1;
                 match flaw.remedy.is_routine() {
-                    true => tracing::info!(
-                        subject,
-                        wrong,
-                        "something in the registry is of no more use"
-                    ),
-                    false => tracing::error!(subject, wrong, "the registry disagrees with itself"),
+                    true => {
+                        tracing::info!(subject, wrong, "found an obsolete record in the registry")
+                    }
+                    false => {
+                        tracing::error!(subject, wrong, "found an inconsistency in the registry")
+                    }
                 }
             }
             if stage == SuspectStage::Repaired {
                 let repaired = repair(registry, &flaw.remedy).await;
                 stage = repaired.unwrap_or_else(|error| {
-                    tracing::warn!(subject, %error, "a repair failed and will be tried again");
+                    tracing::warn!(subject, %error, "a repair failed and will be retried");
                     SuspectStage::Suspected
                 });
             }
@@ -144,7 +144,10 @@ impl InconsistencyTracker {
         earlier.retain(|it| it.stage == SuspectStage::Repaired);
         for gone in &earlier {
             self.totals.healed += 1;
-            tracing::info!(subject = gone.flaw.subject, "the registry is repaired");
+            tracing::info!(
+                subject = gone.flaw.subject,
+                "repaired an inconsistency in the registry"
+            );
         }
         self.totals.passes += 1;
         self.totals.last_pass = Some(now.1);
@@ -211,10 +214,10 @@ async fn name_stores(registry: &Registry, id: ImageId) -> Result<(), Error> {
 pub(super) fn finding(flaw: &Flaw) -> Finding {
     let remedy = match &flaw.remedy {
         Remedy::Command(_) | Remedy::DropNote(_) | Remedy::NameStores(_) => {
-            "repaired by registry-auditor after a second look, unless the tables are damaged"
+            "registry-auditor repairs it after a recheck, unless the tables are damaged"
         }
         Remedy::OtherTables => {
-            "the tables are damaged: replace this node if the others are sound, else restore a backup"
+            "the tables are damaged: replace this node if the other nodes are healthy, otherwise restore a backup"
         }
         Remedy::ByHand(words) => words,
     };

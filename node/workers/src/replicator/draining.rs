@@ -49,18 +49,18 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
             let choice = placement_requirements::choose_holders(&requirements, &candidates);
             let (takers, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
             let obstacle = if is_suspended {
-                "the replicator is paused, or runs dry".to_owned()
+                "the replicator is paused or in a dry run".to_owned()
             } else if !roster.is_up(node) {
-                "it is absent, and only a node itself gives its copies up".to_owned()
+                "the node is down, and it must be running to release its copies".to_owned()
             } else if member.is_some_and(|it| !it.disks.contains_key(&store)) {
-                format!("it has not said that its directory of store {store} is there")
+                format!("the node has not reported its directory of store {store} as available")
             } else if image.is_deleted() && !storage.maintains_kept_images() {
                 format!(
-                    "image {id} is deleted and kept here. It is moved once all nodes are updated and have \
-                     workers.reaper.keep_deleted, or after `glimpse image restore`"
+                    "image {id} is deleted, but its data is retained on the node. It is moved once all nodes are \
+                     upgraded and set workers.reaper.keep_deleted, or after `glimpse image restore`"
                 )
             } else if image.is_lost() {
-                format!("image {id} has no sound copy")
+                format!("image {id} has no healthy copy")
             } else if takers < wanted {
                 format!(
                     "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `copies` or `nodes` in its rules"
@@ -74,8 +74,10 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
     }
     if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
         left.images = spooled_count(&view, member.raft_id)? as u64;
-        left.obstacle = Some("they are in its spool (workers.replicator.keep_spooled)".to_owned())
-            .filter(|_| left.images > 0);
+        left.obstacle = Some(
+            "the images are still in the node's spool (workers.replicator.keep_spooled)".to_owned(),
+        )
+        .filter(|_| left.images > 0);
     }
     Ok(left)
 }

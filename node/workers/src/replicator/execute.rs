@@ -43,17 +43,15 @@ pub(super) enum ReplicationError {
     Spool(StoreError),
     #[error("{0}")]
     Manifest(String),
-    #[error("no copy and no cache gives the chunk at byte {0}")]
+    #[error("no copy or cache has the chunk at byte {0}")]
     NoSource(u64),
-    #[error("no copy that counts as sound can be reached")]
+    #[error("no healthy copy is reachable")]
     NoCopy,
-    #[error("the copy {0} is not found sound: {1}")]
+    #[error("the copy {0} failed verification: {1}")]
     Unhealthy(String, String),
-    #[error(
-        "an object under the image's key is in the way: it is another service's, or another store's"
-    )]
+    #[error("an object of another service or store already exists under the image's key")]
     KeyOccupied,
-    #[error("it is slower than workers.replicator.min_rate")]
+    #[error("the transfer is slower than workers.replicator.min_rate")]
     TooSlow,
 }
 
@@ -113,7 +111,7 @@ impl JobExecution {
         self.meter.spend(self.image.size.unwrap_or(0)).await;
         match self.storage.registry.image_local(self.image.id)? {
             Some(now) if now.manifest.is_none() => Err(ReplicationError::Manifest(
-                "its manifest is not recorded".to_owned(),
+                "the image's manifest is not recorded".to_owned(),
             )),
             Some(_) | None => Ok(ReplicationOutcome::Recheck),
         }

@@ -160,7 +160,7 @@ impl Replicator {
         }
         // A spool failure must not delay the images that do not need the spool.
         if let Err(error) = self.scan_spool().await {
-            tracing::warn!(%error, "the spool cannot be looked through");
+            tracing::warn!(%error, "cannot scan the spool");
         }
     }
 
@@ -314,7 +314,7 @@ impl Replicator {
         let (image, store) = (item.0, item.1.as_str());
         match outcome {
             Ok(ReplicationOutcome::Repaired) => {
-                tracing::info!(image.id = %image, store, "the copies of an image were put right");
+                tracing::info!(image.id = %image, store, "repaired the copies of an image");
                 self.repaired += 1;
                 if self.storage.is_spooled(image) {
                     self.storage.mark_spooled(image);
@@ -324,7 +324,7 @@ impl Replicator {
             Ok(ReplicationOutcome::Unchanged) => self.clear_item(&item),
             Ok(ReplicationOutcome::Recheck) => self.defer(item, since),
             Err(failure) => {
-                tracing::warn!(image.id = %image, store, %failure, "the copies of an image cannot be put right now");
+                tracing::warn!(image.id = %image, store, %failure, "cannot repair the copies of an image now");
                 let subject = Finding::copy_subject(image, store);
                 self.last_failure = Some(format!("{subject}: {failure}"));
                 if let ReplicationError::Store(StoreError::Full | StoreError::KeptFree) = failure {

@@ -66,25 +66,23 @@ pub(super) fn gather_facts<'a>(
 /// Returns the finding that a dry run reports instead of running a job.
 pub(super) fn dry_run_finding(subject: String, job: &ReplicationJob) -> Finding {
     let (wrong, remedy) = match job {
-        ReplicationJob::MakeCopy(None) => ("a copy is wanted", "this node would make it"),
-        ReplicationJob::MakeCopy(Some(_)) => {
-            ("a copy is defective", "this node would make it anew")
-        }
+        ReplicationJob::MakeCopy(None) => ("a copy is missing", "this node would create it"),
+        ReplicationJob::MakeCopy(Some(_)) => ("a copy is defective", "this node would rebuild it"),
         ReplicationJob::Claim(_) => (
-            "its holder is not known",
-            "this node would look whether it has it",
+            "the node that has the copy is unknown",
+            "this node would check whether it has the copy",
         ),
         ReplicationJob::Drop { .. } => (
-            "this node's copy is not wanted",
-            "it would go once the others are read and found sound",
+            "this node's copy is not needed",
+            "it would be removed after the other copies are verified",
         ),
         ReplicationJob::Unspool => (
-            "it is in this node's spool",
-            "it would go from there once a copy is read and found sound",
+            "the image is in this node's spool",
+            "it would be removed from the spool after a copy is verified",
         ),
         ReplicationJob::Forget(_) => (
-            "a holder has left, or shares its directory with another",
-            "its copy would be struck from the record",
+            "a node with a copy has left the cluster, or shares its directory with another node",
+            "its copy would be removed from the image record",
         ),
     };
     Finding::new(subject, wrong, remedy)
@@ -109,16 +107,19 @@ pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static st
     let (sound, wanted) = (count(want), want.copies);
     let remedy = match is_per_node {
         false if sound > 0 => {
-            "more than one takes a cluster in which each node has its own directory"
+            "more than one copy requires a cluster in which each node has its own directory"
         }
         true if decide::desired_holders(facts).missing > 0 => "add nodes, or bring them back",
-        _ => "the replicator makes them, from any copy or cache that it reaches",
+        _ => "the replicator creates the missing copies from any reachable copy or cache",
     };
     let place = match want.nodes {
         [] => String::new(),
         nodes => format!(" on {}", nodes.join(", ")),
     };
-    Some((format!("sound copies: {sound} of {wanted}{place}"), remedy))
+    Some((
+        format!("healthy copies: {sound} of {wanted}{place}"),
+        remedy,
+    ))
 }
 
 /// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
@@ -130,10 +131,10 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let (mut lost, mut short) = (Vec::new(), Vec::new());
     for node in &roster.members {
         let (wrong, remedy) = match (node.is_down, node.is_draining) {
-            (true, _) => ("is absent", "bring it back, replace it or remove it"),
+            (true, _) => ("is down", "bring it back, replace it or remove it"),
             (false, true) => (
                 "is being drained",
-                "remove it once it holds no copies, or `glimpse cluster drain --cancel`",
+                "remove it once it holds no copies, or run `glimpse cluster drain --cancel`",
             ),
             (false, false) => continue,
         };
@@ -144,8 +145,8 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             if storage.node.is_some() && roster.member(node).is_none() {
                 lost.push(Finding::new(
                     format!("placement[{index}].nodes"),
-                    format!("{node:?} is no member of the cluster"),
-                    "correct the name, or have that node join",
+                    format!("{node:?} is not a member of the cluster"),
+                    "correct the name, or add that node to the cluster",
                 ));
             }
         }
@@ -153,11 +154,10 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     for page in view.pages(PAGE) {
         for image in page? {
             if image.is_lost() && !image.is_deleted() {
-                let remedy =
-                    "unless a cache has it: put an object back from a backup (docs/copies.md)";
+                let remedy = "unless a cache still has the data, restore an object from a backup (docs/copies.md)";
                 lost.push(Finding::for_image(
                     image.id,
-                    "no sound copy is left",
+                    "no healthy copy is left",
                     remedy,
                 ));
                 continue;

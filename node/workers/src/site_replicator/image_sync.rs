@@ -94,7 +94,8 @@ impl ImageSync<'_> {
         }
         if remote.is_none() && before.agreed.is_some() && !before.is_ours {
             // The image may have been replicated from that site, and its deletion may be on the way here.
-            let cause = "it was there from elsewhere and is deleted there: it is not put back";
+            let cause = "the image was deleted at the site and was not created there by this cloud, so it is not \
+                copied again";
             return Err(site_error(cause));
         }
         let mut entry = Entry {
@@ -124,7 +125,9 @@ impl ImageSync<'_> {
                     remote.and_then(|remote| Some(remote.text("checksum")?.to_owned()));
             }
         } else if !has_its_data {
-            return Err(site_error("somebody else has made it there, without data"));
+            return Err(site_error(
+                "the image was created at the site by someone else and has no data",
+            ));
         }
         entry.agreed = Some(state);
         self.write_ledger(id, Some(entry)).await?;
@@ -146,7 +149,7 @@ impl ImageSync<'_> {
                 return Err(site_error(conflict));
             }
             Some(remote) if !is_our_copy(&entry, &remote) => {
-                tracing::warn!(image.id = %id, site, "an image that is deleted here has other data at a site, and stays there");
+                tracing::warn!(image.id = %id, site, "kept a deleted image at a site because its data differs there");
                 false
             }
             Some(remote) => {
@@ -157,7 +160,7 @@ impl ImageSync<'_> {
                     target.patch(id, &unprotect).await?;
                 }
                 target.delete(id).await?;
-                tracing::info!(image.id = %id, site, "an image that is deleted here is deleted at a site");
+                tracing::info!(image.id = %id, site, "replicated the deletion of an image to a site");
                 true
             }
         };

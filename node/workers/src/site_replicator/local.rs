@@ -57,7 +57,9 @@ pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
 }
 
 fn unreadable(cause: impl std::fmt::Display) -> TransferError {
-    TransferError::Cut(format!("its data cannot be read here: {cause}"))
+    TransferError::Cut(format!(
+        "the image data cannot be read on this node: {cause}"
+    ))
 }
 
 impl LocalSource<'_> {

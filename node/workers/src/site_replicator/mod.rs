@@ -73,7 +73,7 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
     let mut found = Vec::new();
     for site in &services.config.sites {
         if let Err(cause) = connect(site).await {
-            let remedy = "bring it back, or mend its credentials; work for it waits until then";
+            let remedy = "make the site reachable again, or fix its credentials; replication to it waits until then";
             let subject = format!("site {}", site.name);
             found.insert(0, Finding::new(subject, cause, remedy));
         }
@@ -202,7 +202,12 @@ impl SiteReplicator {
                     self.unchecked.remove(id);
                 }
                 Err(error) => {
-                    tracing::warn!(image.id = %id, site = self.site.name, %error, "an image is not at a site as it is here");
+                    tracing::warn!(
+                        image.id = %id,
+                        site = self.site.name,
+                        %error,
+                        "cannot replicate an image to a site"
+                    );
                     self.retries.failed(*id, error);
                 }
             }

@@ -91,11 +91,11 @@ impl PendingAction {
     pub(super) fn finding(&self, site: &str) -> Option<Finding> {
         let (wrong, remedy) = match self.action {
             SyncAction::Delete => (
-                "is deleted here",
-                "deleted there, if it was put there from here",
+                "was deleted locally",
+                "it will be deleted at the site, if it was replicated from here",
             ),
-            SyncAction::Update => ("has changed here", "updated there"),
-            SyncAction::Copy => ("is not known to be there", "copied"),
+            SyncAction::Update => ("has changed locally", "it will be updated at the site"),
+            SyncAction::Copy => ("is not known to exist at the site", "it will be copied"),
             SyncAction::Recheck => return None,
         };
         Some(Finding::new(subject(self.id, site), wrong, remedy))

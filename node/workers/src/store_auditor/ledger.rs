@@ -120,7 +120,7 @@ impl AuditLedger {
         let before = self.findings.extract_if(.., is_same_copy).last();
         let VerifyOutcome::Defect(defect, cause) = seen else {
             if before.is_some() {
-                tracing::info!(image.id = %image, store, "a stored copy is sound again");
+                tracing::info!(image.id = %image, store, "a stored copy is healthy again");
             }
             return;
         };
@@ -191,9 +191,9 @@ impl AuditLedger {
                 Certainty::Confirmed => "seen twice",
             };
             let remedy = match (one.certainty, one.mark()) {
-                (Certainty::Suspected, _) => "it is looked at again",
-                (Certainty::Confirmed, None) => "see to the store: the log has its answer",
-                (_, Some(_)) => "the replicator makes it anew if it finds the data",
+                (Certainty::Suspected, _) => "the copy will be rechecked",
+                (Certainty::Confirmed, None) => "check the store; its response is in the log",
+                (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",
             };
             let wrong = format!("{}, {certainty}", one.defect.as_str());
             Finding::new(Finding::copy_subject(one.image, &one.store), wrong, remedy)

@@ -273,7 +273,7 @@ impl<const READS: bool> Auditor<READS> {
                 defective = pass.defective,
                 unchecked = pass.unchecked,
                 bytes = pass.bytes,
-                "the stores are audited"
+                "finished a pass over the stores"
             );
             pass.ended = Some(now);
             (self.ledger.pass, self.ledger.last_pass) = (None, Some(pass));
@@ -484,7 +484,8 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
                     findings.push(Finding::new(
                         Finding::copy_subject(image.id, &verifier.copy.store),
                         format!("{}: {cause}", defect.as_str()),
-                        "after a pass of store-scanner and a second look, the replicator makes it anew if it finds the data",
+                        "once store-scanner has found and rechecked it, the replicator rebuilds the copy if it finds \
+                         the data",
                     ));
                 }
             }

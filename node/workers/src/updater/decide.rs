@@ -27,12 +27,12 @@ impl RecordUpdate {
     pub(super) const fn problem_and_remedy(self) -> (&'static str, &'static str) {
         match self {
             Self::RepairLocations => (
-                "a location has a stale store id or credentials",
-                "the updater puts it right",
+                "a location has a stale store ID or stale credentials",
+                "the updater corrects it",
             ),
             Self::Backfill => (
-                "it lacks hashes or a manifest",
-                "the updater reads it and records them",
+                "the image lacks hashes or a manifest",
+                "the updater reads the image and records them",
             ),
         }
     }

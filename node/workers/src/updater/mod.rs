@@ -227,14 +227,14 @@ impl Updater {
     }
 
     fn record_failure(&mut self, image: &Image, error: &backfill::Error) {
-        tracing::warn!(image.id = %image.id, %error, "a record is not brought up to date");
+        tracing::warn!(image.id = %image.id, %error, "cannot update an image record");
         let is_final = matches!(error, backfill::Error::Refused(_));
         if let Some(waiting) = self.waiting.get_mut(&image.id) {
             waiting.failed_version = is_final.then_some(image.version);
-            waiting.finding.wrong = format!("it cannot be brought up to date: {error}");
+            waiting.finding.wrong = format!("the record cannot be updated: {error}");
             waiting.finding.remedy = match is_final {
-                true => "put the right data back, or delete the image".to_owned(),
-                false => "the updater tries again".to_owned(),
+                true => "restore the correct data, or delete the image".to_owned(),
+                false => "the updater retries automatically".to_owned(),
             };
         }
         match is_final {
