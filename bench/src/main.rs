@@ -33,8 +33,11 @@ use std::{
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 
-/// Load an image service and tell what its clients saw; or measure Glimpse beside its peers
+/// Load-test an Image API service, or benchmark Glimpse against other systems
 #[derive(Parser)]
+#[command(after_help = "Examples:\n  \
+    glimpse-bench run ranges --endpoint http://127.0.0.1:9292\n  \
+    glimpse-bench node --quick")]
 struct Arguments {
     #[command(subcommand)]
     table: Table,
@@ -44,58 +47,68 @@ struct Arguments {
 enum Table {
     #[command(flatten)]
     Harness(harness::Command),
-    /// One node: API, upload, download, ranges, restart, memory.
+    /// Benchmark one node: metadata, upload, download, ranges, restart and memory
+    #[command(after_help = "Example:\n  glimpse-bench node --quick")]
     Node(Options),
-    /// The whole API: tokens, policy, import, the listing of one project among many.
+    /// Benchmark tokens, policy, import, and listing one project among many
+    #[command(after_help = "Example:\n  glimpse-bench api --quick")]
     Api(Options),
-    /// Three nodes: writes and linearizable reads beside etcd.
+    /// Benchmark writes and linearizable reads on three nodes against etcd
+    #[command(after_help = "Example:\n  glimpse-bench cluster --rounds 9")]
     Cluster(Options),
-    /// Downloads through the cache over a remote store, beside servers of files and other caches.
+    /// Benchmark cached downloads from a remote store against file servers and other caches
+    #[command(after_help = "Example:\n  glimpse-bench cache --baseline old/glimpse")]
     Cache(Options),
-    /// Swift, RBD, S3 and HTTP, beside their own clients and the reference's drivers.
+    /// Benchmark Swift, RBD, S3 and HTTP stores against their own clients and Glance's drivers
+    #[command(after_help = "Example:\n  glimpse-bench stores --quick")]
     Stores(Options),
-    /// Background work: what clients feel of it, audits, healing, copies between sites.
+    /// Benchmark scrubbing, repair, copies between sites, and their effect on clients
+    #[command(after_help = "Example:\n  glimpse-bench workers --quick")]
     Workers(Options),
-    /// An edge behind slow links and without, beside nginx, Varnish, qemu-nbd and a plain download.
+    /// Benchmark an edge, with and without slow links, against nginx, Varnish, qemu-nbd and a plain download
+    #[command(after_help = "Example:\n  glimpse-bench edge --row cold-boot")]
     Edge(Options),
-    /// A node on SQL, beside the reference on the same MariaDB, and on SQLite.
+    /// Benchmark a node on MariaDB and on SQLite against Glance on the same MariaDB
+    #[command(after_help = "Example:\n  glimpse-bench database --quick")]
     Database(Options),
-    /// Have a shell run a command beside the reference image service, which is installed and started for it: on Debian,
-    /// as root, with a database server from its packages
+    /// Install and start Glance, and run a shell command while it is up. Requires root on Debian, whose packages
+    /// provide the database server
+    #[command(after_help = "Example:\n  \
+        glimpse-bench reference 'glimpse-bench run metadata $REFERENCE'")]
     Reference {
-        /// In it `$REFERENCE` stands for the options of `run` that name that service: --endpoint and --pid
+        /// Shell command, in which `$REFERENCE` expands to the --endpoint and --pid options of `run` for Glance
         command: String,
-        /// Where it is installed and keeps its state
+        /// Directory for Glance's installation and state
         #[arg(long, default_value = "target/bench")]
         dir: PathBuf,
     },
-    /// Part of `node`: dies of kill -9 over a copy of the tables.
+    /// Internal to `node`: opens a copy of the tables and is killed with SIGKILL.
     #[command(hide = true)]
     CrashTables {
-        /// The copy.
+        /// The copy of the tables.
         file: PathBuf,
     },
 }
 
-/// What a run is told.
+/// The options of a benchmark suite.
 #[derive(clap::Args, Clone)]
 pub(crate) struct Options {
     /// Use less data and shorter runs. The results are too rough to publish.
     #[arg(long)]
     quick: bool,
-    /// Only this row (repeatable).
+    /// Run only this benchmark (a row of the result table). Can be repeated.
     #[arg(long)]
     row: Vec<String>,
-    /// Rounds of each interleaved measurement.
+    /// Number of interleaved rounds for each measurement.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Where peers are installed and state is kept.
+    /// Directory for the compared systems and for state.
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
-    /// The server binary.
+    /// The Glimpse binary to measure.
     #[arg(long, default_value = "target/dist/glimpse")]
     glimpse: PathBuf,
-    /// Compare the server binary with this other build instead of with peers (node, api and cache only).
+    /// Compare with this other build of Glimpse instead of with other systems (node, api and cache only).
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
     /// Set for the child processes of `--baseline`: start no peers, and wait for a turn before each round.

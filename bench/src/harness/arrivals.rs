@@ -30,7 +30,7 @@ impl FromStr for Arrivals {
             None if text == "poisson" => Ok(Self::Poisson),
             None if text == "burst" => Ok(Self::Burst),
             Some(("trace", file)) if !file.is_empty() => Ok(Self::Trace(file.into())),
-            _ => Err("arrivals are \"poisson\", \"burst\" or \"trace:FILE\"".to_owned()),
+            _ => Err("expected \"poisson\", \"burst\" or \"trace:FILE\"".to_owned()),
         }
     }
 }
@@ -75,7 +75,7 @@ impl Arrivals {
         if !matches!(self, Self::Trace(_)) {
             ensure!(
                 pace.rate > 0.0 && pace.rate * seconds <= MAX_REQUESTS,
-                "a run has between 1 and {MAX_REQUESTS} requests; {} a second for {seconds} s are not",
+                "a run needs 1 to {MAX_REQUESTS} requests; {} per second for {seconds} s is outside that range",
                 pace.rate
             );
         }
@@ -105,7 +105,10 @@ impl Arrivals {
                 all.retain(|at| *at < seconds);
             }
         }
-        ensure!(!all.is_empty(), "no request is due within {seconds} s");
+        ensure!(
+            !all.is_empty(),
+            "no request is scheduled within {seconds} s"
+        );
         let (mut burst, mut last) = (0, all[0]);
         let arrivals = all.into_iter().map(|at| {
             burst += u32::from(at != last);
@@ -127,7 +130,7 @@ fn parse_trace(text: &str) -> Result<Vec<f64>> {
         }
         let at: Option<f64> = line.parse().ok();
         let at = at.filter(|at| at.is_finite() && *at >= 0.0);
-        all.push(at.with_context(|| format!("line {}: {line:?} is no time", number + 1))?);
+        all.push(at.with_context(|| format!("line {}: {line:?} is not a valid time", number + 1))?);
         ensure!(
             all.len() as f64 <= MAX_REQUESTS,
             "more than {MAX_REQUESTS} requests"
@@ -188,7 +191,7 @@ mod tests {
             [0.25, 0.5]
         );
         let error = parse_trace("1\nsoon\n").unwrap_err().to_string();
-        assert_eq!(error, "line 2: \"soon\" is no time");
+        assert_eq!(error, "line 2: \"soon\" is not a valid time");
         assert!(parse_trace("-1").is_err());
         assert!("trace:".parse::<Arrivals>().is_err());
     }

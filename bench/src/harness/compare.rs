@@ -13,18 +13,18 @@ use super::{
     summary::{format_number, summary_lines},
 };
 
-/// Which runs, and what may not come of it.
+/// The runs to compare, and the thresholds.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Options {
-    /// Outcome of the earlier run, as --json wrote it
+    /// Results of the earlier run, as written by `run --json`
     before: PathBuf,
-    /// Outcome of the later one
+    /// Results of the later run
     after: PathBuf,
-    /// Write a report there, one file with plots
+    /// Write a report with plots to this HTML file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Fail (exit code 3) where a p50, p90 or p99 of times grew by more than that for sure, as 'first-byte.p99 > 10%', or
-    /// is in one run only
+    /// Exit with 3 if a p50, p90 or p99 latency grew by more than this with 95 % confidence, or is missing from one
+    /// run. For example: 'first-byte.p99 > 10%'
     #[arg(long, value_name = "THRESHOLD")]
     fail: Vec<Limit>,
 }
@@ -48,7 +48,7 @@ impl FromStr for Limit {
                 percent,
             })
         });
-        parts.ok_or_else(|| "write it as \"first-byte.p99 > 10%\"".to_owned())
+        parts.ok_or_else(|| "expected a threshold such as \"first-byte.p99 > 10%\"".to_owned())
     }
 }
 
@@ -66,14 +66,14 @@ impl Limit {
             .collect();
         ensure!(
             all.iter().any(|figure| named(figure)),
-            "there is no figure {:?}; there are {}",
+            "unknown statistic {:?}; choose from {}",
             self.statistic,
             all.join(", ")
         );
         let mut crossed = Vec::new();
         for row in rows.iter().filter(|row| named(&row.statistic)) {
             let figure = &row.statistic;
-            let unknown = || format!("too little was measured to say how much {figure} grew");
+            let unknown = || format!("there are too few samples to compare {figure}");
             let (low, _) = row.interval.with_context(unknown)?;
             // Fail only if even the lower end of the confidence interval exceeds the limit.
             if low > self.percent {
@@ -116,10 +116,10 @@ impl Options {
         let spoilt = runs.iter().any(|run| run.generator.bottleneck.is_some());
         let mut verdict = verdict(&rows);
         if spoilt {
-            verdict += " That may be the machine that asked, which was the bottleneck.";
+            verdict += " The result is unreliable, because the harness was the bottleneck.";
         }
         if !alone.is_empty() {
-            verdict += " Some kinds of requests have times in one run only.";
+            verdict += " Some request types have latencies in only one run.";
         }
         println!("\n{verdict}");
         if let Some(file) = &self.html {
@@ -155,10 +155,12 @@ fn verdict(rows: &[ComparisonRow]) -> String {
     match (count("slower"), count("faster"), count("too short to tell")) {
         (0, 0, short) if short == all => "The runs are too short to tell.".to_owned(),
         (0, 0, _) => "No difference seen.".to_owned(),
-        (slower, 0, _) => format!("The later run is slower: {slower} of {all} figures."),
-        (0, faster, _) => format!("The later run is faster: {faster} of {all} figures."),
+        (slower, 0, _) => format!("The later run is slower: {slower} of {all} statistics."),
+        (0, faster, _) => format!("The later run is faster: {faster} of {all} statistics."),
         (slower, faster, _) => {
-            format!("Of {all} figures {slower} are slower in the later run and {faster} faster.")
+            format!(
+                "Of {all} statistics, {slower} are slower in the later run and {faster} faster."
+            )
         }
     }
 }
@@ -210,18 +212,18 @@ fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
     for (which, run, other) in [("earlier", before, after), ("later", after, before)] {
         let names = run.latencies.keys();
         for name in names.filter(|name| !other.latencies.contains_key(*name)) {
-            all.push(format!("Only the {which} run has times of {name}."));
+            all.push(format!("Only the {which} run has latencies for {name}."));
         }
         if let Some(why) = &run.generator.bottleneck {
             all.push(format!(
-                "In the {which} run the machine that asked was the bottleneck: {why}."
+                "In the {which} run the harness was the bottleneck: {why}."
             ));
         }
         let requests = run.requests;
         if requests.failed > 0 {
             let (failed, due) = (requests.failed, requests.due);
             all.push(format!(
-                "In the {which} run {failed} of {due} requests failed; they have no times."
+                "In the {which} run {failed} of {due} requests failed; they have no latency."
             ));
         }
     }
@@ -263,7 +265,7 @@ fn html(
         );
     }
     html += "</table></div>\n";
-    html += "<h2>Other figures</h2>\n<div class=\"scroll\"><table><tr><th></th><th>before</th><th>after</th></tr>\n";
+    html += "<h2>Other results</h2>\n<div class=\"scroll\"><table><tr><th></th><th>before</th><th>after</th></tr>\n";
     for row in point_statistics(before, after) {
         let [name, before, after] = row.map(|text| escape(&text));
         html += &format!("<tr><th>{name}</th><td>{before}</td><td>{after}</td></tr>\n");
@@ -278,7 +280,7 @@ fn html(
             by_percentile("after", &later.histogram),
         ];
         html += &Plot {
-            title: &format!("{name}: milliseconds in which so many requests were served"),
+            title: &format!("{name}: latency by percentile, ms"),
             x: Axis::Percentile,
             logarithmic: true,
             lines,

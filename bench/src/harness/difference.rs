@@ -86,7 +86,7 @@ pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Compa
     }
     ensure!(
         !rows.is_empty(),
-        "the two runs have no kind of request in common"
+        "the two runs have no request type in common"
     );
     Ok(rows)
 }

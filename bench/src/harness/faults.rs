@@ -14,14 +14,14 @@ use super::{outcome::Event, scenario::Fault, target::Target};
 /// Timeout for a command to finish, or for a restarted server to respond.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The operator's commands; `{n}` stands for the number of the endpoint, from 1 on.
+/// The commands that stop and start a server. `{n}` is the number of the endpoint, starting at 1.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Commands {
-    // Not as it is written: clap takes that for the end of a line.
-    /// Stops the server of an endpoint, for whose number, from 1 on, an n in braces stands
+    // The help cannot show `{n}`, because clap prints it as a line break.
+    /// Shell command that stops an endpoint's server. An n in braces expands to the endpoint's number, starting at 1
     #[arg(long, value_name = "COMMAND")]
     pub(crate) stop: Option<String>,
-    /// Starts it again, likewise, and returns
+    /// Shell command that starts an endpoint's server again and then exits. The number expands as in --stop
     #[arg(long, value_name = "COMMAND")]
     pub(crate) start: Option<String>,
 }
@@ -55,7 +55,7 @@ impl Commands {
                     while !target.is_responding(endpoint).await {
                         ensure!(
                             asked.elapsed() < COMMAND_TIMEOUT,
-                            "endpoint {} does not answer after its start",
+                            "endpoint {} does not respond after it was started",
                             endpoint + 1
                         );
                         sleep(Duration::from_millis(50)).await;
@@ -114,7 +114,7 @@ async fn run(command: &str) -> Result<()> {
         .kill_on_drop(true)
         .status();
     let status = timeout(COMMAND_TIMEOUT, child).await;
-    let status = status.with_context(|| format!("{command:?} does not end"))??;
+    let status = status.with_context(|| format!("{command:?} timed out"))??;
     ensure!(status.success(), "{command:?}: {status}");
     Ok(())
 }
@@ -126,7 +126,7 @@ struct RestartGuard(Option<String>);
 impl Drop for RestartGuard {
     fn drop(&mut self) {
         let Some(command) = self.0.take() else { return };
-        eprintln!("starting what was stopped: {command}");
+        eprintln!("restarting the stopped server: {command}");
         let mut shell = std::process::Command::new("sh");
         let shell = shell.args(["-c", &command]).stdin(Stdio::null());
         if !shell
@@ -134,7 +134,7 @@ impl Drop for RestartGuard {
             .status()
             .is_ok_and(|status| status.success())
         {
-            eprintln!("THAT FAILED: the server is still stopped");
+            eprintln!("THE RESTART FAILED: the server is still stopped; start it manually");
         }
     }
 }

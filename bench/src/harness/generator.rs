@@ -44,11 +44,13 @@ pub(crate) fn detect_bottleneck(
         && quickest.is_some_and(|quickest| late > quickest * MAX_LAG_FRACTION)
     {
         generator.bottleneck = Some(format!(
-            "1 of 100 requests began {late:.1} ms or more after it was due"
+            "1 % of the requests started at least {late:.1} ms late"
         ));
     } else if busy > MAX_CPU_FRACTION {
         let busy = busy * 100.0;
-        generator.bottleneck = Some(format!("it took {busy:.0} % of the {cores} cores here"));
+        generator.bottleneck = Some(format!(
+            "it used {busy:.0} % of this machine's {cores} cores"
+        ));
     }
     generator
 }

@@ -51,26 +51,33 @@ const EXIT_THRESHOLD: u8 = 3;
 /// failed.
 const EXIT_FAILED: u8 = 1;
 
-/// What an operator can ask for.
+/// The subcommands of the load harness.
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Load an image service and say what its clients saw
+    /// Run a load scenario against an Image API service and report the latencies
     ///
-    /// Exit code: 0, or 1: wrong bytes came, or the run could not be made, written or cleaned up after; 3: a threshold was
-    /// crossed; 4: this machine was the bottleneck, so that the figures say little of the service.
+    /// Exit codes: 1 for wrong bytes, no successful request, or an error while running, writing the results or cleaning
+    /// up; 3 if a threshold was crossed; 4 if the harness was the bottleneck, which makes the results unreliable.
+    #[command(after_help = "Example:\n  \
+        glimpse-bench run ranges --endpoint http://127.0.0.1:9292 --html ranges.html")]
     Run(Box<options::Options>),
-    /// Explain the scenarios
+    /// List the scenarios and their defaults
+    #[command(after_help = "Example:\n  glimpse-bench scenarios")]
     Scenarios,
-    /// Say what became slower or faster from one run to another, and how sure that is
+    /// Compare the latencies of two runs, with confidence intervals
     ///
-    /// Exit code: 0, or 1: they cannot be compared; 3: a threshold was crossed; 4: in one of them the machine that asked
-    /// was the bottleneck.
+    /// Exit codes: 1 if the runs cannot be compared; 3 if a threshold was crossed; 4 if the harness was the bottleneck
+    /// in either run.
+    #[command(after_help = "Example:\n  \
+        glimpse-bench compare old.json new.json --fail 'first-byte.p99 > 10%'")]
     Compare(compare::Options),
-    /// Prove on this machine that a server that stops for a moment is seen, in 6 seconds
+    /// Verify that the harness detects short server stalls on this machine (takes 6 seconds)
     ///
-    /// Exit code: 0, or 1: it is not seen; 4: this machine is too busy to tell.
+    /// Exit codes: 1 if the stalls are not detected; 4 if this machine is too busy to measure them.
+    #[command(after_help = "Example:\n  glimpse-bench self-check")]
     SelfCheck,
-    /// Remove the images that runs have left behind
+    /// Delete the images that earlier runs left behind
+    #[command(after_help = "Example:\n  glimpse-bench clean --endpoint http://127.0.0.1:9292")]
     Clean(Address),
 }
 

@@ -17,68 +17,68 @@ use super::{
     usage::Source,
 };
 
-/// What a run is told.
+/// The options of a run.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Options {
-    /// What is asked of the service; `glimpse-bench scenarios` explains each
+    /// Load scenario. `glimpse-bench scenarios` describes each one
     #[arg(value_parser = PossibleValuesParser::new(SCENARIOS.iter().map(|one| one.name)))]
     pub(crate) scenario: String,
     #[command(flatten)]
     pub(crate) address: Address,
-    /// How requests come: poisson, burst, or trace:FILE with a time in seconds on each line
+    /// Request schedule: poisson, burst, or trace:FILE with one time in seconds per line
     #[arg(long)]
     arrivals: Option<Arrivals>,
-    /// Requests a second, on the average
+    /// Average number of requests per second
     #[arg(long)]
     rate: Option<f64>,
-    /// Requests of a burst
+    /// Number of requests in each burst
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     burst: Option<u32>,
-    /// How long requests come
+    /// Duration of the measurement
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     pub(crate) duration: Duration,
-    /// So long before that requests come that do not count
+    /// Send unmeasured requests for this long before the measurement
     #[arg(long, value_parser = parse_duration)]
     pub(crate) warm_up: Option<Duration>,
-    /// Images that are made for the run
+    /// Number of images to create for the run
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     images: Option<u32>,
-    /// Size of each
+    /// Size of each image
     #[arg(long, default_value = "64MiB", value_parser = parse_size)]
     pub(crate) size: u64,
-    /// Requests that run at once at most; what is due meanwhile waits, and its time counts
+    /// Maximum number of concurrent requests. Further requests wait, and their latency includes the wait
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) in_flight: u32,
-    /// A request that is not done so long after it was due has failed
+    /// Fail a request that has not finished this long after its scheduled time
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub(crate) timeout: Duration,
-    /// Same seed, same requests at the same times
+    /// Random seed. The same seed gives the same requests at the same times
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Reads of a boot, as an offset and a length in bytes on each line
+    /// Boot trace to replay, with an offset and a length in bytes on each line
     #[arg(long, value_name = "FILE")]
     pub(crate) boot_trace: Option<PathBuf>,
-    /// Serve the images' data here, IP:PORT, as a store of the web that counts what the service reads
+    /// Serve the image data over HTTP at this IP:PORT, and count the bytes that the service reads
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) origin: Option<SocketAddr>,
-    /// Leave the images of the run where they are
+    /// Do not delete the images after the run
     #[arg(long)]
     pub(crate) keep: bool,
     #[command(flatten)]
     pub(crate) commands: Commands,
-    /// A server process of this machine, or the file that holds its id: CPU and memory are read from /proc
+    /// PID or PID file of a local server process, whose CPU and memory use are read from /proc
     #[arg(long, value_name = "PID")]
     pid: Vec<String>,
-    /// Metrics of a server, in the text format of Prometheus: CPU and memory are read from there
+    /// Prometheus metrics URL from which a server's CPU and memory use are read
     #[arg(long, value_name = "URL")]
     metrics: Vec<String>,
-    /// Fail (exit code 3) where this holds, as 'first-byte.p99 > 50ms'
+    /// Exit with 3 if this condition is true, such as 'first-byte.p99 > 50ms'
     #[arg(long, value_name = "THRESHOLD")]
     pub(crate) fail: Vec<Threshold>,
-    /// Write the outcome there
+    /// Write the results to this JSON file
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
-    /// Write a report there, one file with plots
+    /// Write a report with plots to this HTML file
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
 }
@@ -102,7 +102,7 @@ impl Options {
             .check(scenario.fault, self.address.endpoints.len())?;
         ensure!(
             self.size > 0,
-            "images without data are those of the scenario metadata"
+            "--size must be greater than 0; for images without data, use the metadata scenario"
         );
         let arrivals = self.arrivals.clone().unwrap_or(match scenario.bursts {
             true => Arrivals::Burst,
@@ -110,7 +110,7 @@ impl Options {
         });
         ensure!(
             self.burst.is_none() || arrivals == Arrivals::Burst,
-            "--burst is for requests that come in bursts (--arrivals burst)"
+            "--burst requires --arrivals burst"
         );
         let pace = ArrivalRate {
             rate: self.rate.unwrap_or(scenario.rate),
@@ -128,7 +128,7 @@ impl Options {
                 let enough = count >= bursts;
                 ensure!(
                     enough,
-                    "{bursts} bursts need as many images, or later ones are not cold"
+                    "--images must be at least {bursts}, so that each burst reads a cold image"
                 );
                 (count, self.size)
             }
@@ -136,7 +136,7 @@ impl Options {
         let counted = self.origin.is_some();
         ensure!(
             size > 0 || !counted,
-            "this scenario reads no data: it needs no --origin"
+            "this scenario reads no image data; remove --origin"
         );
         let choose = come.into_iter().map(|arrival| {
             let ask = scenario.next_operation(&mut ChoiceInputs {

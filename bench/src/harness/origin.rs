@@ -42,7 +42,7 @@ impl Origin {
     pub(crate) async fn start(address: SocketAddr) -> Result<Arc<Self>> {
         ensure!(
             !address.ip().is_unspecified(),
-            "the origin needs the address by which the service reaches this machine, not {address}"
+            "--origin must be an address at which the service can reach this machine, not {address}"
         );
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("listening on {address}"))?;

@@ -188,10 +188,10 @@ impl Outcome {
         let text = glimpse_text::read_at_most(file, 1 << 30);
         let text = text.with_context(|| format!("reading {}", file.display()))?;
         let outcome: Self = serde_json::from_str(&text)
-            .with_context(|| format!("{} is no outcome of a run", file.display()))?;
+            .with_context(|| format!("{} is not a results file of `run --json`", file.display()))?;
         ensure!(
             outcome.format == FORMAT,
-            "{}: another format",
+            "{}: unsupported format version",
             file.display()
         );
         Ok(outcome)

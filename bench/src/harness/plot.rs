@@ -86,7 +86,7 @@ impl Axis {
     fn name(self) -> &'static str {
         match self {
             Self::Seconds => "seconds",
-            Self::Percentile => "share of the requests",
+            Self::Percentile => "percentile",
         }
     }
 }

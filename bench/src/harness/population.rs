@@ -84,7 +84,7 @@ impl ImageFactory {
         size: u64,
         origin: Option<&Arc<Origin>>,
     ) -> Result<Vec<Image>> {
-        let bar = progress::step_bar("making images", count.into());
+        let bar = progress::step_bar("creating images", count.into());
         let all = run_concurrently(0..count, |number| {
             let (maker, origin, bar) = (self.clone(), origin.cloned(), bar.clone());
             async move {
@@ -100,7 +100,7 @@ impl ImageFactory {
                 anyhow::Ok((number, image))
             }
         });
-        let mut all = all.await.context("making an image")?;
+        let mut all = all.await.context("creating an image")?;
         bar.finish_and_clear();
         all.sort_by_key(|(number, _)| *number);
         Ok(all.into_iter().map(|(_, image)| image).collect())
@@ -114,7 +114,7 @@ impl ImageFactory {
 
 /// Reads and verifies every image once.
 pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<()> {
-    let bar = progress::step_bar("reading them once", images.len() as u64);
+    let bar = progress::step_bar("reading each image once", images.len() as u64);
     run_concurrently(images.to_vec(), |image| {
         let (target, bar) = (Arc::clone(target), bar.clone());
         async move {
@@ -177,7 +177,9 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
 async fn list_tagged(target: &Target, tag: &str) -> Result<Vec<String>> {
     let path = format!("/v2/images?tag={tag}&limit=1000");
     let page = timeout(REQUEST_TIMEOUT, target.call(Method::GET, &path, None)).await??;
-    let images = page["images"].as_array().context("a list without images")?;
+    let images = page["images"]
+        .as_array()
+        .context("the response has no image list")?;
     let ids = images.iter().filter_map(|image| image["id"].as_str());
     Ok(ids.map(str::to_owned).collect())
 }
@@ -202,7 +204,7 @@ async fn add_location(target: &Target, image: &Image, url: &str) -> Result<()> {
         )
         .await?;
         done.with_context(|| {
-            format!("the service takes no location {url}: PATCH: {refused}; POST")
+            format!("the service rejected the location {url}: PATCH: {refused}; POST")
         })?;
     }
     let end = Instant::now() + transfer_timeout(image.size);
@@ -210,8 +212,11 @@ async fn add_location(target: &Target, image: &Image, url: &str) -> Result<()> {
         let record = timeout(REQUEST_TIMEOUT, target.call(Method::GET, &path, None)).await??;
         match record["status"].as_str() {
             Some("active") if record["size"] == image.size => return Ok(()),
-            Some("active") => bail!("the service sees another size of {url}"),
-            _ => ensure!(Instant::now() < end, "it does not become active: {record}"),
+            Some("active") => bail!("the service reports the wrong size for {url}"),
+            _ => ensure!(
+                Instant::now() < end,
+                "the image did not become active: {record}"
+            ),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

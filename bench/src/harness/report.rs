@@ -36,8 +36,8 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     let requests = &outcome.requests;
     writeln!(
         body,
-        "<p>{} requests were due within {} s; {} succeeded, {} failed. Times are milliseconds from when a request was \
-         due, whenever it could begin.</p>",
+        "<p>{} requests were scheduled within {} s; {} succeeded, {} failed. Latencies are in milliseconds from each \
+         request's scheduled time, even if it started later.</p>",
         requests.due, outcome.seconds, requests.succeeded, requests.failed
     )?;
     body.push_str(&verdict(outcome)?);
@@ -53,7 +53,7 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     table(&mut body, outcome.settings.clone())?;
     page(
         file,
-        &format!("Load on an image service: {}", outcome.scenario),
+        &format!("Image service load test: {}", outcome.scenario),
         &body,
     )
 }
@@ -69,7 +69,7 @@ fn verdict(outcome: &Outcome) -> Result<String> {
         0 => {}
         count => say(
             true,
-            &format!("{count} bytes were not those of the image that was asked for."),
+            &format!("{count} bytes did not match the requested image."),
         )?,
     }
     let requests = &outcome.requests;
@@ -78,7 +78,7 @@ fn verdict(outcome: &Outcome) -> Result<String> {
         say(
             true,
             &format!(
-                "{failed} requests failed. They have no times: the others look better than the service was."
+                "{failed} requests failed. They have no latency, so the percentiles look better than the service was."
             ),
         )?;
     }
@@ -87,20 +87,18 @@ fn verdict(outcome: &Outcome) -> Result<String> {
         say(
             true,
             &format!(
-                "{held} requests waited because too many others ran (--in-flight). Their times count that."
+                "{held} requests waited for the --in-flight limit. Their latency includes the wait."
             ),
         )?;
     }
     match &outcome.generator.bottleneck {
         Some(why) => say(
             true,
-            &format!(
-                "The machine that asked was the bottleneck: {why}. The figures say little of the service."
-            ),
+            &format!("The harness was the bottleneck: {why}. The results are unreliable."),
         )?,
         None => say(
             false,
-            "The machine that asked kept up: the figures are those of the service.",
+            "The harness kept up, so the results reflect the service.",
         )?,
     }
     for judged in &outcome.thresholds {
@@ -160,7 +158,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         Ok(())
     };
     plot(Plot {
-        title: "Milliseconds in which so many requests were served",
+        title: "Latency by percentile, ms",
         x: Axis::Percentile,
         logarithmic: true,
         lines: chosen
@@ -183,7 +181,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         })
     });
     plot(Plot {
-        title: "Milliseconds over the time when requests were due",
+        title: "Latency by scheduled time, ms",
         logarithmic: true,
         lines: lines.collect(),
         ..seconds()
@@ -225,7 +223,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         })?;
     }
     plot(Plot {
-        title: "Requests that came to their end, a second",
+        title: "Finished requests per second",
         lines: vec![
             rate("succeeded", |sample| Some(sample.succeeded as f64)),
             rate("failed", |sample| Some(sample.failed as f64)),

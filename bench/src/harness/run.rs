@@ -56,7 +56,7 @@ impl Options {
         let left = population::count_leftovers(&target).await?;
         if left > 0 {
             eprintln!(
-                "{left} images tagged {TAG} are there already; `glimpse-bench clean` removes them"
+                "{left} images tagged {TAG} already exist; `glimpse-bench clean` removes them"
             );
         }
         let maker = ImageFactory::new(&target, self.seed);
@@ -155,7 +155,12 @@ impl Options {
             drop(load.permits.acquire_many(self.in_flight).await?);
             anyhow::Ok(())
         };
-        let events = async { troubles.join_next().await.context("no troubles")?? };
+        let events = async {
+            troubles
+                .join_next()
+                .await
+                .context("the fault injection task is missing")??
+        };
         let mut both = pin!(async { tokio::try_join!(requests, events) });
         let bar = progress::elapsed_bar(self.duration);
         let mut ticks = interval_at((begin - START_DELAY / 2).into(), load.recorder.slice);

@@ -133,7 +133,7 @@ impl Scenario {
 
 const RANGES: Scenario = Scenario {
     name: "ranges",
-    description: "Random ranges of 64 KiB of images that were read before: what block devices over HTTP ask for.",
+    description: "Random 64 KiB ranges of images that were read before, as block devices over HTTP request them.",
     bursts: false,
     rate: 200.0,
     burst: 1,
@@ -148,8 +148,8 @@ const RANGES: Scenario = Scenario {
 pub(crate) const SCENARIOS: [Scenario; 10] = [
     Scenario {
         name: "cold-storm",
-        description: "Many machines are started at once of an image that nobody has read yet; each burst is for a new one. \
-               With --origin the images lie at a store that counts what is read from it.",
+        description: "Bursts of downloads, each of an image that was never read, as when many machines start at once. \
+            With --origin the harness serves the image data and counts the bytes read.",
         bursts: true,
         rate: 4.0,
         burst: 16,
@@ -160,7 +160,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "warm-storm",
-        description: "The same, of images that were read before.",
+        description: "Bursts of downloads of images that were read before.",
         bursts: true,
         rate: 8.0,
         burst: 16,
@@ -170,8 +170,8 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "mixed",
-        description: "Downloads as in a usual day: few images often, most seldom (Zipf), and in the second third of the time \
-               a nightly scan that reads every image once and should not hurt the others.",
+        description: "Downloads by popularity (Zipf), plus a scan that reads every image once in the middle third of \
+            the run. The scan should not slow the other downloads.",
         rate: 5.0,
         images: Images::WithData(24),
         scan: true,
@@ -180,7 +180,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "boot",
-        description: "Boots replayed: each reads the parts that a guest reads, one after the other (or those of --boot-trace).",
+        description: "Replayed boots. Each makes the reads of a booting guest (or of --boot-trace) in sequence.",
         rate: 2.0,
         images: Images::WithData(4),
         choose: |choice| Operation::Boot(choice.zipf_image()),
@@ -188,7 +188,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "upload-download",
-        description: "Half of the requests upload a new image, which is deleted after that; half download one.",
+        description: "Half of the requests upload a new image, which is then deleted; half download one.",
         rate: 4.0,
         images: Images::WithData(4),
         choose: |choice| match choice.rng.below(2) {
@@ -200,8 +200,8 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     RANGES,
     Scenario {
         name: "metadata",
-        description: "No data, only records: of 100 requests 60 show an image, 20 list a page, 10 change a property, 10 \
-               create an image and delete it.",
+        description: "Metadata only: 60 % of the requests show an image, 20 % list a page, 10 % change a property, \
+            10 % create an image and delete it.",
         rate: 100.0,
         images: Images::MetadataOnly(200),
         warm: false,
@@ -215,8 +215,8 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "node-kill",
-        description: "Ranges of 1 MiB from several endpoints, of which the first is stopped after a third of the time and \
-               started after two, by --stop and --start. The longest silence is what clients saw of it.",
+        description: "1 MiB ranges from several endpoints, while --stop and --start take the first one down for the \
+            middle third of the run. The longest silence is the outage that clients saw.",
         rate: 50.0,
         fault: Fault::Kill,
         choose: |choice| choice.range(1 << 20),
@@ -224,7 +224,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "rolling-restart",
-        description: "The same, but each endpoint is stopped and started in its turn, once the one before answers again.",
+        description: "1 MiB ranges while each endpoint is restarted in turn, once the previous one responds again.",
         rate: 50.0,
         fault: Fault::Rolling,
         choose: |choice| choice.range(1 << 20),
@@ -232,8 +232,8 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
     },
     Scenario {
         name: "cache-full",
-        description: "Downloads of all images alike. Let them be more than the service's cache holds (--images, --size): it \
-               has to throw out what is wanted again.",
+        description: "Downloads of all images equally. Set --images and --size to exceed the service's cache, so \
+            that it must evict data that is requested again.",
         rate: 4.0,
         images: Images::WithData(48),
         choose: |choice| Operation::Download(choice.uniform_image()),

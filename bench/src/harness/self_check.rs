@@ -81,7 +81,7 @@ pub(crate) async fn run() -> Result<ExitCode> {
         records_reads: false,
         permits: Arc::new(Semaphore::new(1000)),
     });
-    println!("asking a server that stops for {STALL:?} in each second, for {DURATION:?}");
+    println!("testing for {DURATION:?} against a server that stalls for {STALL:?} every second");
     let (runtime, planned, driven) = (Handle::current(), plan.clone(), Arc::clone(&load));
     let open = spawn_blocking(move || driven.run_schedule(&planned, begin, &runtime));
     let (stalls, closed) = tokio::join!(
@@ -94,14 +94,14 @@ pub(crate) async fn run() -> Result<ExitCode> {
     let (found, latencies) = load.recorder.take()?;
     let open = latencies
         .get("range.first-byte")
-        .context("nothing was answered")?;
+        .context("no request succeeded")?;
     let mut truth = LatencyHistogram::new()?;
     for (due, _) in &plan {
         truth.add(stall_delay(begin + *due, &stalls));
     }
     let (truth, open, closed) = (truth.percentile(99.0), open.p99, closed?.percentile(99.0));
     let late = found.lag.percentile(99.0);
-    println!("\np99 of the truth      {:>7} ms", format_number(truth));
+    println!("\ntrue p99              {:>7} ms", format_number(truth));
     println!("p99 of the open loop  {:>7} ms", format_number(open));
     println!("p99 of a closed loop  {:>7} ms", format_number(closed));
     println!(
@@ -110,15 +110,15 @@ pub(crate) async fn run() -> Result<ExitCode> {
     );
     Ok(match compare_p99(truth, open, closed) {
         Verdict::Passed => {
-            println!("The open loop says what happened; the closed loop hides it.");
+            println!("Passed: the open loop measures the stalls, and a closed loop hides them.");
             ExitCode::SUCCESS
         }
         Verdict::MachineBusy => {
-            println!("This machine is too busy: its own delays are among the times.");
+            println!("This machine is too busy: its own delays distort the latencies.");
             ExitCode::from(EXIT_BOTTLENECK)
         }
         Verdict::StallsHidden => {
-            println!("THE HARNESS HIDES WHAT HAPPENED. Do not trust its figures.");
+            println!("FAILED: the harness did not measure the stalls. Do not trust its results.");
             ExitCode::from(EXIT_FAILED)
         }
     })

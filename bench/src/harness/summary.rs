@@ -9,7 +9,7 @@ use super::{
 pub(crate) fn print(outcome: &Outcome) {
     let requests = &outcome.requests;
     println!(
-        "{}: {} requests due within {} s, {} succeeded, {} failed",
+        "{}: {} requests scheduled within {} s, {} succeeded, {} failed",
         outcome.scenario, requests.due, outcome.seconds, requests.succeeded, requests.failed
     );
     println!(
@@ -52,7 +52,7 @@ pub(crate) fn summary_lines(outcome: &Outcome) -> Vec<(&'static str, String)> {
         "wrong bytes",
         match outcome.wrong_bytes {
             0 => "none".to_owned(),
-            count => format!("{count} BYTES WERE NOT THOSE OF THE IMAGE"),
+            count => format!("{count} BYTES DID NOT MATCH THE IMAGE"),
         },
     )];
     for (kind, count) in &outcome.failures {
@@ -60,11 +60,14 @@ pub(crate) fn summary_lines(outcome: &Outcome) -> Vec<(&'static str, String)> {
     }
     let requests = &outcome.requests;
     if requests.retries > 0 {
-        all.push(("asked elsewhere", format!("{} times", requests.retries)));
+        all.push((
+            "retries",
+            format!("{} on another endpoint", requests.retries),
+        ));
     }
     if requests.held > 0 {
         let held = format!(
-            "{} requests, by the bound on those in flight",
+            "{} requests waited for the --in-flight limit",
             requests.held
         );
         all.push(("held back", held));
@@ -132,11 +135,11 @@ pub(crate) fn print_scenarios() {
         let images = match scenario.images {
             Images::WithData(count) => format!("{count} images"),
             Images::MetadataOnly(count) => format!("{count} records"),
-            Images::OneForEachBurst => "an image for each burst".to_owned(),
+            Images::OneForEachBurst => "one image per burst".to_owned(),
         };
         println!("{}\n    {}", scenario.name, scenario.description);
         println!(
-            "    By default {} requests a second, {come}; {images}.\n",
+            "    By default {} requests per second, {come}; {images}.\n",
             scenario.rate
         );
     }

@@ -22,16 +22,16 @@ use super::request::{Failure, Image, RequestTimings, Traffic};
 /// Maximum size of a JSON response body, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Where the service is, and who asks it.
+/// The endpoints of the service, and the credentials for it.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Address {
-    /// An endpoint of the Image API; several are asked by turns, as by a balancer
+    /// Image API URL. If repeated, the endpoints are used in turn, as by a load balancer
     #[arg(long = "endpoint", value_name = "URL", required = true)]
     pub(crate) endpoints: Vec<String>,
-    /// Sent as X-Auth-Token; else that of the variable OS_TOKEN, else none
+    /// Token to send as X-Auth-Token [default: OS_TOKEN, if set]
     #[arg(long)]
     pub(crate) token: Option<String>,
-    /// Authority of the certificates of endpoints and metrics, in PEM form; else those of the system
+    /// PEM file of CA certificates for the endpoints and metrics URLs [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     pub(crate) ca_cert: Option<PathBuf>,
 }
@@ -95,7 +95,7 @@ impl Target {
         let token = address.token.clone();
         let token = token.or_else(|| std::env::var("OS_TOKEN").ok());
         if let Some(token) = token.filter(|token| !token.is_empty()) {
-            let mut token = HeaderValue::from_str(&token).context("the token")?;
+            let mut token = HeaderValue::from_str(&token).context("invalid token")?;
             token.set_sensitive(true);
             headers.insert("x-auth-token", token);
         }
@@ -262,7 +262,7 @@ impl Target {
                 .with_context(|| format!("endpoint {}", number + 1))?
                 .status();
             if status != StatusCode::OK {
-                bail!("{}/v2/images answers {status}", redact_url(endpoint));
+                bail!("{}/v2/images returned {status}", redact_url(endpoint));
             }
         }
         Ok(())

@@ -63,15 +63,15 @@ impl FromStr for Threshold {
 
     fn from_str(rule: &str) -> Result<Self, String> {
         let above = rule.contains('>');
-        let (figure, bound) = rule
-            .split_once(['>', '<'])
-            .ok_or("a threshold is a figure, > or <, and a bound: \"first-byte.p99 > 50ms\"")?;
+        let (figure, bound) = rule.split_once(['>', '<']).ok_or(
+            "expected a statistic, > or <, and a limit, such as \"first-byte.p99 > 50ms\"",
+        )?;
         let (figure, bound) = (figure.trim(), bound.trim());
         let unit = unit(figure).ok_or_else(|| {
             let names = STATISTICS.map(|(name, ..)| name).join(", ");
             let (operations, phases) = (Operation::NAMES.join(", "), PHASES.join(", "));
             format!(
-                "there is no figure {figure:?}; there are {names}, and [OPERATION.]PHASE.STATISTIC with {operations}; \
+                "unknown statistic {figure:?}; choose from {names}, or [OPERATION.]PHASE.STATISTIC with {operations}; \
                  {phases}; mean, max, p50, p99.9 or any other percentile"
             )
         })?;
@@ -79,7 +79,7 @@ impl FromStr for Threshold {
         let bound = match unit {
             Unit::Time => milliseconds(bound)?,
             Unit::Size => parse_size(bound)? as f64,
-            Unit::Number => number.ok_or_else(|| format!("{bound:?} is no number"))?,
+            Unit::Number => number.ok_or_else(|| format!("{bound:?} is not a number"))?,
         };
         Ok(Self {
             rule: rule.to_owned(),
@@ -95,7 +95,7 @@ fn milliseconds(text: &str) -> Result<f64, String> {
         let micros: u32 = micros
             .trim()
             .parse()
-            .map_err(|_| format!("{text:?} is no time"))?;
+            .map_err(|_| format!("{text:?} is not a duration"))?;
         return Ok(f64::from(micros) / 1e3);
     }
     parse_duration(text).map(|time: Duration| time.as_secs_f64() * 1e3)

@@ -92,7 +92,7 @@ impl Source {
                 let (cpu, resident) = (CPU_METRICS[0], RSS_METRICS[0]);
                 ensure!(
                     found != (None, None),
-                    "there is neither {cpu} nor {resident}"
+                    "the metrics have neither {cpu} nor {resident}"
                 );
                 Ok(found)
             }
@@ -115,7 +115,9 @@ fn process_id(name: &str) -> Result<u32> {
         Ok(pid) => pid,
         Err(_) => {
             let text = std::fs::read_to_string(name)?;
-            text.trim().parse().context("it holds no process id")?
+            text.trim()
+                .parse()
+                .context("the file does not contain a process ID")?
         }
     };
     let runs = Path::new(&format!("/proc/{pid}")).exists();

@@ -22,56 +22,68 @@ use crate::{
 pub struct CacheCommand {
     #[command(subcommand)]
     task: CacheAction,
-    /// Only the cache of the node that answers, not those of all nodes
-    #[arg(long, global = true)]
-    here: bool,
+    /// Act only on the node that receives the request, instead of on all nodes
+    #[arg(long, visible_alias = "here", global = true)]
+    local: bool,
     #[command(flatten)]
     server: ServerOptions,
 }
 
 #[derive(Debug, Subcommand)]
 enum CacheAction {
-    /// List the images of which the cache has something, is to fetch it, or gave that up
+    /// List fully and partly cached images, and queued and failed fetches
+    #[command(after_help = "Examples:\n  \
+        glimpse cache list\n  \
+        glimpse cache list --local -o json")]
     List,
-    /// Have images fetched into the cache, and wait until all of them is there. Exit code 1 if any is not
+    /// Fetch images into the cache and wait until they are fully cached. Exit code 1 if any fetch fails
+    #[command(after_help = "Example:\n  glimpse cache fetch debian-13 ubuntu-24.04")]
     Fetch {
-        /// Their names or ids
+        /// Image names or IDs
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
-        /// Do not wait
+        /// Queue the fetches and return without waiting
         #[arg(long)]
         no_wait: bool,
     },
-    /// Have images fetched into the cache, and stay there whatever else is read. Waits and fails as `fetch` does
+    /// Fetch images into the cache and protect them from eviction. Waits, and exits with 1 if any fetch fails
+    #[command(after_help = "Example:\n  glimpse cache pin debian-13")]
     Pin {
-        /// Their names or ids
+        /// Image names or IDs
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
-        /// Do not wait
+        /// Queue the fetches and return without waiting
         #[arg(long)]
         no_wait: bool,
     },
-    /// Let images leave the cache when others need the room
+    /// Allow pinned images to be evicted again
+    #[command(after_help = "Example:\n  glimpse cache unpin debian-13")]
     Unpin {
-        /// Their names or ids
+        /// Image names or IDs
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// Say where the chunks of an image are, or where those of a download came from and why they were not at hand
+    /// Show where an image's chunks are cached, or where a download's chunks came from and why it waited
+    #[command(after_help = "Examples:\n  \
+        glimpse cache explain debian-13\n  \
+        glimpse cache explain req-3f2b8c1e-6d4a-4f0b-9a57-0c8e1d7b2a64")]
     Explain {
-        /// An image by its name or id, or the id of a request (X-Openstack-Request-Id)
+        /// Image name or ID, or the request ID of a download (X-Openstack-Request-Id)
         #[arg(value_name = "IMAGE|REQUEST-ID")]
         what: String,
     },
-    /// Have the cache drop the data of images, but for what other images in it share; they are pinned no more
+    /// Unpin images and evict them from the cache. Chunks shared with other cached images stay
+    #[command(after_help = "Example:\n  glimpse cache drop debian-13")]
     Drop {
-        /// Their names or ids
+        /// Image names or IDs
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// Have the cache drop everything, and forget what it is to fetch and what is pinned
+    /// Evict everything, and clear the fetch queue and all pins
+    #[command(after_help = "Example:\n  glimpse cache clear --local")]
     Clear,
-    /// Have the cache forget what it knows of images that are gone
+    /// Remove the cache entries of images that no longer exist
+    #[command(after_help = "Example:\n  glimpse cache clean")]
     Clean,
 }
 
@@ -81,7 +93,7 @@ pub fn run(command: &CacheCommand) -> CommandResult {
     command.server.with_client(async |client| {
         let caches = CacheClient {
             client,
-            local_only: command.here,
+            local_only: command.local,
             incomplete: Cell::new(false),
         };
         let done = match &command.task {
@@ -137,7 +149,9 @@ impl CacheClient<'_> {
         let answer = self.client.call(method, &path, |request| request).await?;
         let missed = answer.headers.get("x-glimpse-missed-nodes");
         if let Some(missed) = missed.and_then(|names| names.to_str().ok()) {
-            print_message(&format!("not done by {missed}"));
+            print_message(&format!(
+                "these nodes did not carry out the request: {missed}"
+            ));
             self.incomplete.set(self.incomplete.get() || changes);
         }
         answer.json()
@@ -195,7 +209,7 @@ impl CacheClient<'_> {
             }
             if !items(&state["queued_images"]).any(|id| id == image) {
                 let is_cached = items(&state["cached_images"]).any(|row| is_this_image(&row));
-                let dropped = || "it was dropped meanwhile".to_owned();
+                let dropped = || "the image was evicted during the fetch".to_owned();
                 return Ok(Some(is_cached.then_some(()).ok_or_else(dropped)));
             }
             if let Some(row) = items(&state["partial_images"]).find(is_this_image) {
@@ -216,7 +230,7 @@ fn format_explanation(report: &Value) -> String {
         lines += &format!(", {}", describe_hits(held, report["missed"].as_u64()));
     } else if let Some(missed) = report["missed"].as_u64() {
         // Older nodes report only the number of misses.
-        lines += &format!(", {missed} chunks were not at hand");
+        lines += &format!(", chunk misses: {missed}");
     }
     if report["error"].is_string() {
         lines += &format!(": {}", field("error"));
@@ -241,7 +255,7 @@ fn format_explanation(report: &Value) -> String {
 /// Formats a table of the cached, queued and failed images.
 fn format_list(state: &Value) -> String {
     let mut rows = Vec::new();
-    for (list, name) in [("cached_images", "cached"), ("partial_images", "in part")] {
+    for (list, name) in [("cached_images", "cached"), ("partial_images", "partial")] {
         rows.extend(items(&state[list]).map(|row| {
             let state = match row["pinned"] == true {
                 true => format!("{name}, pinned"),
@@ -273,9 +287,9 @@ fn format_list(state: &Value) -> String {
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
 fn describe_hits(held: u64, missed: Option<u64>) -> String {
     match (held, missed) {
-        (_, None) => "past the cache".to_owned(),
-        (1, Some(0)) => "its only chunk was at hand".to_owned(),
-        (held, Some(0)) => format!("all {held} chunks were at hand"),
-        (held, Some(missed)) => format!("chunks at hand: {held}, not at hand: {missed}"),
+        (_, None) => "bypassed the cache".to_owned(),
+        (1, Some(0)) => "its only chunk was a cache hit".to_owned(),
+        (held, Some(0)) => format!("all {held} chunks were cache hits"),
+        (held, Some(missed)) => format!("chunk hits: {held}, misses: {missed}"),
     }
 }

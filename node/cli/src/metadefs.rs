@@ -28,9 +28,12 @@ const READ_ONLY: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
 /// The subcommands of `glimpse metadefs`.
 #[derive(Debug, Subcommand)]
 pub enum MetadefsCommand {
-    /// Load namespaces from files; one that exists is left as it is. Exit code 1 if any fails
+    /// Load namespaces from JSON files, skipping existing ones by default. Exit code 1 if any file fails
+    #[command(after_help = "Examples:\n  \
+        glimpse metadefs load /etc/glance/metadefs\n  \
+        glimpse metadefs load compute-quota.json --merge --prefer-new")]
     Load {
-        /// Files, and directories with files that end in .json
+        /// JSON files, or directories of *.json files
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
         /// What to do with namespaces that already exist.
@@ -40,9 +43,10 @@ pub enum MetadefsCommand {
         #[command(flatten)]
         server: ServerOptions,
     },
-    /// Write every namespace that the caller may see into a file of its own
+    /// Export each namespace that you can see to its own JSON file
+    #[command(after_help = "Example:\n  glimpse metadefs export --path metadefs")]
     Export {
-        /// The directory; it must exist. Files of the same names are replaced
+        /// Existing directory to write to. Files with the same names are overwritten
         #[arg(long, value_name = "DIR")]
         path: PathBuf,
         /// The Image API to call.
@@ -51,16 +55,16 @@ pub enum MetadefsCommand {
     },
 }
 
-/// What becomes of a namespace that exists.
+/// How to handle a namespace that already exists.
 #[derive(Debug, Args)]
 pub struct ConflictArgs {
-    /// Add to an existing namespace what it does not have
+    /// Add missing definitions to an existing namespace
     #[arg(long, conflicts_with = "overwrite")]
     merge: bool,
-    /// With --merge: replace what it has by what the file has
+    /// With --merge, also replace existing definitions with those in the file
     #[arg(long, alias = "prefer_new", requires = "merge")]
     prefer_new: bool,
-    /// Replace an existing namespace by that of the file
+    /// Replace an existing namespace with the one in the file
     #[arg(long)]
     overwrite: bool,
 }

@@ -19,19 +19,25 @@ use crate::{
 /// The subcommands of `glimpse policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// List every rule with its text and where that comes from
+    /// List every rule with its definition and source
+    #[command(after_help = "Example:\n  glimpse policy list --config /etc/glimpse/glimpse.toml")]
     List(ConfigAndOutput),
-    /// Say what is wrong with a policy; exit code 2 if it cannot be used, 1 if part of it has no effect
+    /// Validate a policy. Exit code 2 if it is invalid, 1 if part of it has no effect
+    #[command(after_help = "Examples:\n  \
+        glimpse policy check policy.yaml\n  \
+        glimpse policy check --config /etc/glimpse/glimpse.toml")]
     Check {
-        /// A policy file to look at in place of the configured files
+        /// Policy file to check instead of the configured files
         file: Option<PathBuf>,
         /// The configuration file and the output format.
         #[command(flatten)]
         common: ConfigAndOutput,
     },
-    /// Show whether a rule allows it, with the checks that decide; exit code 1 if it does not
+    /// Evaluate a rule for a caller and an image, and show the deciding checks. Exit code 1 unless it allows access
+    #[command(after_help = "Example:\n  \
+        glimpse policy explain modify_image --roles member,reader --project demo --image-owner other")]
     Explain {
-        /// Its name, such as `modify_image`
+        /// Rule name, such as `modify_image`
         rule: String,
         /// The caller and the target to evaluate the rule for.
         #[command(flatten)]
@@ -42,7 +48,7 @@ pub enum PolicyCommand {
     },
 }
 
-/// Who asks about what.
+/// The caller and the image that a rule is evaluated for.
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
     /// Roles of the caller
@@ -54,19 +60,19 @@ pub struct ExplainArgs {
     /// Project of the caller
     #[arg(long)]
     project: Option<String>,
-    /// The caller
+    /// User ID of the caller
     #[arg(long)]
     user: Option<String>,
-    /// The token is scoped to the system or a domain
+    /// Assume a token that is scoped to the system or a domain
     #[arg(long)]
     system: bool,
-    /// Keystone has an admin project, and the token is scoped to another project
+    /// Assume that Keystone has an admin project and that the token is scoped to another project
     #[arg(long)]
     outside_admin_project: bool,
     /// Owner of the image [default: the caller's project]
     #[arg(long, value_name = "PROJECT")]
     image_owner: Option<String>,
-    /// Of the image: public, community, shared or private
+    /// Visibility of the image: public, community, shared or private
     #[arg(long, default_value = "private")]
     visibility: String,
     /// A project that the image is shared with
@@ -223,7 +229,7 @@ fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> Com
     let verdict = match checks.holds {
         Some(true) => "allowed",
         Some(false) => "refused",
-        None => "a server decides, which is not asked",
+        None => "undecided (the remote policy server is not queried)",
     };
     let text = format!("{verdict}, by {}\n{checks}", escape_inline(&rule.place));
     Ok(print(&text, code))

@@ -28,27 +28,31 @@ pub struct TaskCommand {
 
 #[derive(Debug, Subcommand)]
 enum TaskAction {
-    /// List tasks, the newest first; without --image this takes the right to use tasks, which is for
-    /// administrators
+    /// List tasks, newest first. Without --image this requires access to the tasks API (admins by default)
+    #[command(after_help = "Examples:\n  \
+        glimpse task list --status failure\n  \
+        glimpse task list --image debian-13")]
     List {
-        /// Those of this image, by its name or id
+        /// Only tasks of this image (name or ID)
         #[arg(long)]
         image: Option<String>,
-        /// In this status: pending, processing, success or failure
+        /// Only tasks with this status: pending, processing, success or failure
         #[arg(long)]
         status: Option<String>,
-        /// So many at most
+        /// Maximum number of tasks to list
         #[arg(long, value_name = "COUNT")]
         limit: Option<usize>,
     },
     /// Show a task
+    #[command(after_help = "Example:\n  glimpse task show 9d1c5a3e-2b7f-4c68-8e40-5f6a7b8c9d0e")]
     Show {
-        /// Its id
+        /// Task ID
         task: String,
     },
-    /// End tasks; what they have done is undone. Exit code 1 if any cannot be ended
+    /// Cancel tasks and roll back their work. Exit code 1 if any task cannot be cancelled
+    #[command(after_help = "Example:\n  glimpse task cancel 9d1c5a3e-2b7f-4c68-8e40-5f6a7b8c9d0e")]
     Cancel {
-        /// Their ids
+        /// Task IDs
         #[arg(required = true, value_name = "TASK")]
         tasks: Vec<String>,
     },
@@ -126,7 +130,9 @@ pub(crate) async fn follow(client: &Client, image: &str, task: Value) -> Result<
     let followed = progress::poll_until_done(async |bar| {
         let tasks = image_tasks(client, image).await?;
         let Some(now) = tasks.into_iter().find(|now| now["id"] == task["id"]) else {
-            return Ok(Some(Err("the task is gone, and with it how it ended")));
+            return Ok(Some(Err(
+                "the task no longer exists, so its result is unknown",
+            )));
         };
         bar.set_message(escape_inline(text(&now["message"])));
         Ok(has_ended(&now).then_some(Ok(now)))

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The error message for a server whose response is not that of an Image API.
-pub const NO_IMAGE_API: &str = "it does not answer as an Image API does";
+pub const NO_IMAGE_API: &str = "the server does not respond like an Image API";
 
 /// The reason why a client could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ impl Client {
         let (token, keystone, endpoint) = match (login, endpoint) {
             (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
             (Login::Ready(_), None) => {
-                let cause = "it is not said where the API is";
+                let cause = "no Image API address is set: set auth_url for a login, or endpoint";
                 return Err(ClientSetupError::Settings(cause.to_owned()));
             }
             (Login::Keystone(keystone), Some(endpoint)) if !keystone.can_renew() => {
@@ -203,7 +203,7 @@ impl BufferedResponse {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&self.body)
-            .map_err(|cause| format!("the server answered no JSON: {cause}"))
+            .map_err(|cause| format!("the response is not valid JSON: {cause}"))
     }
 
     /// Parses the body of a successful response as JSON, with an error that tells the caller whether a retry may help.

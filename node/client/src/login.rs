@@ -107,7 +107,7 @@ impl Keystone {
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if !response.status.is_success() {
             let reason = format_error_response(response.status, &response.body);
-            return Err(format!("{} refuses the login: {reason}", self.url));
+            return Err(format!("the login at {} failed: {reason}", self.url));
         }
         let issued = response.headers.get("x-subject-token").cloned();
         let token = match (response.status, issued, &self.supplied_token) {
@@ -116,7 +116,7 @@ impl Keystone {
                 issued
             }
             (StatusCode::OK, _, Some(given)) => given.clone(),
-            _ => return Err(format!("{} does not answer as Keystone does", self.url)),
+            _ => return Err(format!("{} does not respond like Keystone", self.url)),
         };
         let catalog = match &self.request {
             Some(_) => TokenFields::new(&body).catalog,
@@ -146,8 +146,7 @@ impl Keystone {
         let interfaces = self.interfaces.join(" or ");
         let region = region.map_or(String::new(), |region| format!(" in region {region}"));
         Err(format!(
-            "the catalog of {} has no {interfaces} endpoint of a service {}{region}, for this user \
-             and project",
+            "the catalog of {} has no {interfaces} endpoint of type {}{region} for this user and project",
             self.url, self.service
         ))
     }

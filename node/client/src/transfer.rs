@@ -170,7 +170,7 @@ impl Hashes {
         match own.eq_ignore_ascii_case(its) {
             true => Ok(true),
             false => Err(format!(
-                "the data is not what the server says: its {name} is {own}, not {its}"
+                "hash mismatch: the {name} of the data is {own}, but the image record has {its}"
             )),
         }
     }

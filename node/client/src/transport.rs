@@ -79,7 +79,7 @@ pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedRe
     while let Some(piece) = response.chunk().await.map_err(format_request_error)? {
         if body.len() + piece.len() > MAX_RESPONSE_BYTES {
             return Err(format!(
-                "an answer is larger than {MAX_RESPONSE_BYTES} bytes"
+                "the response is larger than {MAX_RESPONSE_BYTES} bytes"
             ));
         }
         body.extend_from_slice(&piece);

@@ -16,18 +16,23 @@ use crate::{
 /// The subcommands of `glimpse edge bootset`.
 #[derive(Debug, Subcommand)]
 pub enum BootSetCommand {
-    /// List the boot sets that a running edge knows, or show the chunks of one in their order
+    /// List the boot sets of a running edge, or show the chunks of one boot set in order
+    #[command(after_help = "Examples:\n  \
+        glimpse edge bootset show\n  \
+        glimpse edge bootset show 71c675ab-d94f-49cd-a114-e12490b328d9")]
     Show {
-        /// The id of an image; exit code 1 if it has none
-        #[arg(value_parser = |text: &str| text.parse::<ImageId>().or(Err("not an id")))]
+        /// Image ID. Exit code 1 if the image has no boot set
+        #[arg(value_parser = |text: &str| text.parse::<ImageId>().or(Err("not a valid image ID")))]
         image: Option<ImageId>,
         /// The configuration file and the output format.
         #[command(flatten)]
         common: ConfigAndOutput,
     },
-    /// Take the boots that a running edge is watching as over, so that they count now, and list the sets
+    /// End the boot recordings of a running edge now, then list the updated boot sets
+    #[command(after_help = "Example:\n  glimpse edge bootset learn --config glimpse-edge.toml")]
     Learn(ConfigAndOutput),
-    /// Have edges fetch the boot sets of images; they pin them within cache.pinned_size. Exit code 1 if any failed
+    /// Fetch boot sets into edges and pin them within cache.pinned_size. Exit code 1 if any fetch fails
+    #[command(after_help = "Example:\n  glimpse edge bootset pin --all --edge http://edge-1:9292")]
     Pin(Box<Prefetch>),
 }
 
@@ -47,7 +52,7 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());
         if sets.is_empty() {
-            return Err(format!("this edge knows no boot set of image {image}").into());
+            return Err(format!("this edge has no boot set for image {image}").into());
         }
     }
     let table = || format_sets(&sets, image.is_some());
@@ -58,8 +63,8 @@ fn query_edge(config: &Config, request: &str) -> Result<Value, String> {
     let listen = &config.admin.listen;
     match call(config, request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
-        (404, _) => Err(format!("the node at {listen} is no edge")),
-        (other, _) => Err(format!("{listen} answered {other}")),
+        (404, _) => Err(format!("the server at {listen} is not an edge")),
+        (other, _) => Err(format!("{listen} returned HTTP {other}")),
     }
 }
 
@@ -73,7 +78,7 @@ fn format_sets(sets: &[&Value], with_chunks: bool) -> String {
             set["pinned"].to_string(),
         ]
     });
-    let mut table = columns_with_header("IMAGE BOOTS CHUNKS HELD PINNED", rows);
+    let mut table = columns_with_header("IMAGE BOOTS CHUNKS CACHED PINNED", rows);
     if let Some(set) = sets.first().filter(|_| with_chunks) {
         let chunks = items(&set["chunks"]).map(|index| count(index).to_string());
         table.push_str(&format!("\n{}\n", Vec::from_iter(chunks).join(" ")));

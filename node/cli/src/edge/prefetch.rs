@@ -44,16 +44,17 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Prefetch {
     #[command(flatten)]
     choice: ImageSelection,
-    /// An edge; may be repeated [default: the endpoint, as for `glimpse image`]
+    /// Image API URL of an edge (not its admin listener). Like --endpoint, but can be repeated for several edges
+    /// [default: the one server that --endpoint, --config or the cloud selects]
     #[arg(long = "edge", value_name = "URL", conflicts_with = "endpoint")]
     edges: Vec<String>,
-    /// Begin then: 03:00 (the next one, UTC) or 2031-05-17T03:00+02:00
+    /// Start at this time: 03:00 (next occurrence, UTC) or 2031-05-17T03:00+02:00
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_start_time(text, Timestamp::now()))]
     at: Option<Timestamp>,
-    /// Bytes a second at each edge at most, such as 10MiB
+    /// Rate limit for each edge in bytes per second, such as 10MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<u64>,
-    /// Do not end: look so often for images that have come to match, and try again what failed
+    /// Keep running: at this interval (1m if omitted), fetch newly matching images and retry failed ones
     #[arg(long, value_name = "INTERVAL", num_args = 0..=1, require_equals = true, default_missing_value = "1m", value_parser = parse_duration)]
     follow: Option<Duration>,
     #[command(flatten)]
@@ -84,6 +85,8 @@ struct PrefetchOutcome {
 
 const FAILED: &str = "failed";
 const NO_BOOT_SET: &str = "no boot set";
+/// The `result` of a successful prefetch in the JSON output. The table shows it as "cached".
+const HELD: &str = "held";
 
 impl PrefetchOutcome {
     fn failed(edge: &str, image: String, cause: String) -> Self {
@@ -179,7 +182,7 @@ impl Prefetch {
                 Ok(0) if part == PrefetchScope::BootSet => (NO_BOOT_SET, 0, String::new()),
                 Ok(bytes) => {
                     done.insert(id.clone());
-                    ("held", bytes, String::new())
+                    (HELD, bytes, String::new())
                 }
                 Err(cause) => (FAILED, bar.position(), cause),
             };
@@ -219,7 +222,9 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
         let cause = cause.unwrap_or_else(|| answer.status.to_string());
         return Err(match answer.status {
             // The image was just found, so a 404 suggests that the server lacks this route.
-            StatusCode::NOT_FOUND => format!("is this an edge? Name one with --edge. {cause}"),
+            StatusCode::NOT_FOUND => {
+                format!("the server may not be an edge; select one with --edge ({cause})")
+            }
             StatusCode::NO_CONTENT => "the image has no data".to_owned(),
             _ => cause,
         });
@@ -244,7 +249,7 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
             }
         }
     }
-    Err("the edge has not said how it ended".to_owned())
+    Err("the edge's response ended without a result".to_owned())
 }
 
 /// Prints the results, and returns exit code 1 if any prefetch failed.
@@ -257,12 +262,16 @@ fn report(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
         print_message("no image matches");
     }
     let rows = outcomes.iter().map(|it| {
+        let result = match it.result {
+            HELD => "cached",
+            other => other,
+        };
         vec![
             it.edge.clone(),
             it.image.clone(),
             it.name.clone(),
             BinaryBytes(it.bytes).to_string(),
-            with_cause(it.result, &it.cause),
+            with_cause(result, &it.cause),
         ]
     });
     let table = columns_with_header("EDGE IMAGE NAME SIZE RESULT", rows);
@@ -278,11 +287,11 @@ fn parse_start_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
         today.checked_add(later).ok()
     };
     let found = text.parse().ok().or_else(next);
-    found.ok_or_else(|| "it must be as 03:00 (UTC) or 2031-05-17T03:00+02:00".to_owned())
+    found.ok_or_else(|| "expected a time such as 03:00 (UTC) or 2031-05-17T03:00+02:00".to_owned())
 }
 
 async fn wait_until(at: Timestamp) {
-    print_message(&format!("begins at {at}"));
+    print_message(&format!("waiting until {at} to start"));
     while let Ok(left) = Duration::try_from(at.duration_since(Timestamp::now())) {
         sleep(left.min(CLOCK_POLL_INTERVAL)).await;
     }

@@ -11,20 +11,20 @@ use crate::image::{find, id, list::parse_pair};
 
 const ACTIVE: &str = "/v2/images?status=active";
 
-/// The images that are named, and those that match.
+/// Selects images by name, by ID or with filters.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct ImageSelection {
-    /// Names or ids
+    /// Image names or IDs
     #[arg(value_name = "IMAGE")]
     images: Vec<String>,
-    /// All with this property; several: with all of them
+    /// Select the active images with this property. If repeated, all properties must match
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
-    /// All of this visibility: public, community, shared, private, or `all`
+    /// Select the active images with this visibility: public, community, shared, private or all
     #[arg(long)]
     visibility: Option<String>,
-    /// All that a list shows
+    /// Select all active images in the default image list
     #[arg(long, conflicts_with_all = ["images", "properties", "visibility"])]
     all: bool,
 }
@@ -69,7 +69,7 @@ impl ImageSelection {
         let probe = format!("{ACTIVE}&limit=1");
         let probe = client.call(Method::GET, &probe, |request| request).await?;
         if probe.headers.contains_key("glimpse-offline") {
-            return Err("the edge is cut off from its upstream".to_owned());
+            return Err("the edge cannot reach its upstream".to_owned());
         }
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("limit", "1000")

@@ -39,16 +39,14 @@ pub(crate) fn table(status: &Value) -> String {
     }
     row("offline", format_offline(&edge["offline_seconds"]));
     let limit = match count(&link["rate"]) {
-        0 => "no bound".to_owned(),
+        0 => "no rate limit".to_owned(),
         rate => format!("at most {}/s", BinaryBytes(rate)),
     };
     let [now, max, waiting] = ["in_flight", "parallel", "waiting"].map(|key| count(&link[key]));
     let received = bytes(&link["bytes"]);
     row(
         "link",
-        format!(
-            "{received} received, {limit}; {now} of {max} chunks on their way, {waiting} waiting"
-        ),
+        format!("{received} received, {limit}; {now} of {max} chunks in flight, {waiting} waiting"),
     );
     for peer in items(&site["peers"]) {
         row("peer", format_health(peer));
@@ -63,9 +61,9 @@ pub(crate) fn table(status: &Value) -> String {
     row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));
     row("saved", bytes(&edge["saved_bytes"]).to_string());
     row("images", count(&edge["images"]).to_string());
-    row("rights", count(&edge["rights"]).to_string());
+    row("authorizations", count(&edge["rights"]).to_string());
     let (held, known) = (count(&edge["boot_sets_held"]), count(&edge["boot_sets"]));
-    row("boot sets", format!("{held} held of {known}"));
+    row("boot sets", format!("{held} of {known} cached"));
     for transfer in items(&edge["transfers"]) {
         let (held, size) = (bytes(&transfer["held_bytes"]), bytes(&transfer["size"]));
         let image = text(&transfer["image"]);

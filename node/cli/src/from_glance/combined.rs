@@ -58,7 +58,7 @@ fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
             None
         }
         (_, None) => {
-            draft.lost(option_label(DEFAULT, "bind_port"), "is no port");
+            draft.lost(option_label(DEFAULT, "bind_port"), "must be a port number");
             None
         }
     }
@@ -76,7 +76,7 @@ fn convert_auth(
         draft.set("auth.mode", "none", &source);
         if !listen.is_some_and(|address| address.ip().is_loopback()) {
             draft.set("auth.allow_insecure", true, &source);
-            let why = "asks for no token: whoever reaches the node is an admin";
+            let why = "requires no token, so every client that can reach the node is an admin";
             draft.note(source, why);
         }
         return;
@@ -96,7 +96,7 @@ fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     if !is_enabled {
         return;
     }
-    let why = "the cache is `cache` in node.data_dir: a disk for it is mounted there";
+    let why = "the cache is always `cache` in node.data_dir; mount a cache disk there";
     draft.dropped(source, why);
     let source = option_label(DEFAULT, "image_cache_max_size");
     let size = options.get_or(DEFAULT, "image_cache_max_size", "10737418240");
@@ -149,7 +149,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
             draft.set("auth.policy_file", &*path.to_string_lossy(), &source);
         }
         None if file.is_some() => {
-            let why = "there is no such file here: the default rules hold";
+            let why = "the file was not found, so the default rules apply";
             draft.note(option_label(group, "policy_file"), why);
         }
         None => {
@@ -163,7 +163,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     }
     let mut folders = options.values(group, "policy_dirs");
     if folders.iter().any(|folder| files.find(folder).is_none()) {
-        let why = "there is no such directory here: rules in it do not hold";
+        let why = "a directory was not found, so its rules do not apply";
         draft.note(option_label(group, "policy_dirs"), why);
     }
     if folders.is_empty() {
@@ -245,7 +245,7 @@ fn convert_notifications(options: &Options, draft: &mut Draft) {
     let drivers = options.values(group, "driver");
     let sends = |driver: &String| !matches!(driver.trim(), "" | "noop");
     if drivers.iter().any(sends) {
-        let why = "notifications are not sent";
+        let why = "Glimpse does not send notifications";
         draft.lost(option_label(group, "driver"), why);
     }
 }
@@ -256,7 +256,7 @@ fn check_key_manager(options: &Options, draft: &mut Draft) {
     for name in ["backend", "api_class"] {
         let backend = options.non_empty(group, name);
         if backend.is_some_and(|name| name != "barbican" && !name.ends_with("BarbicanKeyManager")) {
-            let why = "Barbican is the only key manager that is asked";
+            let why = "Barbican is the only supported key manager";
             draft.lost(option_label(group, name), why);
         }
     }
@@ -302,8 +302,7 @@ fn convert_healthcheck(
                 draft.set("api.healthcheck_enable_files", list(name), &source(name));
             }
             _ => {
-                let why = "a backend is none of disable_by_file, disable_by_files_ports and \
-                           enable_by_files";
+                let why = "only disable_by_file, disable_by_files_ports and enable_by_files are supported";
                 draft.lost(source("backends"), why);
             }
         }

@@ -20,13 +20,13 @@ pub(super) fn integer(value: &str) -> Result<Value, String> {
 }
 
 fn number(value: &str) -> Result<i64, String> {
-    types::integer(value).ok_or_else(|| "its value is no whole number".to_owned())
+    types::integer(value).ok_or_else(|| "its value must be an integer".to_owned())
 }
 
 /// Converts a boolean.
 pub(super) fn boolean(value: &str) -> Result<Value, String> {
     let truth = types::boolean(value).map(Value::from);
-    truth.ok_or_else(|| "its value is neither true nor false".to_owned())
+    truth.ok_or_else(|| "its value must be true or false".to_owned())
 }
 
 /// Converts a boolean and negates it.
@@ -66,7 +66,7 @@ pub(super) fn quota(value: &str) -> Result<Value, String> {
 /// Converts a number of bytes into a size with a unit.
 pub(super) fn bytes(value: &str) -> Result<Value, String> {
     let bytes = number(value)?.try_into();
-    let bytes = bytes.map_err(|_| "its value is negative".to_owned())?;
+    let bytes = bytes.map_err(|_| "its value must not be negative".to_owned())?;
     Ok(format_size(bytes).into())
 }
 
@@ -85,7 +85,7 @@ pub(super) fn storage_quota(value: &str) -> Result<Value, String> {
         "MB" => "MiB",
         "GB" => "GiB",
         "TB" => "TiB",
-        _ => return Err("its unit is none of B, KB, MB, GB and TB".to_owned()),
+        _ => return Err("its unit must be B, KB, MB, GB or TB".to_owned()),
     };
     Ok(format!("{}{unit}", number(digits)?).into())
 }
@@ -111,7 +111,8 @@ pub(super) fn hours(value: &str) -> Result<Value, String> {
 /// Converts an octal file mode, where 0 means that the umask applies.
 pub(super) fn mode(value: &str) -> Result<Value, String> {
     let digits = value.trim().trim_start_matches("0o");
-    let mode = u32::from_str_radix(digits, 8).map_err(|_| "its value is no mode".to_owned())?;
+    let mode = u32::from_str_radix(digits, 8)
+        .map_err(|_| "its value must be an octal file mode".to_owned())?;
     match mode {
         0 => Ok("".into()),
         mode => Ok(format!("{mode:04o}").into()),
@@ -134,7 +135,7 @@ pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
 /// Extracts the path from a `file://` URI.
 pub(super) fn file_uri(value: &str) -> Result<Value, String> {
     let path = value.trim().strip_prefix("file://");
-    let path = path.ok_or_else(|| "its value is no file:// URI".to_owned())?;
+    let path = path.ok_or_else(|| "its value must be a file:// URI".to_owned())?;
     Ok(path.into())
 }
 

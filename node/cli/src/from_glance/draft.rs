@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_config::{Config, Problem};
 use glimpse_host::terminal::{escape_inline, escape_output};
+use serde::Serialize;
 use toml::{Table, Value};
 
 /// The category of an entry in the conversion report, most severe first.
@@ -23,6 +24,21 @@ impl Severity {
             Self::Note => "note",
         }
     }
+}
+
+/// The conversion report by category, for JSON output.
+#[derive(Serialize)]
+pub(super) struct Report<'a> {
+    lost: Vec<ReportEntry<'a>>,
+    dropped: Vec<ReportEntry<'a>>,
+    note: Vec<ReportEntry<'a>>,
+}
+
+#[derive(Serialize)]
+struct ReportEntry<'a> {
+    /// The Glance option, group or file that the entry is about.
+    source: &'a str,
+    message: &'a str,
 }
 
 /// Formats a Glance option as `[group] name` for the report.
@@ -114,7 +130,7 @@ impl Draft {
     /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
     fn remove_setting(&mut self, Problem { key, message }: &Problem) -> bool {
         let why = |key: &str| match message.starts_with("unknown key") {
-            true => format!("this version has nothing like it ({key})"),
+            true => format!("this version of Glimpse has no such setting ({key})"),
             false => format!("{key}: {message}"),
         };
         if let Some((index, below)) = store_key(key)
@@ -145,7 +161,10 @@ impl Draft {
             let previous = keys.insert("default".to_owned(), (true.into(), source.to_owned()));
             if previous.is_none() {
                 let name = keys.get("name").and_then(|(name, _)| name.as_str());
-                let why = format!("store {:?} is it instead", name.unwrap_or_default());
+                let why = format!(
+                    "store {:?} is the default instead",
+                    name.unwrap_or_default()
+                );
                 self.lost(source, why);
             }
             return previous.is_none();
@@ -208,6 +227,23 @@ impl Draft {
             escape_inline(&format!("{:<8} {option}: {why}", severity.label()))
         };
         self.report.iter().map(line).collect()
+    }
+
+    /// Returns the entries of the report by category.
+    pub(super) fn report(&self) -> Report<'_> {
+        Report {
+            lost: self.entries(Severity::Lost),
+            dropped: self.entries(Severity::Dropped),
+            note: self.entries(Severity::Note),
+        }
+    }
+
+    fn entries(&self, wanted: Severity) -> Vec<ReportEntry<'_>> {
+        self.report
+            .iter()
+            .filter(|(severity, ..)| *severity == wanted)
+            .map(|(_, source, message)| ReportEntry { source, message })
+            .collect()
     }
 
     /// Returns true if an omitted option changes the node's behaviour.

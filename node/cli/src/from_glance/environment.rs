@@ -32,7 +32,7 @@ pub(super) fn apply(
         let source = option_label(&group, &name);
         if let Some(value) = value.to_str() {
             options.set(&group, &name, value);
-            let why = format!("is taken from {variable} of the environment");
+            let why = format!("is taken from the environment variable {variable}");
             draft.note(source, why);
         } else {
             draft.lost(source, format!("{variable} is not valid UTF-8"));

@@ -61,7 +61,7 @@ impl FileLocator {
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         let used = self.used.borrow();
         for path in self.others.iter().filter(|path| !used.contains(*path)) {
-            let why = "no option leads to this file, so it is not used";
+            let why = "no option refers to this file, so it is not used";
             draft.note(path.display().to_string(), why);
         }
     }

@@ -23,31 +23,64 @@ mod types;
 
 use std::path::PathBuf;
 
-use draft::{Draft, option_label};
+use draft::{Draft, Report, option_label};
 use files::FileLocator;
+use glimpse_host::terminal::escape_output;
 use options::Options;
+use serde::Serialize;
 use table::Conversion;
 
-use crate::output::{CommandError, CommandResult, print, print_message};
+use crate::{
+    arguments::OutputFormat,
+    output::{CommandError, CommandResult, Output, print, print_json, print_message},
+};
 
 /// The exit code when an omitted option changes the node's behaviour.
 const EXIT_LOST_OPTIONS: u8 = 3;
 
 /// The arguments of `config from-glance`.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    glimpse config from-glance /etc/glance/glance-api.conf\n  \
+    glimpse config from-glance /etc/glance/glance-api.conf --with-database -o json")]
 pub struct Arguments {
-    /// glance-api.conf, and further files or directories of *.conf files; a later one overrides an earlier one
+    /// glance-api.conf, and other files or directories of *.conf files. Later ones override earlier ones
     ///
-    /// glance-image-import.conf, glance.conf.d and glance-api.conf.d are found beside glance-api.conf and read in Glance's order. You
-    /// can also name copies of the paste file, the policy file, the Swift references and the property protections.
+    /// glance-image-import.conf, glance.conf.d and glance-api.conf.d are found next to glance-api.conf and read in
+    /// Glance's order. You can also pass copies of the paste file, the policy file, the Swift references and the
+    /// property protections.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Keep the registry in Glance's database instead of the node's own
+    /// Keep the metadata in Glance's database instead of the replicated registry
     #[arg(long)]
     with_database: bool,
-    /// Write Glance's metadata_encryption_key to this new file, and name the file in the configuration
+    /// Write Glance's metadata_encryption_key to this new file, and refer to the file in the configuration
     #[arg(long, value_name = "FILE")]
     encryption_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+impl Default for Arguments {
+    fn default() -> Self {
+        Self {
+            files: Vec::new(),
+            with_database: false,
+            encryption_key_file: None,
+            output: OutputFormat {
+                output: Output::Table,
+            },
+        }
+    }
+}
+
+/// The output of `-o json`.
+#[derive(Serialize)]
+struct JsonOutput<'a> {
+    /// The TOML text, exactly as it is printed without `-o json`.
+    configuration: &'a str,
+    #[serde(flatten)]
+    report: Report<'a>,
 }
 
 /// Reads the files and the environment, and prints the configuration.
@@ -58,16 +91,23 @@ pub fn run(arguments: &Arguments) -> CommandResult {
     environment::apply(&mut options, std::env::vars_os(), &mut draft);
     convert(&mut options, &files, arguments, &mut draft);
     let text = draft.text().map_err(|cause| cause.to_string())?;
-    print_message(&draft.report_lines().join("\n"));
     let text = format!(
-        "# Written by `glimpse config from-glance`. It may hold passwords: let no one but the node\n\
-         # read it (chmod 0600).\n\n{text}"
+        "# Written by `glimpse config from-glance`. It may contain passwords, so make it readable\n\
+         # only by the node (chmod 0600).\n\n{text}"
     );
     let code = if draft.has_lost() {
         EXIT_LOST_OPTIONS
     } else {
         0
     };
+    if arguments.output.output == Output::Json {
+        let document = JsonOutput {
+            configuration: &escape_output(&text),
+            report: draft.report(),
+        };
+        return Ok(print_json(&document, code));
+    }
+    print_message(&draft.report_lines().join("\n"));
     Ok(print(&text, code))
 }
 
@@ -101,7 +141,7 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
         if (is_read_elsewhere || is_carried)
             && let Some(cause) = options.reference_error(group, name)
         {
-            let why = format!("{cause}; it is taken as written");
+            let why = format!("{cause}; the value is used literally");
             draft.lost(&source, why);
         }
         if is_read_elsewhere {
@@ -125,6 +165,6 @@ fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
     } else if store_table::find(name).is_some() {
         draft.dropped(source, "no enabled store reads it in this group");
     } else {
-        draft.dropped(source, "is not an option of Glance in this group");
+        draft.dropped(source, "is not a Glance option in this group");
     }
 }

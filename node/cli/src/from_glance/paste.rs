@@ -93,7 +93,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
     };
     let mut give_up = |source: String, why: &str, draft: &mut Draft| {
         assumed.needs_tokens = true;
-        let why = format!("{why}, so the pipeline is not carried and tokens are required");
+        let why = format!("{why}, so the pipeline is not converted and tokens are required");
         draft.lost(source, why);
     };
     if let Some(path) = files.find(wanted).or_else(|| files.find(base_name)) {
@@ -217,7 +217,7 @@ fn apply(
         if !has(Role::Configured(group)) {
             for name in options.names(group) {
                 options.remove(group, &name);
-                let why = "no middleware of the pipeline reads it";
+                let why = "no middleware in the pipeline reads it";
                 draft.dropped(option_label(group, &name), why);
             }
         }

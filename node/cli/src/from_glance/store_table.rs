@@ -9,10 +9,10 @@ use super::{
     },
 };
 
-const LISTED: Conversion = Lost("stores of this type are not known");
-const PARTS: Conversion = Dropped("whatever is larger than stores.part_size goes in parts");
+const LISTED: Conversion = Lost("stores of this type are not supported");
+const PARTS: Conversion = Dropped("images larger than stores.part_size are uploaded in parts");
 const CHECKSUMS: Conversion = Dropped("every part is sent with its checksum (stores.checksums)");
-const PROJECT: Conversion = Dropped("user or application credential say which project it is");
+const PROJECT: Conversion = Dropped("the user or application credential determines the project");
 
 /// Returns the row for a store option, whatever the store type.
 pub(super) fn find(name: &str) -> Option<&'static OptionRow> {
@@ -27,11 +27,11 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("file", "filesystem_store_datadirs", "", Combined),
     row("file", "filesystem_store_metadata_file", "", Key("metadata_file", text)),
     row("file", "filesystem_store_file_perm", "0", Key("file_mode", mode)),
-    row("file", "filesystem_store_chunk_size", "65536", Dropped("files are read and written by MiB")),
+    row("file", "filesystem_store_chunk_size", "65536", Dropped("files are read and written in blocks of 1 MiB")),
     row("file", "filesystem_thin_provisioning", "false", Key("thin_provisioning", boolean)),
     row("file", "filesystem_store_timeout", "0", Key("timeout", seconds_or_never)),
     row("file", "filesystem_store_thread_pool_size", "10", Key("threads", integer)),
-    row("file", "filesystem_store_threadpool_threshold", "75", Dropped("metrics tell")),
+    row("file", "filesystem_store_threadpool_threshold", "75", Dropped("use the store metrics instead")),
     row("http", "https_ca_certificates_file", "", Key("https_ca_certificates_file", text)),
     row("http", "https_insecure", "", Key("https_insecure", boolean)),
     row("http", "http_proxy_information", "", Combined),
@@ -54,12 +54,12 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("s3", "s3_store_cacert", "", Key("https_ca_certificates_file", text)),
     row("s3", "s3_store_enable_data_integrity_protection", "false", CHECKSUMS),
     row("s3", "s3_store_request_checksum_calculation", "when_required", CHECKSUMS),
-    row("s3", "s3_store_response_checksum_validation", "when_required", Dropped("all that is read is verified by the node's own hashes")),
+    row("s3", "s3_store_response_checksum_validation", "when_required", Dropped("the node verifies what it reads with its own hashes")),
     row("swift", "default_swift_reference", "ref1", Combined),
     row("swift", "swift_store_config_file", "", Combined),
     row("swift", "swift_store_container", "glance", Key("swift.container", text)),
     row("swift", "swift_store_large_object_size", "5120", PARTS),
-    row("swift", "swift_store_large_object_chunk_size", "200", Dropped("segments are held in memory here, and have stores.part_size")),
+    row("swift", "swift_store_large_object_chunk_size", "200", Dropped("Glimpse buffers segments in memory; stores.part_size sets their size")),
     row("swift", "swift_store_create_container_on_put", "false", Key("swift.create_container", boolean)),
     row("swift", "swift_store_multi_tenant", "false", Key("swift.multi_tenant", boolean)),
     row("swift", "swift_store_multiple_containers_seed", "0", Key("swift.multiple_containers_seed", integer)),
@@ -70,9 +70,9 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("swift", "swift_store_region", "", Key("swift.region", text)),
     row("swift", "swift_store_auth_insecure", "false", Key("https_insecure", boolean)),
     row("swift", "swift_store_cacert", "", Key("https_ca_certificates_file", text)),
-    row("swift", "swift_store_ssl_compression", "true", Dropped("TLS is not compressed any more")),
+    row("swift", "swift_store_ssl_compression", "true", Dropped("TLS compression is obsolete")),
     row("swift", "swift_store_retry_get_count", "0", Key("retries", integer)),
-    row("swift", "swift_store_expire_soon_interval", "60", Dropped("a token is renewed before it ends, and when it is refused")),
+    row("swift", "swift_store_expire_soon_interval", "60", Dropped("tokens are renewed before they expire and when they are rejected")),
     row("swift", "swift_store_use_trusts", "true", Key("swift.use_trusts", boolean)),
     row("swift", "swift_buffer_on_upload", "false", Dropped("uploads are not buffered in files")),
     row("swift", "swift_upload_buffer_dir", "", Dropped("uploads are not buffered in files")),

@@ -230,7 +230,7 @@ fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
     // Glance accepts any certificate by default.
     let name = "https_insecure";
     if options.get(group, name).is_none() {
-        let why = "certificates of other servers are verified, unless this is set";
+        let why = "is not set, so Glimpse verifies server certificates, unlike Glance";
         draft.note(option_label(group, name), why);
     }
     let name = "http_proxy_information";
@@ -244,7 +244,7 @@ fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
             let key = format!("outbound.{scheme}_proxy");
             draft.set(&key, with_scheme("http", &proxy), &source);
         } else {
-            draft.lost(&source, "only http and https are fetched through proxies");
+            draft.lost(&source, "only http and https proxies are supported");
         }
     }
 }
@@ -254,8 +254,8 @@ fn note_files(path: &Path, group: &str, draft: &mut Draft) {
     let has_files = std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
     if has_files && !path.join(MARKER).exists() {
         let why = format!(
-            "there are files in the directory of this store; an empty file {MARKER} in it lets the \
-             node take it with them"
+            "the store's directory already contains files; create an empty file {MARKER} in it so that the node \
+             can use it"
         );
         draft.note(format!("[{group}]"), why);
     }

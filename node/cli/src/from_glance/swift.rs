@@ -48,7 +48,7 @@ impl Accounts {
             .chain(APPLICATION);
         for name in singles.filter(|name| single(name).is_some()) {
             let option = option_label(group, &format!("swift_store_{name}"));
-            draft.dropped(option, format!("{FILE} has the account"));
+            draft.dropped(option, format!("the account in {FILE} is used instead"));
         }
         let lookup = |name: &str| match references.get(&reference, name) {
             Some(value) if !value.is_empty() => {
@@ -68,14 +68,14 @@ impl Accounts {
     ) -> Result<Sections, String> {
         let path = files
             .find(file)
-            .ok_or("its file is not found; name a copy of it among the files")?;
+            .ok_or("the file was not found; pass a copy of it as an argument")?;
         let references = Sections::read(&path)?;
         let names = references.names();
         self.found
             .extend(names.map(|name| (path.clone(), name.to_owned())));
         let wanted = (path, reference.to_owned());
         if !self.found.contains(&wanted) {
-            return Err(format!("its file lacks what {REFERENCE} names"));
+            return Err(format!("the file has no section for {REFERENCE}"));
         }
         self.used.insert(wanted);
         Ok(references)
@@ -85,7 +85,7 @@ impl Accounts {
     /// store has only one account.
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
-            let why = "no store has this account; images in it need one of their own";
+            let why = "no store uses this account; add a store for it to serve its images";
             draft.lost(format!("[{name}] of {FILE}"), why);
         }
     }

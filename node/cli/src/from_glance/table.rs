@@ -79,7 +79,7 @@ impl OptionRow {
                 Err(why) if why == types::NO_BRACKETS && !value.trim().is_empty() => {
                     let list = write(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
                     let why = match list.is_ok() {
-                        true => format!("{why}; it is carried as if it had them"),
+                        true => format!("{why}; it is converted as if it had them"),
                         false => why,
                     };
                     draft.lost(source, why);
@@ -175,14 +175,15 @@ const RENAMED: &[(OptionName, OptionName)] = &[
 ];
 
 const REMOVED: &str = "is no longer an option, and Glance ignores it too";
-const LOG: Conversion = Dropped("the log goes to standard error; what runs the node keeps it");
+const LOG: Conversion =
+    Dropped("Glimpse logs to standard error; use the service manager to store the log");
 const SCRUB: Conversion = Dropped("data of deleted images is removed by [workers.reaper]");
-const TOKENS: Conversion = Dropped("tokens are remembered in the process itself");
-const POOL: Conversion = Dropped("the cache is a pool of chunks with a hard bound");
-const NO_NOTE: Conversion = Dropped("nothing is sent");
+const TOKENS: Conversion = Dropped("each node caches tokens in its own memory");
+const POOL: Conversion = Dropped("Glimpse manages its own chunk cache, limited by cache.size");
+const NO_NOTE: Conversion = Dropped("Glimpse does not use a message bus");
 const DATABASE: Conversion = Dropped("the node has its own settings in [registry]");
-const KEYS: Conversion = Dropped("keys are not made here");
-const CATALOG: Conversion = Dropped("the catalog is asked for at auth.keystone.auth_url");
+const KEYS: Conversion = Dropped("Glimpse does not create keys");
+const CATALOG: Conversion = Dropped("the catalog is read from auth.keystone.auth_url");
 
 /// Glance's logging options that have no default.
 const LOG_OPTIONS: &str = "log_config_append log_config log_file logfile log_dir logdir use_stderr log_color log_date_format \
@@ -224,9 +225,9 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "bind_port", "9292", Combined),
     row("DEFAULT", "cert_file", "", Key("api.tls.cert", text)),
     row("DEFAULT", "key_file", "", Key("api.tls.key", text)),
-    row("DEFAULT", "ca_file", "", Lost("clients are not asked for certificates")),
+    row("DEFAULT", "ca_file", "", Lost("the API does not request client certificates")),
     row("DEFAULT", "public_endpoint", "", Key("api.public_endpoint", text)),
-    row("DEFAULT", "worker_self_reference_url", "", Dropped("is that worker's; beside it a node needs one of its own, registry.worker_self_reference_url")),
+    row("DEFAULT", "worker_self_reference_url", "", Dropped("is the Glance worker's URL; to run alongside Glance, set registry.worker_self_reference_url to the node's URL")),
     row("DEFAULT", "limit_param_default", "25", Key("limits.limit_param_default", integer)),
     row("DEFAULT", "api_limit_max", "1000", Key("limits.api_limit_max", integer)),
     row("DEFAULT", "allow_anonymous_access", "false", Key("auth.allow_anonymous", boolean)),
@@ -291,12 +292,12 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "max_logfile_size_mb", "200", LOG),
     row("DEFAULT", "publish_errors", "false", LOG),
     row("DEFAULT", "fatal_deprecations", "false", LOG),
-    row("DEFAULT", "pydev_worker_debug_*", "", Dropped("is for who works on the reference")),
+    row("DEFAULT", "pydev_worker_debug_*", "", Dropped("is only for debugging Glance")),
     // Secrets.
     row("DEFAULT", "config_source", "", Lost("options from remote files and key managers are not read")),
     row("DEFAULT", "metadata_encryption_key", "", Combined),
-    row("DEFAULT", "digest_algorithm", "sha256", Dropped("is for signatures of old clients")),
-    row("DEFAULT", "metadata_source_path", "/etc/glance/metadefs/", Dropped("definitions are loaded through the API")),
+    row("DEFAULT", "digest_algorithm", "sha256", Dropped("is only for the signatures of old clients")),
+    row("DEFAULT", "metadata_source_path", "/etc/glance/metadefs/", Dropped("load the definitions with `glimpse metadefs load`")),
     // Formats.
     row("image_format", "container_formats", NON_EMPTY_DEFAULT, Key("image_format.container_formats", list)),
     row("image_format", "disk_formats", NON_EMPTY_DEFAULT, Key("image_format.disk_formats", list)),
@@ -305,14 +306,14 @@ const TABLE: &[OptionRow] = &[
     row("image_format", "gpt_safety_checks_nonfatal", "", Key("image_format.gpt_safety_checks_nonfatal", list)),
     // Tasks and import.
     row("task", "task_time_to_live", "48", Key("import.task_time_to_live", hours)),
-    row("task", "task_executor", "taskflow", Dropped("tasks are the node's own")),
-    row("task", "work_dir", "", Dropped("tasks work in the staging directory")),
+    row("task", "task_executor", "taskflow", Dropped("Glimpse has its own task executor")),
+    row("task", "work_dir", "", Dropped("tasks use the staging directory")),
     row("task", "eventlet_executor_pool_size", "", Removed),
-    row("taskflow_executor", "engine_mode", "parallel", Dropped("tasks are the node's own")),
+    row("taskflow_executor", "engine_mode", "parallel", Dropped("Glimpse has its own task executor")),
     row("taskflow_executor", "max_workers", "10", Dropped("see import.concurrent_jobs")),
-    row("taskflow_executor", "conversion_format", "", Lost("only imports convert images, not tasks of the old kind")),
+    row("taskflow_executor", "conversion_format", "", Lost("only the import API converts images; the legacy tasks API does not")),
     row("wsgi", "task_pool_threads", "16", Key("import.concurrent_jobs", integer)),
-    row("wsgi", "python_interpreter", "", Dropped("there is none")),
+    row("wsgi", "python_interpreter", "", Dropped("Glimpse does not use Python")),
     row("image_import_opts", "image_import_plugins", "[]", Key("import.plugins", bracketed)),
     row("image_import_opts", "max_parallel_stores", "1", Key("import.max_parallel_stores", integer)),
     row("image_conversion", "output_format", "raw", Key("import.conversion.output_format", text)),
@@ -329,10 +330,10 @@ const TABLE: &[OptionRow] = &[
     row("glance_store", "stores", "file,http", Combined),
     row("glance_store", "default_store", "file", Combined),
     row("glance_store", "default_backend", "", Combined),
-    row("glance_store", "store_capabilities_update_min_interval", "0", Dropped("what a store can is looked at when it is used")),
+    row("glance_store", "store_capabilities_update_min_interval", "0", Dropped("a store's capabilities are checked when it is used")),
     row("os_glance_staging_store", "filesystem_store_datadir", "/var/lib/glance/os_glance_staging_store", Combined),
-    row("os_glance_staging_store", "*", "", Dropped("staged data has a directory and nothing else")),
-    row("os_glance_tasks_store", "*", "", Dropped("tasks work in the staging directory")),
+    row("os_glance_staging_store", "*", "", Dropped("only the directory of the staging store is used")),
+    row("os_glance_tasks_store", "*", "", Dropped("tasks use the staging directory")),
     // The paste pipeline and the database.
     row("paste_deploy", "flavor", "", Combined),
     row("paste_deploy", "config_file", "", Combined),
@@ -341,8 +342,8 @@ const TABLE: &[OptionRow] = &[
     // Identity.
     row("keystone_authtoken", "www_authenticate_uri", "", Key("auth.keystone.www_authenticate_uri", text)),
     row("keystone_authtoken", "auth_type", "password", Combined),
-    row("keystone_authtoken", "interface", "internal", Dropped("the identity service is asked at auth_url itself")),
-    row("keystone_authtoken", "region_name", "", Dropped("the identity service is asked at auth_url itself")),
+    row("keystone_authtoken", "interface", "internal", Dropped("Glimpse calls Keystone directly at auth_url")),
+    row("keystone_authtoken", "region_name", "", Dropped("Glimpse calls Keystone directly at auth_url")),
     row("keystone_authtoken", "cafile", "", Key("auth.keystone.cafile", text)),
     row("keystone_authtoken", "certfile", "", Key("auth.keystone.certfile", text)),
     row("keystone_authtoken", "keyfile", "", Key("auth.keystone.keyfile", text)),
@@ -355,19 +356,19 @@ const TABLE: &[OptionRow] = &[
     row("keystone_authtoken", "cache_*", "", TOKENS),
     row("keystone_authtoken", "use_oslo_cache", "", TOKENS),
     row("keystone_authtoken", "token_cache_time", "300", Key("auth.keystone.token_cache_time", seconds)),
-    row("keystone_authtoken", "include_service_catalog", "true", Dropped("nothing here reads the catalog of a caller")),
+    row("keystone_authtoken", "include_service_catalog", "true", Dropped("Glimpse does not read the caller's service catalog")),
     row("keystone_authtoken", "enforce_token_bind", "permissive", Key("auth.keystone.enforce_token_bind", text)),
     row("keystone_authtoken", "service_token_roles", "service", Key("auth.keystone.service_token_roles", list)),
     row("keystone_authtoken", "service_token_roles_required", "true", Key("auth.keystone.service_token_roles_required", boolean)),
     row("keystone_authtoken", "service_type", "image", Key("auth.keystone.service_type", text)),
-    row("keystone_authtoken", "delay_auth_decision", "true", Dropped("anonymous callers are let in by allow_anonymous_access alone")),
-    row("keystone_authtoken", "auth_version", "", Dropped("version 3 is spoken")),
+    row("keystone_authtoken", "delay_auth_decision", "true", Dropped("only allow_anonymous_access controls anonymous access")),
+    row("keystone_authtoken", "auth_version", "", Dropped("Glimpse always uses Identity API v3")),
     // Policy and limits.
     row("oslo_policy", "policy_file", "policy.yaml", Combined),
     row("oslo_policy", "policy_dirs", "policy.d", Combined),
-    row("oslo_policy", "policy_default_rule", "default", Lost("the default rule is called \"default\"")),
+    row("oslo_policy", "policy_default_rule", "default", Lost("the default rule is always named \"default\"")),
     row("oslo_policy", "enforce_new_defaults", "true", Key("auth.enforce_new_defaults", boolean)),
-    row("oslo_policy", "enforce_scope", "true", Lost("scopes of tokens are always looked at")),
+    row("oslo_policy", "enforce_scope", "true", Lost("token scopes are always enforced")),
     row("oslo_policy", "remote_content_type", "application/x-www-form-urlencoded", Key("auth.remote.content_type", text)),
     row("oslo_policy", "remote_ssl_verify_server_crt", "", Key("auth.remote.ssl_verify_server_crt", boolean)),
     row("oslo_policy", "remote_ssl_ca_crt_file", "", Key("auth.remote.ssl_ca_crt_file", text)),
@@ -383,7 +384,7 @@ const TABLE: &[OptionRow] = &[
     row("cors", "allow_methods", NON_EMPTY_DEFAULT, Key("api.cors.allow_methods", list)),
     row("cors", "allow_headers", NON_EMPTY_DEFAULT, Key("api.cors.allow_headers", list)),
     row("oslo_middleware", "enable_proxy_headers_parsing", "false", Key("api.enable_proxy_headers_parsing", boolean)),
-    row("oslo_middleware", "max_request_body_size", "114688", Dropped("no pipeline of the reference looks at it; see limits.json_body")),
+    row("oslo_middleware", "max_request_body_size", "114688", Dropped("Glance's default pipelines ignore it too; see limits.json_body")),
     row("oslo_middleware", "secure_proxy_ssl_header", "", Removed),
     row("healthcheck", "backends", "", Combined),
     row("healthcheck", "disable_by_file_path", "", Combined),
@@ -391,15 +392,15 @@ const TABLE: &[OptionRow] = &[
     row("healthcheck", "enable_by_file_paths", "", Combined),
     row("healthcheck", "allowed_source_ranges", "", Key("api.healthcheck_allowed_sources", list)),
     row("healthcheck", "ignore_proxied_requests", "false", Key("api.healthcheck_ignore_proxied", boolean)),
-    row("healthcheck", "detailed", "false", Dropped("details of a node are shown by its admin listener only")),
+    row("healthcheck", "detailed", "false", Dropped("only the admin listener shows details of a node")),
     row("healthcheck", "path", "/healthcheck", Removed),
     // The key manager.
     row("key_manager", "backend", "barbican", Combined),
     row("key_manager", "api_class", "", Combined),
     row("key_manager", "auth_url", "", CATALOG),
-    row("key_manager", "*", "", Lost("Barbican is the only key manager that is asked")),
+    row("key_manager", "*", "", Lost("Barbican is the only supported key manager")),
     row("barbican", "barbican_endpoint", "", Key("key_manager.endpoint", text)),
-    row("barbican", "barbican_api_version", "", Dropped("version 1 is spoken")),
+    row("barbican", "barbican_api_version", "", Dropped("Glimpse always uses Barbican API v1")),
     row("barbican", "barbican_endpoint_type", "public", Key("key_manager.interface", text)),
     row("barbican", "barbican_region_name", "", Key("key_manager.region_name", text)),
     row("barbican", "auth_endpoint", "http://localhost/identity/v3", CATALOG),
@@ -407,13 +408,13 @@ const TABLE: &[OptionRow] = &[
     row("barbican", "number_of_retries", "60", KEYS),
     row("barbican", "verify_ssl", "true", Key("key_manager.insecure", negated_boolean)),
     row("barbican", "verify_ssl_path", "", Key("key_manager.cafile", text)),
-    row("barbican", "send_service_user_token", "false", Lost("no token of this service goes to the key manager with the caller's")),
-    row("barbican", "*", "", Dropped("the reference does not look at it either")),
+    row("barbican", "send_service_user_token", "false", Lost("Glimpse does not send a service token with the caller's token")),
+    row("barbican", "*", "", Dropped("Glance ignores it too")),
     row("barbican_service_user", "*", "", Dropped("see [barbican] send_service_user_token")),
-    row("vault", "*", "", Lost("Barbican is the only key manager that is asked")),
-    row("profiler", "*", "", Dropped("is for who works on the reference")),
-    row("oslo_concurrency", "*", "", Dropped("no locks in files are taken")),
-    row("oslo_reports", "*", "", Dropped("the admin listener reports")),
+    row("vault", "*", "", Lost("Barbican is the only supported key manager")),
+    row("profiler", "*", "", Dropped("is only for debugging Glance")),
+    row("oslo_concurrency", "*", "", Dropped("Glimpse does not use oslo.concurrency lock files")),
+    row("oslo_reports", "*", "", Dropped("use the admin listener for diagnostics")),
     // Options that appear only in old configuration files.
     row("store_type_location_strategy", "*", "", Removed),
 ];

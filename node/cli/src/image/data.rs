@@ -9,10 +9,10 @@ use tokio::fs::File;
 
 use crate::output::print_message;
 
-/// How long a transfer that was cut is tried again.
+/// The `--retry-for` argument.
 #[derive(Debug, Args)]
 pub(super) struct RetryArgs {
-    /// Where the transfer is cut: give up after so many seconds in which nothing came through
+    /// Retry an interrupted transfer until it has made no progress for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     retry_for: u64,
 }
@@ -32,7 +32,7 @@ pub(super) fn stdio_file(stream: impl AsFd) -> std::io::Result<File> {
 /// Checks the transferred data against the hashes in the image record. Only warns if the record has no hash.
 pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), String> {
     if !hashes.verify(image).await? {
-        print_message("the server says no hash of the image: its data is not verified");
+        print_message("the image record has no hash, so the data was not verified");
     }
     Ok(())
 }

@@ -30,11 +30,11 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(super) struct Download {
-    /// Its name or id
+    /// Image name or ID
     image: String,
-    /// Where to; `-` is standard output
+    /// File to write, or `-` for standard output
     file: PathBuf,
-    /// Replace the file if it is there
+    /// Overwrite the file if it exists
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -72,7 +72,8 @@ impl Download {
                 return Err(cause.into());
             }
             let part = part.display();
-            let hint = format!("what came is in {part}; the same command goes on from there");
+            let hint =
+                format!("the partial download is in {part}; run the command again to resume");
             return Err(format!("{cause} ({hint})").into());
         }
         if let Err(cause) = verify(hashes, &image).await {
@@ -94,10 +95,10 @@ impl Download {
         match std::fs::metadata(&self.file) {
             // The rename would replace a device node instead of writing to it.
             Ok(metadata) if !metadata.is_file() => Err(CommandError::Usage(format!(
-                "{path}: it is there, and no file"
+                "{path}: the path exists and is not a regular file"
             ))),
             Ok(_) if !self.force => Err(CommandError::Failed(format!(
-                "{path}: it is there; --force replaces it"
+                "{path}: the file exists; use --force to overwrite it"
             ))),
             _ => Ok(()),
         }
@@ -118,9 +119,14 @@ impl Download {
         while hashes.offset == 0 || size != Some(hashes.offset) {
             match fetch_once(client, &path, out, hashes, &mut attempts, &bar).await {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
-                Ok(()) => return Err(format!("the server has {} bytes of it", hashes.offset)),
+                Ok(()) => {
+                    let received = hashes.offset;
+                    return Err(format!(
+                        "received {received} bytes, which is not the image's size"
+                    ));
+                }
                 Err(error) => {
-                    bar.set_message("(cut, trying again)");
+                    bar.set_message("(interrupted, retrying)");
                     let waited = attempts.wait_for_retry(error).await;
                     waited.map_err(TransferError::cause)?;
                     bar.set_message("");
@@ -145,9 +151,10 @@ fn open(part: &Path) -> Result<File, String> {
     let file = file.open(part);
     let file = file.map_err(|cause| format!("{}: {cause}", part.display()))?;
     match file.try_lock() {
-        Err(TryLockError::WouldBlock) => {
-            Err(format!("{}: another command writes it", part.display()))
-        }
+        Err(TryLockError::WouldBlock) => Err(format!(
+            "{}: another command is writing to this file",
+            part.display()
+        )),
         // Some file systems do not support locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
@@ -162,7 +169,12 @@ async fn fetch_once(
     attempts: &mut Attempts,
     bar: &ProgressBar,
 ) -> Result<(), TransferError> {
-    let stalled = |_| TransferError::Cut(format!("nothing came for {} s", STALL_TIMEOUT.as_secs()));
+    let stalled = |_| {
+        TransferError::Cut(format!(
+            "no data received for {} s",
+            STALL_TIMEOUT.as_secs()
+        ))
+    };
     let from = hashes.offset;
     bar.set_position(from);
     let opened = client.open(Method::GET, path, |request| match from {
@@ -177,7 +189,7 @@ async fn fetch_once(
         StatusCode::PARTIAL_CONTENT => {
             let range = header_text(response.headers(), "content-range").unwrap_or_default();
             if !range.starts_with(&format!("bytes {from}-")) {
-                let cause = format!("the server sent another range: {}", escape_inline(range));
+                let cause = format!("the server sent the wrong range: {}", escape_inline(range));
                 return Err(TransferError::Refused(cause));
             }
             0

@@ -20,7 +20,7 @@ pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
             _ => {
                 let ids: Vec<&str> = found.iter().map(id).collect();
                 return Err(format!(
-                    "several images have the name {image}; name one by its id: {}",
+                    "several images have the name {image}; use one of these IDs: {}",
                     ids.join(", ")
                 ));
             }

@@ -18,19 +18,19 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(super) struct Import {
-    /// The image, by its name or id: one without data, or one to be copied to more stores
+    /// Name or ID of an image without data, or of an image to copy to more stores
     image: String,
-    /// How: web-download, glance-direct, copy-image or glance-download [default: by what else is said,
-    /// and by whether the image has data]
+    /// Import method: web-download, glance-direct, copy-image or glance-download [default: inferred from the other
+    /// options and from whether the image has data]
     #[arg(long)]
     method: Option<String>,
-    /// web-download: where the server is to fetch the data
+    /// For web-download: URL that the server downloads the data from
     #[arg(long, value_name = "URL")]
     uri: Option<String>,
-    /// glance-direct: the data, which is staged first; `-` is standard input [default: what is staged]
+    /// For glance-direct: file to stage first, or `-` for standard input [default: the data already staged]
     #[arg(long, conflicts_with_all = ["uri", "remote_image"])]
     file: Option<PathBuf>,
-    /// glance-download: id of the image in another region
+    /// For glance-download: ID of the source image in another region
     #[arg(
         long,
         value_name = "ID",
@@ -38,22 +38,22 @@ pub(super) struct Import {
         conflicts_with = "uri"
     )]
     remote_image: Option<String>,
-    /// That region
+    /// For glance-download: region of the source image
     #[arg(long, value_name = "NAME", requires = "remote_image")]
     remote_region: Option<String>,
-    /// Which endpoint of that region [default: public]
+    /// For glance-download: endpoint interface in the source region [default: public]
     #[arg(long, value_name = "NAME", requires = "remote_image")]
     remote_interface: Option<String>,
-    /// Into these stores [default: the server's]
+    /// Import into these stores [default: the server's default store]
     #[arg(long, value_name = "STORE,...", value_delimiter = ',')]
     stores: Vec<String>,
-    /// Into all stores
+    /// Import into all stores
     #[arg(long, conflicts_with = "stores")]
     all_stores: bool,
-    /// Keep what went well where some of the stores fail
+    /// Keep the successful copies if some stores fail
     #[arg(long)]
     allow_failure: bool,
-    /// Wait for the end; exit code 1 if it fails
+    /// Wait for the import to finish. Exit code 1 if it fails
     #[arg(long)]
     wait: bool,
 }

@@ -12,34 +12,34 @@ use crate::output::{CommandResult, Output, columns_with_header};
 /// The requested page size. Servers may return fewer images.
 const PAGE_SIZE: usize = 1000;
 
-/// Which images.
+/// The filters and the sort order of an image list.
 #[derive(Debug, Args)]
 pub(super) struct ListFilter {
-    /// Of this name
+    /// Only images with this name
     #[arg(long)]
     name: Option<String>,
-    /// In this status, such as `active` or `queued`
+    /// Only images with this status, such as `active` or `queued`
     #[arg(long)]
     status: Option<String>,
-    /// public, community, shared, private, or `all`
+    /// Only images with this visibility: public, community, shared, private or all
     #[arg(long)]
     visibility: Option<String>,
-    /// Of this project, by its id
+    /// Only images owned by this project ID
     #[arg(long, value_name = "PROJECT")]
     owner: Option<String>,
-    /// With this tag; several: with all of them
+    /// Only images with this tag. If repeated, all tags must match
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// With this property; several: with all of them
+    /// Only images with this property. If repeated, all properties must match
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
-    /// Those that lists leave out
+    /// List hidden images instead of the others
     #[arg(long)]
     hidden: bool,
-    /// Order, such as `name:asc` or `size:desc,name:asc`
+    /// Sort order, such as `name:asc` or `size:desc,name:asc`
     #[arg(long, value_name = "KEY:DIRECTION,...")]
     sort: Option<String>,
-    /// So many at most
+    /// Maximum number of images to list
     #[arg(long, value_name = "COUNT")]
     limit: Option<usize>,
 }
@@ -48,7 +48,7 @@ pub(super) struct ListFilter {
 pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("it must be NAME=VALUE".to_owned()),
+        _ => Err("expected NAME=VALUE".to_owned()),
     }
 }
 

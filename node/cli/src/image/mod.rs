@@ -34,32 +34,49 @@ pub struct ImageCommand {
 
 #[derive(Debug, Subcommand)]
 enum ImageAction {
-    /// List images, the newest first
+    /// List images, newest first
+    #[command(after_help = "Examples:\n  \
+        glimpse image list --status active --sort name:asc\n  \
+        glimpse image list --tag stable -o json")]
     List(list::ListFilter),
     /// Show an image
+    #[command(after_help = "Example:\n  glimpse image show debian-13")]
     Show {
-        /// Its name or id
+        /// Image name or ID
         image: String,
     },
-    /// Make an image without data, to be filled by `upload` or `import`
+    /// Create an image record without data. Add the data with `upload --image` or `import`
+    #[command(after_help = "Example:\n  \
+        glimpse image create --name debian-13 --disk-format qcow2")]
     Create(record::NewImageArgs),
-    /// Make an image of a file, or fill one that has no data, and verify what the server has of it
+    /// Upload a file to a new image, or to an existing image without data, and verify the hash
+    #[command(after_help = "Examples:\n  \
+        glimpse image upload debian-13.qcow2 --property os_distro=debian\n  \
+        glimpse image upload disk.qcow2 --image debian-13")]
     Upload(upload::Upload),
-    /// Fetch an image's data into a file, and verify it
+    /// Download an image's data to a file and verify the hash
+    #[command(after_help = "Example:\n  glimpse image download debian-13 debian-13.qcow2")]
     Download(download::Download),
-    /// Have the server fetch or process an image's data, or copy it to more stores
+    /// Import data into an image on the server, or copy an image to more stores
+    #[command(after_help = "Examples:\n  \
+        glimpse image import debian-13 --uri https://example.org/debian-13.qcow2 --wait\n  \
+        glimpse image import debian-13 --method copy-image --stores ceph")]
     Import(import::Import),
-    /// Delete images. Exit code 1 if any is left
+    /// Delete images. Exit code 1 if any deletion fails
+    #[command(after_help = "Example:\n  glimpse image delete debian-12")]
     Delete {
-        /// Their names or ids
+        /// Image names or IDs
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// List deleted images that `restore` can bring back, and until when; for admins
+    /// List the deleted images that can still be restored, and until when (for admins)
+    #[command(after_help = "Example:\n  glimpse image deleted")]
     Deleted,
-    /// Bring deleted images back while their data is kept (workers.reaper.keep_deleted); for admins
+    /// Restore deleted images whose data workers.reaper.keep_deleted still retains (for admins)
+    #[command(after_help = "Example:\n  \
+        glimpse image restore 71c675ab-d94f-49cd-a114-e12490b328d9")]
     Restore {
-        /// Their ids, as `deleted` lists them
+        /// Image IDs, as listed by `glimpse image deleted`
         #[arg(required = true, value_name = "ID")]
         images: Vec<String>,
     },
@@ -85,7 +102,9 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Deleted => list::list_deleted(client, output).await,
         ImageAction::Restore { images } => {
             let restore = async |image: &str| {
-                let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
+                let id: ImageId = image
+                    .parse()
+                    .map_err(|_| "not a valid image ID".to_owned())?;
                 let path = format!("/v2/images/{id}/actions/restore");
                 client.change(Method::POST, &path, None).await.map(drop)
             };

@@ -7,34 +7,34 @@ use serde_json::{Map, Value};
 
 use super::list::parse_pair;
 
-/// What the image is to be.
+/// The attributes of a new image.
 #[derive(Debug, Args)]
 pub(super) struct NewImageArgs {
-    /// Its name
+    /// Image name
     #[arg(long)]
     name: Option<String>,
-    /// Format of the disk, such as qcow2 or raw
+    /// Disk format, such as qcow2 or raw
     #[arg(long, value_name = "FORMAT")]
     pub(super) disk_format: Option<String>,
-    /// What the disk is wrapped in
+    /// Container format
     #[arg(long, value_name = "FORMAT", default_value = "bare")]
     container_format: String,
-    /// public, community, shared or private [default: the server's]
+    /// Visibility: public, community, shared or private [default: the server's default]
     #[arg(long)]
     visibility: Option<String>,
-    /// A property; may be given several times
+    /// Set a property. Can be repeated
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
-    /// A tag; may be given several times
+    /// Add a tag. Can be repeated
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// GiB of disk that it needs
+    /// Minimum disk size to boot the image, in GiB
     #[arg(long, value_name = "GIB")]
     min_disk: Option<u32>,
-    /// MiB of memory that it needs
+    /// Minimum memory to boot the image, in MiB
     #[arg(long, value_name = "MIB")]
     min_ram: Option<u32>,
-    /// Keep it from being deleted
+    /// Protect the image from deletion
     #[arg(long)]
     protected: bool,
 }

@@ -85,7 +85,7 @@ impl<'a> Resumable<'a> {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => {
-                    bar.set_message("(cut, trying again)");
+                    bar.set_message("(interrupted, retrying)");
                     attempts.wait_for_retry(error).await?;
                     bar.set_message("");
                 }
@@ -106,11 +106,11 @@ impl<'a> Resumable<'a> {
         }
         let number = |name: &str| header_text(&answer.headers, name)?.parse().ok();
         if number("upload-length").is_some_and(|length: u64| length != self.size) {
-            let cause = "an upload of other data to this image is under way";
+            let cause = "an upload of different data to this image is in progress";
             return Err(TransferError::Refused(cause.to_owned()));
         }
         let Some(at) = number("upload-offset").filter(|at| *at <= self.size) else {
-            let cause = "the server does not say what it has";
+            let cause = "the server did not return a valid upload offset";
             return Err(TransferError::Refused(cause.to_owned()));
         };
         Ok(Some(at))

@@ -71,7 +71,7 @@ impl UploadSource {
                 }
                 () = tokio::time::sleep(STALL_TIMEOUT) => {
                     if bar.position() == before {
-                        let cause = format!("no answer for {} s", STALL_TIMEOUT.as_secs());
+                        let cause = format!("no response for {} s", STALL_TIMEOUT.as_secs());
                         break Err(TransferError::Cut(cause));
                     }
                 }
@@ -147,7 +147,7 @@ impl UploadSource {
             .map_err(|cause| format!("the data cannot be read: {cause}"))?;
         piece.truncate(usize::try_from(max_bytes).unwrap_or(usize::MAX));
         match (self.size, piece.is_empty()) {
-            (Some(_), true) => Err("the file has become shorter meanwhile".to_owned()),
+            (Some(_), true) => Err("the file was truncated during the upload".to_owned()),
             _ => Ok(piece),
         }
     }

@@ -27,14 +27,14 @@ use crate::{json::text, output::CommandError, progress};
 
 #[derive(Debug, Args)]
 pub(super) struct Upload {
-    /// The file; `-` is standard input
+    /// File to upload, or `-` for standard input
     file: PathBuf,
-    /// Fill this image, which has no data yet, instead of making one; its name or id
+    /// Upload to this existing image without data (name or ID) instead of creating an image
     #[arg(long, conflicts_with = "NewImageArgs")]
     image: Option<String>,
     #[command(flatten)]
     record: NewImageArgs,
-    /// Put the data into this store [default: the server's]
+    /// Store to upload to [default: the server's default store]
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
@@ -66,12 +66,12 @@ impl Upload {
         let verified = match sent {
             Ok(()) => {
                 let image = client.get(&path).await;
-                let hint = "the data is there, and not verified";
+                let hint = "the data was uploaded but not verified";
                 let image = image.map_err(|cause| format!("{cause} ({hint})"))?;
                 verify(hashes, &image).await.map(|()| image)
             }
             Err(TransferError::Cut(cause)) if marker.is_some() => {
-                let hint = "the same command goes on from there";
+                let hint = "run the command again to resume";
                 return Err(CommandError::Failed(format!("{cause} ({hint})")));
             }
             Err(error) => Err(error.cause()),
@@ -91,7 +91,9 @@ impl Upload {
             Some(format) => format.clone(),
             None => guess_disk_format(&self.file).ok_or_else(|| {
                 let file = self.file.display();
-                CommandError::Usage(format!("--disk-format is needed: {file} does not tell it"))
+                CommandError::Usage(format!(
+                    "cannot infer the disk format of {file}; set --disk-format"
+                ))
             })?,
         };
         let name = self.file.file_stem().map(|name| name.to_string_lossy());

@@ -18,7 +18,7 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Namespa
         let file = directory.join(file_name(&name, &mut taken));
         let written = match client.find(&path(&name, &[])).await? {
             Some(Value::Object(namespace)) => write(&file, namespace),
-            Some(_) => Err("the node answered no JSON object".to_owned()),
+            Some(_) => Err("the response is not a JSON object".to_owned()),
             // The namespace was deleted after it was listed.
             None => continue,
         };

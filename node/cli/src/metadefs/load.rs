@@ -52,7 +52,10 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
             }
         }
         if within.is_empty() {
-            return Err(format!("{}: no file in it ends in .json", path.display()));
+            return Err(format!(
+                "{}: the directory has no *.json file",
+                path.display()
+            ));
         }
         within.sort();
         found.extend(within);
@@ -69,7 +72,7 @@ fn read(file: &Path) -> Result<Value, String> {
         return Err("not a JSON object".to_owned());
     };
     if members.get("namespace").map_or("", text).is_empty() {
-        return Err("it names no namespace".to_owned());
+        return Err("the file has no namespace name".to_owned());
     }
     // Drop the nulls and read-only fields that another service's response or export may contain.
     members.retain(|name, value| !value.is_null() && !READ_ONLY.contains(&name.as_str()));
@@ -93,7 +96,7 @@ async fn load(
         return Ok("created");
     };
     if !known.is_object() {
-        return Err("the node answered no JSON object".to_owned());
+        return Err("the response is not a JSON object".to_owned());
     }
     if existing.overwrite {
         overwrite(client, name, &known, body).await?;
@@ -123,7 +126,8 @@ async fn overwrite(
         Ok(_) => put(client, &path(&temporary, &[]), &attributes).await,
         Err(cause) => Err(cause),
     };
-    renamed.map_err(|cause| format!("{cause} (what was loaded is in the namespace {temporary})"))
+    renamed
+        .map_err(|cause| format!("{cause} (the new definitions are in the namespace {temporary})"))
 }
 
 /// Adds missing items to an existing namespace. With `prefer_new`, also replaces existing items.

@@ -12,32 +12,34 @@ use glimpse_registry::image::ImageId;
 
 use crate::image::list::parse_pair;
 
-/// All that is said must hold.
+/// The image filters. An image must match all of them.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Which images [default: all that the user sees, hidden ones too]")]
+#[command(
+    next_help_heading = "Filters [default: all images that you can see, including hidden ones]"
+)]
 pub(super) struct ReplicateFilter {
-    /// Of this id; several: of any of them
+    /// Only the image with this ID. Can be repeated
     #[arg(long = "image", value_name = "ID")]
     ids: Vec<ImageId>,
-    /// Of this project, by its id; several: of any of them
+    /// Only images owned by this project ID. If repeated, any project can match
     #[arg(long = "project", value_name = "PROJECT")]
     projects: Vec<String>,
-    /// With this property; several: with all of them
+    /// Only images with this property. If repeated, all properties must match
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
-    /// Of this visibility; several: of any of them
+    /// Only images with this visibility. If repeated, any visibility can match
     #[arg(long, value_parser = ["public", "community", "shared", "private"])]
     visibility: Vec<String>,
-    /// Of this size at least, such as 1GiB
+    /// Only images of at least this size, such as 1GiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     min_size: Option<u64>,
-    /// Of this size at most
+    /// Only images of at most this size
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_size: Option<u64>,
-    /// Made so long ago at least, such as 7d
+    /// Only images created at least this long ago, such as 7d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     min_age: Option<Duration>,
-    /// Made so long ago at most
+    /// Only images created at most this long ago
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_age: Option<Duration>,
 }

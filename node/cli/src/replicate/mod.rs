@@ -31,18 +31,20 @@ use crate::{
     output::{CommandError, CommandResult, print_cloud_warnings, print_message},
 };
 
-/// A site is the name of a cloud in clouds.yaml, or the URL of an Image API that asks for no login.
+/// A site is the name of a cloud in clouds.yaml, or the URL of an Image API that needs no login.
 #[derive(Debug, Subcommand)]
 pub enum ReplicateCommand {
-    /// Count the images of a site and their bytes
+    /// Show the number and total size of a site's images
+    #[command(after_help = "Example:\n  glimpse replicate size cloud-a --visibility public")]
     Size {
-        /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
+        /// Source site: a cloud name from clouds.yaml, or the URL of an Image API that needs no login
         source: String,
         /// The image selection and the options that all subcommands share.
         #[command(flatten)]
         scope: CommonArgs,
     },
-    /// Say how the images of two sites differ; exit code 1 if they do
+    /// Compare the images of two sites. Exit code 1 if they differ
+    #[command(after_help = "Example:\n  glimpse replicate compare cloud-a cloud-b --members")]
     Compare {
         /// The source and target sites.
         #[command(flatten)]
@@ -54,13 +56,14 @@ pub enum ReplicateCommand {
         #[command(flatten)]
         scope: CommonArgs,
     },
-    /// Write the images of a site into a directory, or what is missing or damaged there
+    /// Write a site's images to a directory. A later run writes only what is missing, changed or corrupt
+    #[command(after_help = "Example:\n  glimpse replicate dump cloud-a /srv/image-dump")]
     Dump {
-        /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
+        /// Source site: a cloud name from clouds.yaml, or the URL of an Image API that needs no login
         source: String,
-        /// It is made if it is not there
+        /// Dump directory. It is created if it does not exist
         directory: PathBuf,
-        /// Do not read the data that the directory has: it is taken as sound if it has its size
+        /// Verify the data already in the directory only by its size, not by its hash
         #[arg(long)]
         size_only: bool,
         /// The rate limit and the dry-run flag.
@@ -70,11 +73,12 @@ pub enum ReplicateCommand {
         #[command(flatten)]
         scope: CommonArgs,
     },
-    /// Bring the images of a dump to a site, under their ids
+    /// Copy the images of a dump directory to a site, keeping their IDs
+    #[command(after_help = "Example:\n  glimpse replicate load /srv/image-dump cloud-b --dry-run")]
     Load {
-        /// The dump
+        /// Directory written by `glimpse replicate dump`
         directory: PathBuf,
-        /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
+        /// Target site: a cloud name from clouds.yaml, or the URL of an Image API that needs no login
         target: String,
         /// How the images are represented at the target.
         #[command(flatten)]
@@ -86,7 +90,10 @@ pub enum ReplicateCommand {
         #[command(flatten)]
         scope: CommonArgs,
     },
-    /// Bring the images of one site to another, under their ids; nothing is deleted, and no data replaced
+    /// Copy images from one site to another, keeping their IDs. Never deletes an image or replaces its data
+    #[command(after_help = "Examples:\n  \
+        glimpse replicate livecopy cloud-a cloud-b --members\n  \
+        glimpse replicate livecopy cloud-a http://127.0.0.1:9292 --rate 50MiB --concurrency 2")]
     Livecopy {
         /// The source and target sites.
         #[command(flatten)]
@@ -97,7 +104,7 @@ pub enum ReplicateCommand {
         /// The upload options.
         #[command(flatten)]
         uploads: UploadArgs,
-        /// Chunks of the target that are remembered, so as not to send them; each takes about 100 bytes
+        /// Maximum number of target chunks to track so that they are not sent again (about 100 bytes each)
         #[arg(long, value_name = "COUNT", default_value_t = 1 << 20)]
         known_chunks: usize,
         /// The image selection and the options that all subcommands share.
@@ -109,25 +116,30 @@ pub enum ReplicateCommand {
 /// The arguments that name the source and target sites.
 #[derive(Debug, Args)]
 pub struct Sites {
-    /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
+    /// Source site: a cloud name from clouds.yaml, or the URL of an Image API that needs no login
     source: String,
-    /// Likewise: the site that is to have the images
+    /// Target site: a cloud name from clouds.yaml, or the URL of an Image API that needs no login
     target: String,
 }
 
-/// What all of them take.
+/// The options that all subcommands share.
 #[derive(Debug, Args)]
 pub struct CommonArgs {
-    /// Members of shared images too, with their status
+    /// Include the members of shared images and their status
     #[arg(long)]
     members: bool,
-    /// Images that are seen to at once
-    #[arg(long, value_name = "COUNT", default_value = "4")]
-    at_once: NonZeroUsize,
-    /// Try again what may pass, such as a cut or a busy server, until it has got no further for so many seconds
+    /// Number of images to process concurrently
+    #[arg(
+        long,
+        visible_alias = "at-once",
+        value_name = "COUNT",
+        default_value = "4"
+    )]
+    concurrency: NonZeroUsize,
+    /// Retry transient errors, such as a lost connection or a busy server, for this many seconds without progress
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     retry_for: u64,
-    /// Certificates to trust where a cloud names none, PEM [default: those of the system]
+    /// PEM file of CA certificates for sites that set no `cacert` [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     cafile: Option<String>,
     #[command(flatten)]
@@ -136,16 +148,17 @@ pub struct CommonArgs {
     filter: ReplicateFilter,
 }
 
-/// What a copy is to be like.
+/// How images are represented at the target.
 #[derive(Debug, Args)]
 pub struct CopyArgs {
-    /// The project that owns the copies [default: that of each image, which takes an admin]
+    /// Project that owns the copies [default: each image's owner, which requires an admin]
     #[arg(long, value_name = "PROJECT")]
     owner: Option<String>,
-    /// No data: new images stay queued
+    /// Copy only metadata. New images stay queued
     #[arg(long)]
     metadata_only: bool,
-    /// Set signatures after the data, for a target whose key manager lacks the certificates
+    /// Set signatures after the upload, so that the target does not verify them. Use this if the target's key manager
+    /// lacks the certificates
     #[arg(long)]
     unchecked_signatures: bool,
 }
@@ -153,10 +166,10 @@ pub struct CopyArgs {
 /// The `--rate` and `--dry-run` arguments.
 #[derive(Debug, Default, Args)]
 pub struct RateArgs {
-    /// Image data a second at most, such as 10MiB
+    /// Rate limit for image data in bytes per second, such as 10MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<u64>,
-    /// Say what would be done, and change nothing
+    /// Show what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -166,7 +179,7 @@ pub struct RateArgs {
 pub struct UploadArgs {
     #[command(flatten)]
     pace: RateArgs,
-    /// An upload of so much or more to a Glimpse goes on where it was cut; the target writes it twice
+    /// Use a resumable upload to send at least this much data to a Glimpse target. The target writes such data twice
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "128MiB")]
     resumable_size: u64,
 }

@@ -163,7 +163,7 @@ async fn process_images(
         id: id.to_string(),
         name: None,
         result: Outcome::Failed,
-        detail: "the source has no such image among those that are chosen".to_owned(),
+        detail: "the source has no such image, or the filters exclude it".to_owned(),
     };
     let mut lines = Vec::from_iter(scope.filter.missing_ids(&images).map(unknown));
     images.sort_by(|a, b| a.text("created_at").cmp(&b.text("created_at")));
@@ -186,7 +186,7 @@ async fn process_images(
     };
     let (bar, all) = (progress::bytes_bar(None), lines.len() + images.len());
     let running = stream::iter(images).map(&one);
-    let mut running = pin!(running.buffer_unordered(scope.at_once.get()));
+    let mut running = pin!(running.buffer_unordered(scope.concurrency.get()));
     while lines.len() < all {
         lines.extend(timeout(TICK, running.next()).await.ok().flatten());
         bar.set_position(meter.transferred());

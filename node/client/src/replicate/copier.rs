@@ -142,7 +142,7 @@ impl Copier {
                 return Ok(None);
             };
             if done.last() == Some(&step) || done.len() >= MAX_STEPS {
-                let cause = format!("the target does not keep this: {step}");
+                let cause = format!("the target does not keep this change: {step}");
                 return Err(TransferError::Refused(cause));
             }
             self.run_step(&step, transfer, existing, begun).await?;

@@ -70,7 +70,10 @@ impl Dump {
             .and_then(|()| std::fs::File::open(&self.0))
             .map_err(path_error(&self.0))?;
         match folder.try_lock() {
-            Err(TryLockError::WouldBlock) => Err(file_error(&self.0, "another command writes it")),
+            Err(TryLockError::WouldBlock) => Err(file_error(
+                &self.0,
+                "another command is writing to this directory",
+            )),
             // Some file systems do not support locks.
             Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
         }
@@ -86,7 +89,7 @@ impl Dump {
             ids.extend(stem.and_then(|stem| stem.parse::<ImageId>().ok()));
         }
         if ids.is_empty() {
-            let cause = "it is no dump: there is no ID.json in it";
+            let cause = "the directory is not a dump: it has no ID.json file";
             return Err(file_error(&self.0, cause));
         }
         let (mut whole, mut damaged) = (Vec::new(), Vec::new());
@@ -96,7 +99,7 @@ impl Dump {
                     whole.push(record);
                     continue;
                 }
-                Ok(None) => "its dump was broken off".to_owned(),
+                Ok(None) => "the dump of this image is incomplete; run the dump again".to_owned(),
                 Err(cause) => cause.cause(),
             };
             damaged.push(ImageReport {
@@ -142,7 +145,7 @@ impl Dump {
                 drop(fs::remove_file(&damaged).await);
             }
             let outcome = Outcome::for_change(lacks_data || existing.is_none(), options.is_dry_run);
-            let detail = is_damaged.then_some("its data in the dump was lost or damaged");
+            let detail = is_damaged.then_some("its data in the dump was missing or corrupt");
             Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };
         match kept.await {
@@ -263,7 +266,7 @@ impl Dump {
             serde_json::from_str(&text).map_err(|cause| file_error(&path, cause))?;
         match record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
             true => Ok(Some(Record { id, ..record })),
-            false => Err(file_error(&path, "it is of another image")),
+            false => Err(file_error(&path, "the record belongs to a different image")),
         }
     }
 
@@ -297,7 +300,10 @@ impl Source for Dump {
         let mut file = File::open(&path).await.map_err(path_error(&path))?;
         let size = file.metadata().await.map_err(path_error(&path))?.len();
         if image.size().is_some_and(|expected| expected != size) {
-            return Err(file_error(&path, "it has not the size of the image"));
+            return Err(file_error(
+                &path,
+                "the file size differs from the image size",
+            ));
         }
         file.seek(SeekFrom::Start(start))
             .await

@@ -114,9 +114,9 @@ impl Endpoint {
             return response.json_or_transfer_error().map(drop);
         }
         Err(match self.show(id).await? {
-            Some(_) => TransferError::Cut("the image has appeared at the target meanwhile".to_owned()),
+            Some(_) => TransferError::Cut("the image was just created at the target".to_owned()),
             None => TransferError::Refused(
-                "the id is taken at the target, by an image that was deleted or that this user does not see".to_owned(),
+                "the ID is in use at the target by a deleted image or one that this user cannot see".to_owned(),
             ),
         })
     }
@@ -248,7 +248,7 @@ impl Source for Endpoint {
             StatusCode::OK => start,
             StatusCode::PARTIAL_CONTENT if is_from_start => 0,
             status if status.is_success() => {
-                let cause = format!("the source does not give the data: {status}");
+                let cause = format!("the source did not return the requested data: {status}");
                 return Err(TransferError::Refused(cause));
             }
             _ => return Err(TransferError::from_response(response).await),
@@ -277,5 +277,8 @@ async fn next_piece(
 }
 
 fn stall_error(_: Elapsed) -> TransferError {
-    TransferError::Cut(format!("nothing came for {} s", STALL_TIMEOUT.as_secs()))
+    TransferError::Cut(format!(
+        "no data received for {} s",
+        STALL_TIMEOUT.as_secs()
+    ))
 }

@@ -35,10 +35,10 @@ pub(crate) enum Step {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CopyConflict {
     /// The target has an image with the same ID and different data.
-    #[error("the target has other data under this id")]
+    #[error("the target has an image with this ID and different data")]
     DataDiffers,
     /// Any user can create an image with any ID, and could do so to receive another project's data.
-    #[error("the target has an image of this id that another project owns")]
+    #[error("the target has an image with this ID that another project owns")]
     OwnerDiffers,
     /// The image is in a transitional status at the target, so a retry may succeed.
     #[error("the image is {0} at the target")]

@@ -49,7 +49,9 @@ impl RetryState {
             && *cause != self.last_reported
         {
             let (subject, seconds) = (&self.subject, retry_for.as_secs());
-            on_retry(&format!("{subject}: {cause}; trying again for {seconds} s"));
+            on_retry(&format!(
+                "{subject}: {cause}; retrying for up to {seconds} s"
+            ));
             self.last_reported.clone_from(cause);
         }
         self.attempts.wait_for_retry(error).await

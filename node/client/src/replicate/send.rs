@@ -124,7 +124,7 @@ impl Transfer<'_> {
             let hashed = hashes.update(&piece).await;
             hashed.map_err(TransferError::Refused)?;
             if size.is_some_and(|size| hashes.offset > size) {
-                let cause = "the source has more data than it says";
+                let cause = "the source sent more data than the image size";
                 return Err(TransferError::Refused(cause.to_owned()));
             }
             self.send_throttled(out, std::mem::replace(&mut last, piece))
@@ -233,7 +233,7 @@ impl Transfer<'_> {
         let body = stream::try_unfold(body, |mut body| async move {
             // A body without its end marker must fail, so that it does not look complete.
             let piece = body.recv().await;
-            let piece = piece.ok_or_else(|| io::Error::other("broken off"))?;
+            let piece = piece.ok_or_else(|| io::Error::other("the upload was aborted"))?;
             Ok::<_, io::Error>(piece.map(|piece| (piece, body)))
         });
         let failure = async {
@@ -268,9 +268,9 @@ async fn check_upload_response(response: Response) -> Result<(), TransferError> 
 }
 
 fn truncated_error() -> TransferError {
-    TransferError::Cut("the source has given less data than it says".to_owned())
+    TransferError::Cut("the source sent less data than the image size".to_owned())
 }
 
 fn timeout_error() -> TransferError {
-    TransferError::Cut("the target neither takes data nor answers".to_owned())
+    TransferError::Cut("timed out waiting for the target to accept data or respond".to_owned())
 }
