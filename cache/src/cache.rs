@@ -195,7 +195,10 @@ impl Cache {
         let (pool, disk_tier_error) = match opened {
             Ok(pool) => (pool, None),
             Err(error) if error.is_disk_fault() => {
-                tracing::error!(%error, "the cache has no pool until the next start: its disk cannot be used");
+                tracing::error!(
+                    %error,
+                    "the disk cache is disabled because its disk cannot be used; check the disk and restart the node"
+                );
                 (Pool::without_disk(intervals()), Some(error))
             }
             Err(error) => return Err(error),
@@ -244,7 +247,7 @@ impl Cache {
             return hit(bytes);
         }
         if !(1..=CHUNK_SIZE).contains(&len) {
-            return Err(Error::Source(format!("no chunk has {len} bytes")));
+            return Err(Error::Source(format!("invalid chunk size of {len} bytes")));
         }
         let mut shared = 0;
         loop {
@@ -317,7 +320,7 @@ impl Cache {
         });
         async {
             name.await
-                .map_err(|_| Error::Disk("a fill did not end".into()))
+                .map_err(|_| Error::Disk("a cache fill panicked or was cancelled".into()))
         }
     }
 

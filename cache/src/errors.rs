@@ -8,10 +8,10 @@ use rustix::io::Errno;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Reading the source failed with this message.
-    #[error("fill failed: {0}")]
+    #[error("cache fill failed: {0}")]
     Source(String),
     /// The source returned bytes that did not match the digest, on every attempt.
-    #[error("the source holds damaged data")]
+    #[error("the source returned damaged data")]
     Damaged,
     /// The local disk failed.
     #[error("cache disk: {0}")]
@@ -26,16 +26,16 @@ pub enum Error {
     #[error("cache disk: {0}")]
     ReadOnly(String),
     /// Another process has the disk tier open, or its bytes are still being read.
-    #[error("the pool is in use")]
+    #[error("the disk cache is already in use")]
     InUse,
     /// Every slot is being read and the budget for unpooled chunks is exhausted. Retry later.
     #[error("the cache is full of data that is being sent")]
     NoRoom,
     /// Stored or received bytes are not a valid manifest with the expected digest, or the manifest file is unreadable.
-    #[error("not the manifest of this name")]
+    #[error("the manifest is invalid or does not match its digest")]
     BadManifest,
     /// The disk tier has a format version that this build does not support.
-    #[error("cache format version {found} is unknown (this program knows {known})")]
+    #[error("cache format version {found} is not supported (this build supports {known})")]
     Format {
         /// The version found on disk. 0 means that the directory contains something else.
         found: u32,

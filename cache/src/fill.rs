@@ -107,7 +107,7 @@ impl Fills {
 impl FillWaiter {
     /// Waits for the fill to end and returns its outcome.
     pub(crate) async fn outcome(mut self) -> Result<Found, Error> {
-        let ended = || Error::Source("the fill ended without an outcome".into());
+        let ended = || Error::Source("the task ended without a result".into());
         let outcome = self.0.wait_for(Option::is_some).await.ok();
         let outcome = outcome.and_then(|outcome| outcome.clone());
         outcome.unwrap_or_else(|| Err(ended()))

@@ -38,7 +38,7 @@ impl Base {
             cache: Arc::clone(cache),
         };
         let meta = base.row(META, META_KEY)?;
-        let meta = meta.ok_or_else(|| fault(WHAT)("there is no state"))?;
+        let meta = meta.ok_or_else(|| fault(WHAT)("the state record is missing"))?;
         base.meta = decode(WHAT, &meta)?;
         Ok(base)
     }

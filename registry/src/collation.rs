@@ -71,7 +71,7 @@ pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
         };
         // A damaged key that sorts before `from` would make the scan loop forever.
         let name = Posting::text_from_key(&key).filter(|name| *name >= from);
-        let name = name.ok_or_else(|| fault("reading a key of an index")("it holds no name"))?;
+        let name = name.ok_or_else(|| fault("reading an index key")("it contains no name"))?;
         if names_equal(&name, wanted) {
             found.push(Posting::text(TextColumn::Name, &name));
         }

@@ -208,7 +208,11 @@ impl Registry {
         self.propose(Command::Copies(set)).await?;
         let note = format!("{id}/{expected}");
         if let Err(error) = self.put_note(KEPT_COPIES_CHANGED, Some(note)).await {
-            tracing::warn!(image.id = %id, %error, "other nodes will see the new copies of a deleted image only in their next pass");
+            tracing::warn!(
+                image.id = %id,
+                %error,
+                "cannot notify other nodes of a deleted image's new copies; they will find them in their next scan"
+            );
         }
         Ok(())
     }

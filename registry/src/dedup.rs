@@ -23,7 +23,7 @@ use crate::{
 /// Number of log entries per group.
 pub(crate) const ENTRIES_PER_GROUP: u64 = 64;
 
-const FAULT_CONTEXT: &str = "remembering commands";
+const FAULT_CONTEXT: &str = "accessing the command deduplication history";
 
 /// Limits on the deduplication history. The oldest commands are evicted first.
 ///

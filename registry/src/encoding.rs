@@ -62,7 +62,7 @@ pub(crate) fn encode_envelope(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
 
 /// Decodes a command from the log.
 pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Fault> {
-    decode_versioned(COMMAND_FORMAT, "decoding a command of the log", bytes)
+    decode_versioned(COMMAND_FORMAT, "decoding a command from the log", bytes)
 }
 
 fn encode_versioned<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, Fault> {
@@ -79,7 +79,7 @@ fn decode_versioned<T: DeserializeOwned>(
     };
     if *version != known {
         return Err(fault(what)(format!(
-            "format version {version} is unknown (this program knows {known})"
+            "format version {version} is not supported (this build supports {known})"
         )));
     }
     let (value, rest) = match postcard::take_from_bytes::<T>(body) {
@@ -91,7 +91,10 @@ fn decode_versioned<T: DeserializeOwned>(
         read => read.map_err(fault(what))?,
     };
     if !rest.is_empty() {
-        return Err(fault(what)(format!("{} bytes too many", rest.len())));
+        return Err(fault(what)(format!(
+            "{} unexpected trailing bytes",
+            rest.len()
+        )));
     }
     Ok(value)
 }

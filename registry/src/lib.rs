@@ -125,7 +125,7 @@ pub enum OpenError {
     #[error("{TABLES}: {0}")]
     Tables(String),
     /// The tables have a format that this version does not know. They are left unchanged.
-    #[error("table format version {found} is unknown (this program knows {known})")]
+    #[error("table format version {found} is not supported (this build supports {known})")]
     Format {
         /// The format found on disk.
         found: u32,

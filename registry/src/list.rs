@@ -219,7 +219,7 @@ impl Page<'_> {
                 };
                 let chunk = candidates.chunk(chunk_in(&key)?)?;
                 if !set.rows()?.is_disjoint(&chunk) {
-                    break Posting::from_key(&key).ok_or_else(|| bad_key("no chunk"))?;
+                    break Posting::from_key(&key).ok_or_else(|| bad_key("the key is invalid"))?;
                 }
             };
             let within = marker.filter(|_| at.as_ref() == Some(&value));
@@ -318,10 +318,12 @@ fn compare(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
 }
 
 fn chunk_in(key: &[u8]) -> Result<u16> {
-    let chunk = key.last_chunk().ok_or_else(|| bad_key("too short"))?;
+    let chunk = key
+        .last_chunk()
+        .ok_or_else(|| bad_key("the key is too short"))?;
     Ok(u16::from_be_bytes(*chunk))
 }
 
 fn bad_key(cause: &str) -> glimpse_replication::Fault {
-    fault("reading a key of an index")(cause)
+    fault("reading an index key")(cause)
 }

@@ -103,7 +103,8 @@ impl Follower {
         let (view, taken) = self
             .0
             .with_changed_keys(|touched| touched.as_mut()?.take(most));
-        let (keys, more) = taken.ok_or_else(|| fault(FOLLOWING)("too much has changed"))?;
+        let (keys, more) =
+            taken.ok_or_else(|| fault(FOLLOWING)("too many changes have accumulated"))?;
         Ok(Records {
             more,
             ..view.records(keys)?

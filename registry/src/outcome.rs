@@ -137,13 +137,13 @@ pub enum Rejection {
     #[error("the upload was abandoned")]
     UploadLost,
     /// The upload cannot be revoked, because its lease has been renewed.
-    #[error("the upload is alive")]
+    #[error("the upload is still in progress")]
     UploadAlive,
     /// The metadata definition namespace does not exist.
     #[error("namespace not found")]
     NamespaceNotFound,
     /// Another namespace already has the name.
-    #[error("a namespace of this name exists")]
+    #[error("a namespace with this name already exists")]
     NamespaceExists,
     /// The namespace is protected, so neither it nor its definitions can be deleted.
     #[error("the namespace is protected")]
@@ -152,7 +152,7 @@ pub enum Rejection {
     #[error("definition not found")]
     DefinitionNotFound,
     /// The namespace already has a definition with this kind and name, or the command contains two.
-    #[error("there is a definition named {name} already")]
+    #[error("a definition named {name} already exists")]
     DefinitionExists {
         /// The duplicate name.
         name: String,
@@ -188,26 +188,26 @@ pub enum Rejection {
     #[error("there is no such node")]
     NodeNotFound,
     /// Another node already has the name.
-    #[error("another node has this name (--replace, if that one's disk is lost)")]
+    #[error("another node already has this name; if that node's disk is lost, join with --replace")]
     NodeNameTaken,
     /// The node has been removed from the cluster.
     #[error("the node was removed from the cluster")]
     NodeRemoved,
     /// The node has a different data directory, so it has lost entries that it acknowledged.
-    #[error("the node's data directory is another than it was")]
+    #[error("the node has a different data directory than when it joined")]
     NodeHasOtherDisk,
     /// Another process holds the lease on the singleton task.
-    #[error("another node does this")]
+    #[error("another node holds the lease for this task")]
     DutyHeld,
     /// A node's version is too old to read everything that the registry may contain.
-    #[error("the node's program is older than the cluster works with")]
+    #[error("a node runs a version that is too old for this cluster or operation; upgrade it")]
     NodeTooOld,
     /// The database cannot store a value. Contains the database's message. Never appears in a replicated log.
-    #[error("the database does not take it: {0}")]
+    #[error("the database cannot store the value: {0}")]
     Unstorable(String),
     /// Two names are equal under the database's collation. Contains the database's message. Never appears in a
     /// replicated log.
-    #[error("the database takes two names for the same: {0}")]
+    #[error("the database treats two names as equal: {0}")]
     Collides(String),
     /// The registry is closed (see [`crate::moving`]). A [`crate::Registry`] reports this to its callers as being
     /// unavailable.

@@ -185,7 +185,7 @@ fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<E
 /// Binary-searches for the row that separates images created before `second` from the rest. The out-of-order rows in
 /// `odd` are ignored.
 fn first_row_from(view: &View, second: u64, odd: &RoaringBitmap) -> Result<u64> {
-    const WHAT: &str = "searching a time of creation";
+    const WHAT: &str = "searching by creation time";
     let mut low = 0;
     let mut high = u64::from(view.next_row());
     while low < high {

@@ -142,7 +142,9 @@ impl FromStr for Key {
             Some(("note", key)) => Some(Self::Note(key.to_owned())),
             Some(_) | None => (text == "cluster").then_some(Self::Cluster),
         };
-        key.ok_or_else(|| fault("reading the key of a record")(format!("{text:?} is none")))
+        key.ok_or_else(|| {
+            fault("reading the key of a record")(format!("{text:?} is not a valid key"))
+        })
     }
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
             let (rows, expected) = read_intact_rows(&database, table);
             if table == META && !rows.iter().any(|(key, _)| key == META_KEY) {
                 return Err(fault(FAULT_CONTEXT)(
-                    "the position in the log is damaged too",
+                    "the record of the last applied log entry is also damaged",
                 ));
             }
             let mut stored = checkpoint::open(transaction, table, FAULT_CONTEXT)?;

@@ -38,7 +38,7 @@ use crate::{
 const MAGIC: &[u8; 8] = b"glimpseS";
 /// The version of the snapshot layout. The tables have their own format version.
 const SNAPSHOT_FORMAT: u32 = 1;
-const EXPORT: &str = "making a snapshot";
+const EXPORT: &str = "creating a snapshot";
 const IMPORT: &str = "reading a snapshot";
 /// Target size of a piece in bytes. A piece may exceed it by one row.
 const PIECE_BYTES: usize = 1 << 20;
@@ -160,12 +160,12 @@ impl<'r> PieceReader<'r> {
         from.read_exact(&mut head).map_err(fault(IMPORT))?;
         let [magic, formats] = [&head[..8], &head[8..]];
         if magic != MAGIC {
-            return Err(fault(IMPORT)("this is no snapshot"));
+            return Err(fault(IMPORT)("the data is not a snapshot"));
         }
         let known = [SNAPSHOT_FORMAT.to_le_bytes(), TABLE_FORMAT.to_le_bytes()].concat();
         if formats != known {
             return Err(fault(IMPORT)(format!(
-                "its formats {formats:?} are unknown (this program knows {known:?})"
+                "its formats {formats:?} are not supported (this build supports {known:?})"
             )));
         }
         Ok(Self {
@@ -189,7 +189,7 @@ impl<'r> PieceReader<'r> {
         let mut rest = io::Read::take(&mut *self.from, u64::from(length));
         let read = io::Read::read_to_end(&mut rest, &mut self.piece).map_err(fault(IMPORT))?;
         if read as u64 != u64::from(length) {
-            return Err(fault(IMPORT)("it ends too soon"));
+            return Err(fault(IMPORT)("it is truncated"));
         }
         match crc32fast::hash(&self.piece) == sum {
             true => Ok(length > 0),
@@ -199,12 +199,12 @@ impl<'r> PieceReader<'r> {
 
     fn take(&mut self, count: usize) -> Result<&[u8], Fault> {
         if self.at == self.piece.len() && !self.read_piece()? {
-            return Err(fault(IMPORT)("it ends too soon"));
+            return Err(fault(IMPORT)("it is truncated"));
         }
         let end = self.at.saturating_add(count);
         let taken = self.piece.get(self.at..end);
         self.at = end;
-        taken.ok_or_else(|| fault(IMPORT)("a row is cut"))
+        taken.ok_or_else(|| fault(IMPORT)("a row is truncated"))
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
@@ -215,7 +215,10 @@ impl<'r> PieceReader<'r> {
     fn table(&mut self, definition: &TableSpec) -> Result<u64, Fault> {
         let [length] = self.array()?;
         if self.take(usize::from(length))? != definition.name().as_bytes() {
-            return Err(fault(IMPORT)(format!("no table {}", definition.name())));
+            return Err(fault(IMPORT)(format!(
+                "table {} is missing",
+                definition.name()
+            )));
         }
         Ok(u64::from_le_bytes(self.array()?))
     }
@@ -226,13 +229,13 @@ impl<'r> PieceReader<'r> {
         let [key, value] = lengths.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
         let row = self.take(key.saturating_add(value))?;
         row.split_at_checked(key)
-            .ok_or_else(|| fault(IMPORT)("a row is cut"))
+            .ok_or_else(|| fault(IMPORT)("a row is truncated"))
     }
 
     /// Verifies that no data follows the last table.
     fn expect_end(mut self) -> Result<(), Fault> {
         match self.at < self.piece.len() || self.read_piece()? {
-            true => Err(fault(IMPORT)("there is more than the tables")),
+            true => Err(fault(IMPORT)("it has unexpected data after the tables")),
             false => Ok(()),
         }
     }
@@ -264,13 +267,13 @@ pub(crate) fn import(
     let mut table = checkpoint::open(transaction, META, IMPORT)?;
     let mut meta: Meta = {
         let value = table.get(META_KEY).map_err(fault(IMPORT))?;
-        let value = value.ok_or_else(|| fault(IMPORT)("it has no state"))?;
+        let value = value.ok_or_else(|| fault(IMPORT)("its state record is missing"))?;
         decode(IMPORT, value.value())?
     };
     let index = index.unwrap_or(meta.applied);
     if meta.applied > index {
         return Err(fault(IMPORT)(format!(
-            "it holds entry {}, later than {index}",
+            "it contains entry {}, which is later than its index {index}",
             meta.applied
         )));
     }
@@ -347,9 +350,9 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
     }
     pieces.expect_end()?;
     if from.read(&mut [0]).map_err(fault(IMPORT))? != 0 {
-        return Err(fault(IMPORT)("something follows it"));
+        return Err(fault(IMPORT)("it has unexpected trailing data"));
     }
-    let meta = meta.ok_or_else(|| fault(IMPORT)("it has no state"))?;
+    let meta = meta.ok_or_else(|| fault(IMPORT)("its state record is missing"))?;
     Ok(Summary {
         applied: meta.applied,
         time: meta.counters.time,

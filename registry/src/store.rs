@@ -381,7 +381,7 @@ impl Store {
         };
         self.is_urgent.store(true, Ordering::Relaxed);
         let written = thread.join();
-        let written = written.unwrap_or_else(|_| Err(fault(WHAT)("their thread has panicked")));
+        let written = written.unwrap_or_else(|_| Err(fault(WHAT)("the writer thread panicked")));
         written.inspect_err(|fault| self.checkpoint_thread = Err(fault.clone()))
     }
 }
@@ -403,7 +403,7 @@ impl StateMachine for Store {
         let mut commands = Vec::with_capacity(entries.len());
         for entry in entries {
             if entry.index <= last {
-                return Err(fault("applying")(format!(
+                return Err(fault("applying the log")(format!(
                     "entry {} comes after entry {last}",
                     entry.index
                 )));
@@ -541,13 +541,13 @@ fn stored_format(database: &Database) -> Result<Option<u32>, Fault> {
         Err(error) => return Err(fault(WHAT)(error)),
     };
     let format = table.get(FORMAT_KEY).map_err(fault(WHAT))?;
-    let format = format.ok_or_else(|| fault(WHAT)("there is none"))?;
+    let format = format.ok_or_else(|| fault(WHAT)("the format version is missing"))?;
     tables::decode_row(format.value()).map(Some)
 }
 
 /// Creates empty tables and commits them durably.
 fn create_tables(database: &Database) -> Result<(), Fault> {
-    const WHAT: &str = "making the tables";
+    const WHAT: &str = "creating the tables";
     let transaction = checkpoint::begin(database)?;
     for table in tables::ALL {
         checkpoint::open(&transaction, table, WHAT)?;

@@ -79,16 +79,23 @@ pub(crate) const MEMBERS: TableSpec = TableSpec::new(3, "members", "reading memb
 pub(crate) const UPLOADS: TableSpec = TableSpec::new(4, "uploads", "reading uploads");
 /// Sequence number → [`crate::image::PendingDelete`].
 pub(crate) const PENDING_DELETES: TableSpec =
-    TableSpec::new(5, "pending_deletes", "reading the queue of deletes");
+    TableSpec::new(5, "pending_deletes", "reading the deletion queue");
 /// Image id, sequence number → empty value. Indexes the pending deletes by image.
-pub(crate) const DELETES_BY_IMAGE: TableSpec =
-    TableSpec::new(16, "deletes_by_image", "reading the deletes of an image");
+pub(crate) const DELETES_BY_IMAGE: TableSpec = TableSpec::new(
+    16,
+    "deletes_by_image",
+    "reading the pending deletions of an image",
+);
 /// Id of a deleted image → time of deletion (8 bytes). The id stays reserved until it is purged.
 pub(crate) const TOMBSTONES: TableSpec = TableSpec::new(6, "tombstones", "reading a tombstone");
 /// [`owner_key`] → [`Usage`]. An owner whose counters are all zero has no row.
 pub(crate) const USAGE: TableSpec = TableSpec::new(7, "usage", "reading usage");
 /// The deduplication history: log index divided by [`crate::dedup::ENTRIES_PER_GROUP`] → the commands of those entries.
-pub(crate) const DEDUP_HISTORY: TableSpec = TableSpec::new(8, "remembered", "remembering commands");
+pub(crate) const DEDUP_HISTORY: TableSpec = TableSpec::new(
+    8,
+    "remembered",
+    "accessing the command deduplication history",
+);
 /// Posting key ([`crate::postings`]) → serialized roaring bitmap of row numbers and a checksum.
 pub(crate) const POSTINGS: TableSpec = TableSpec::new(9, "postings", "reading an index");
 

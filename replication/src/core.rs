@@ -183,7 +183,7 @@ impl<M: StateMachine> Core<M> {
         let parsed = match Message::parse_from_bytes(&message.body) {
             Ok(parsed) => parsed,
             Err(error) => {
-                tracing::warn!(peer.id = message.from, %error, "dropped a message that is none");
+                tracing::warn!(peer.id = message.from, %error, "dropped a malformed Raft message");
                 return;
             }
         };
@@ -194,7 +194,7 @@ impl<M: StateMachine> Core<M> {
         if parsed.term > self.raw.raft.term.saturating_add(MAX_TERM_JUMP) {
             tracing::warn!(
                 peer.id = message.from,
-                "dropped a message of a term that cannot be"
+                "dropped a Raft message with an implausibly high term"
             );
             return;
         }

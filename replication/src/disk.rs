@@ -181,7 +181,7 @@ impl RealFile {
         };
         filling.should_stop.store(true, Relaxed);
         let filled = filling.thread.join();
-        filled.map_err(|_| io::Error::other("the thread that writes zeros has panicked"))?
+        filled.map_err(|_| io::Error::other("the preallocation thread panicked"))?
     }
 }
 

@@ -55,7 +55,7 @@ impl<O> Shared<O> {
         let why = match &result {
             Ok(()) => STOPPED.to_owned(),
             Err(fault) => {
-                tracing::error!(%fault, "the group has stopped");
+                tracing::error!(%fault, "the registry has stopped after a fault");
                 fault.to_string()
             }
         };

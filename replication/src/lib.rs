@@ -131,13 +131,13 @@ pub enum Unavailable {
     #[error("the registry has no leader")]
     NoLeader,
     /// The log's disk is full. Nothing was applied.
-    #[error("the disk of the registry is full")]
+    #[error("the registry's disk is full")]
     Full,
     /// The request timed out. A proposal may have been applied, or may be applied later.
-    #[error("the registry did not answer in time")]
+    #[error("the registry did not respond in time")]
     Timeout,
     /// The command is larger than [`Config::max_command_bytes`].
-    #[error("the command is too large ({size} bytes, at most {limit})")]
+    #[error("the command is too large ({size} bytes, the limit is {limit})")]
     TooLarge {
         /// The command's size in bytes.
         size: usize,
@@ -146,7 +146,7 @@ pub enum Unavailable {
     },
     /// A metadata backend that replaces the Raft group, such as a SQL database, is unavailable. Nothing was applied.
     /// The reason must be shown only to operators.
-    #[error("the registry is out of reach: {0}")]
+    #[error("the registry is unavailable: {0}")]
     Away(Arc<str>),
     /// The node is stopping, or has stopped because of a fault.
     #[error("the registry has stopped: {0}")]
@@ -270,7 +270,7 @@ pub enum StartError {
     #[error("the end of the log is damaged: {0}")]
     LostWrites(String),
     /// The log has a format that this version does not support. Nothing was changed.
-    #[error("log format version {found} is unknown (this program knows {known})")]
+    #[error("log format version {found} is not supported (this build supports {known})")]
     Format {
         /// The format version found on disk.
         found: u32,
@@ -278,7 +278,7 @@ pub enum StartError {
         known: u32,
     },
     /// A setting is invalid.
-    #[error("settings of the group: {0}")]
+    #[error("invalid Raft settings: {0}")]
     Config(String),
     /// The state machine or a write to the log failed.
     #[error(transparent)]

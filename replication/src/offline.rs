@@ -36,7 +36,7 @@ pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), 
     let applied = machine.applied_index();
     if applied < state.base.index {
         return Err(StartError::Damaged(format!(
-            "the log begins at {}, but the machine has applied up to {applied}",
+            "the log begins at {}, but the tables have applied entries up to {applied}",
             state.base.index
         )));
     }

@@ -119,7 +119,7 @@ impl<M: StateMachine> Core<M> {
                 }
                 // No version of Glimpse proposes this type of entry.
                 EntryType::EntryConfChange => {
-                    let cause = "an entry of an unknown kind";
+                    let cause = "the entry has an unknown type";
                     return Err(fault("changing the membership", cause));
                 }
             };
@@ -153,7 +153,7 @@ impl<M: StateMachine> Core<M> {
     /// machine passes the entry: after a checkpoint beyond it, the change would never be replayed.
     fn apply_change(&mut self, entry: &Entry) -> Result<(), Fault> {
         let change = ConfChangeV2::parse_from_bytes(&entry.data)
-            .map_err(|error| fault("reading a change of membership", error))?;
+            .map_err(|error| fault("reading a membership change", error))?;
         match self.raw.apply_conf_change(&change) {
             Ok(members) => {
                 // raft-rs lets a leader that is no longer a voter keep leading and drop every proposal, so step down
@@ -172,7 +172,7 @@ impl<M: StateMachine> Core<M> {
             }
             // Ignoring an invalid change is safe, because every node rejects the same changes.
             Err(error) => {
-                tracing::warn!(raft.index = entry.index, %error, "refused a change of membership");
+                tracing::warn!(raft.index = entry.index, %error, "rejected a membership change");
                 Ok(())
             }
         }

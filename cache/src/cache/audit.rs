@@ -55,7 +55,7 @@ impl Cache {
             add_to_counter(&self.counters.corrupt_slots, 1);
             match tier {
                 Tier::Memory => {
-                    tracing::error!(chunk = ?slot.name(), "the audit found a cached chunk damaged in memory")
+                    tracing::error!(chunk = ?slot.name(), "the cache audit found a damaged chunk in memory")
                 }
                 Tier::Disk => {
                     let (segment, number) = Pool::locate_slot(&slot);
@@ -63,7 +63,7 @@ impl Cache {
                         chunk = ?slot.name(),
                         segment,
                         slot = number,
-                        "the audit found a damaged chunk in the cache"
+                        "the cache audit found a damaged chunk on disk"
                     );
                 }
             }

@@ -152,7 +152,7 @@ impl Cache {
                 tracing::debug!(
                     segment,
                     slot = number,
-                    "a cached chunk is not what it was before the crash; it is filled again"
+                    "a cached chunk is stale after a crash; fetching it again"
                 );
                 Err(Cause::Stale)
             }
@@ -189,7 +189,7 @@ impl Cache {
             let pieces = source.read(len).await.map_err(failed)?;
             let got: usize = pieces.iter().map(Bytes::len).sum();
             if got != len as usize {
-                return Err(failed(format!("{got} bytes came instead of {len}")));
+                return Err(failed(format!("received {got} bytes, expected {len}")));
             }
             let (cache, keep) = (Arc::clone(self), source.keep());
             let stored = spawn_blocking(move || {
@@ -197,7 +197,7 @@ impl Cache {
             });
             let stored = stored
                 .await
-                .map_err(|_| Error::Disk("a fill did not end".into()))?;
+                .map_err(|_| Error::Disk("a cache fill panicked or was cancelled".into()))?;
             let Some(stored) = stored else {
                 add_to_counter(&self.counters.corrupt_sources, 1);
                 source.damaged(Damage::Source);

@@ -57,7 +57,10 @@ impl Layout {
         let disk = |error: io::Error| Error::disk("pool", &error);
         let known = match check_format(&dir)? {
             DirContents::Damaged => {
-                tracing::warn!(pool = %dir.display(), "the cache's FORMAT is damaged; starting with an empty pool");
+                tracing::warn!(
+                    pool = %dir.display(),
+                    "the cache's FORMAT is damaged; starting with an empty disk cache"
+                );
                 false
             }
             DirContents::Version(_) => true,
@@ -70,7 +73,7 @@ impl Layout {
             write_format(&dir).map_err(disk)?;
         }
         if let Err(error) = remove_quarantined(&dir) {
-            tracing::warn!(%error, "segments that were set aside cannot be removed");
+            tracing::warn!(%error, "cannot remove quarantined cache segments");
         }
         let mut shared = SegmentContext {
             _lock: Arc::new(lock),
@@ -300,8 +303,8 @@ fn supports_sendfile(segments: &Path, shared: &SegmentContext) -> bool {
     tracing::warn!(
         segments = %segments.display(),
         cause = cause.map(tracing::field::display),
-        "cached bytes are copied into the sockets, not sent from their files \
-         (cache.sendfile): this file system does not let go of pages"
+        "cache.sendfile is disabled because this file system does not drop cached pages; cached data is copied to \
+         sockets instead"
     );
     false
 }

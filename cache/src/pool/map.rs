@@ -161,7 +161,10 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<SlotHandle>> {
     };
     if locked != 0 {
         let error = io::Error::last_os_error();
-        tracing::info!(%error, "the cache's memory is not locked (RLIMIT_MEMLOCK): where there is swap, it may go there");
+        tracing::info!(
+            %error,
+            "cannot lock the memory cache, so it may be swapped out; raise RLIMIT_MEMLOCK to prevent that"
+        );
     }
     Ok(slot_handles(&segment, 0, slots))
 }

@@ -31,7 +31,7 @@ impl Memory {
             slots => open_memory(slots),
         };
         let handles = handles.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the cache has no memory tier (cache.memory)");
+            tracing::warn!(%error, "cannot allocate the memory cache (cache.memory); continuing without it");
             Vec::new()
         });
         let slots = u32::try_from(handles.len()).unwrap_or(u32::MAX);

@@ -433,7 +433,7 @@ impl Pool {
             let found = layout.segment_file_size(segment)?;
             let slots = layout.slots_that_fit(segment, found)?;
             if slots == 0 {
-                let free = "no room but what has to stay free";
+                let free = "the remaining disk space is reserved";
                 return Err(io::Error::new(io::ErrorKind::StorageFull, free));
             }
             open_numbered_segment(layout, segment, found.is_none(), slots)
@@ -445,7 +445,7 @@ impl Pool {
                 true
             }
             Err(error) => {
-                tracing::warn!(%error, segment, "the cache cannot grow; it makes do with what it has");
+                tracing::warn!(%error, segment, "the disk cache cannot grow; continuing at its current size");
                 growth.failed_at = Some(Instant::now());
                 self.refused_growth.fetch_add(1, Ordering::Relaxed);
                 false
@@ -491,7 +491,7 @@ fn open_segments(
             tracing::warn!(
                 segment = number,
                 %error,
-                "a segment of the cache cannot be opened; it is set aside, and what it held is lost"
+                "cannot open a cache segment; quarantining it and discarding its chunks"
             );
             was_recreated = true;
             layout.quarantine(number)?;

@@ -75,22 +75,27 @@ impl Pool {
         let Some(disk) = self.disk.as_ref().filter(|_| !segments.is_empty()) else {
             return;
         };
-        tracing::info!(moving, "the cache's pool is made smaller");
+        tracing::info!(moving, "shrinking the disk cache");
         let mut is_small = true;
         for segment in segments.rev() {
             if let Err(error) = self.evacuate_segment(disk, segment) {
-                tracing::warn!(%error, segment, "chunks of the cache are lost as its pool is made smaller");
+                tracing::warn!(%error, segment, "cannot move chunks while shrinking the disk cache; discarding them");
             }
             if self.stops_shrinking() {
                 return;
             }
             if let Err(error) = self.truncate_segment(disk, segment) {
-                tracing::warn!(%error, segment, "the cache's pool takes more than its size until the next start");
+                tracing::warn!(
+                    %error,
+                    segment,
+                    "cannot truncate a cache segment; the disk cache exceeds its configured size until the next \
+                     restart"
+                );
                 is_small = false;
             }
         }
         if is_small {
-            tracing::info!("the cache's pool is as small as it is to be");
+            tracing::info!("finished shrinking the disk cache");
         }
     }
 
@@ -155,7 +160,7 @@ impl Pool {
         // First record the new locations of the moved chunks, or a crash would cost misses. Continue if that fails: on
         // a full disk, releasing space is exactly what is needed.
         if let Err(error) = self.checkpoint() {
-            tracing::warn!(%error, segment, "the cache's pool is made smaller, and its index does not know");
+            tracing::warn!(%error, segment, "cannot save the cache index while shrinking the disk cache");
         }
         disk.layout.truncate_segment(segment)?;
         // Then remove the old locations from the index.

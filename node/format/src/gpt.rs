@@ -95,7 +95,7 @@ fn check(sector: &[u8]) -> Option<Result<(), Violation>> {
         }
     }
     if protective && used != [true, false, false, false] {
-        return violation("there are other partitions beside the protective one");
+        return violation("it has other partitions in addition to the protective partition");
     }
     if used == [false; 4] {
         return violation("no partition is defined");

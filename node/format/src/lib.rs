@@ -145,7 +145,7 @@ impl Detection {
 
     /// Returns the result for a stream that ends before the format's structures do.
     const fn truncated() -> Self {
-        Self::rejected(Violation::new("complete", "it is cut short"))
+        Self::rejected(Violation::new("complete", "it is truncated"))
     }
 
     fn with_check(mut self, check: Result<(), Violation>) -> Self {

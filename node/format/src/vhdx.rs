@@ -116,7 +116,10 @@ impl Vhdx {
 }
 
 fn unreadable() -> Detection {
-    Detection::rejected(Violation::new("metadata", "its tables make no sense"))
+    Detection::rejected(Violation::new(
+        "metadata",
+        "its region or metadata tables are invalid",
+    ))
 }
 
 fn has_parent() -> Detection {

@@ -86,7 +86,7 @@ impl Detector for Vmdk {
                     let data = header.data();
                     if data.starts_with(MAGIC_ESX) {
                         return reject_with(descriptor_violation(
-                            "sparse files of ESX are not allowed",
+                            "ESX sparse files are not allowed",
                         ));
                     }
                     if !header.is_complete() {
@@ -181,12 +181,12 @@ impl SparseHeader {
 impl SparseVmdk {
     fn new(sector: &[u8], types: Vec<String>) -> Result<Self, Violation> {
         let header = SparseHeader::parse(sector)
-            .ok_or_else(|| descriptor_violation("the header is cut short"))?;
+            .ok_or_else(|| descriptor_violation("the header is truncated"))?;
         if !matches!(header.version, 1..=3) {
             return Err(descriptor_violation("its version is not 1, 2 or 3"));
         }
         if header.capacity == 0 || header.capacity.checked_mul(SECTOR).is_none() {
-            return Err(descriptor_violation("its capacity makes no sense"));
+            return Err(descriptor_violation("its capacity is invalid"));
         }
         if header.descriptor_offset != 1 {
             return Err(descriptor_violation(
@@ -197,7 +197,7 @@ impl SparseVmdk {
         let length = length.and_then(|length| usize::try_from(length).ok());
         let Some(length) = length.filter(|length| (1..=MAX_REGION).contains(length)) else {
             return Err(descriptor_violation(
-                "its descriptor is empty, or of 1 MiB or more",
+                "its descriptor is empty, or 1 MiB or larger",
             ));
         };
         Ok(Self {
@@ -273,9 +273,7 @@ fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
     }
     // In the end-of-stream marker, the first field (the value) must also be 0.
     if !is_marker(end, MARKER_END) || bytes_at(end, 0) != Some([0; 8]) {
-        return Err(footer_violation(
-            "the marker of the end of the stream is invalid",
-        ));
+        return Err(footer_violation("the end-of-stream marker is invalid"));
     }
     Ok(())
 }
@@ -340,7 +338,7 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
         ));
     }
     if text.contains("parentfilenamehint") {
-        return Err(descriptor_violation("it names a parent"));
+        return Err(descriptor_violation("it refers to a parent disk"));
     }
     let mut extents = 0;
     for line in text.split('\n').map(str::trim_ascii) {
@@ -352,10 +350,10 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
         }
         let access = line.split(' ').next().unwrap_or_default();
         if !matches!(access, "rw" | "rdonly" | "noaccess") {
-            return Err(descriptor_violation("it has a line of an unknown kind"));
+            return Err(descriptor_violation("it has an unrecognized line"));
         }
         if line.contains('/') {
-            return Err(descriptor_violation("an extent names a path"));
+            return Err(descriptor_violation("an extent refers to a path"));
         }
         extents += 1;
     }

@@ -39,13 +39,13 @@ impl BlockingLimiter {
                 work()
             })
             .await
-            .map_err(|_| StoreError::unavailable("a call did not end"))?
+            .map_err(|_| StoreError::unavailable("a file operation panicked or was cancelled"))?
             .map_err(|error| StoreError::from_io(&error))
         };
         match self.timeout {
             None => call.await,
             Some(limit) => tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
-                let text = "the file system did not answer in time".into();
+                let text = "the file system did not respond in time".into();
                 Err(StoreError::Unavailable(text))
             }),
         }

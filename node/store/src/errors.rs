@@ -18,24 +18,24 @@ pub enum StoreError {
     Full,
     /// The remaining space is reserved for the node's own use (HTTP 413).
     #[error(
-        "the store is full: the room left on its disk is kept free for the node (node.keep_free)"
+        "the store is full: the remaining disk space is reserved for the node (node.keep_free)"
     )]
     KeptFree,
     /// The store denies write access (HTTP 503).
-    #[error("the store denies access: {0}")]
+    #[error("the store denied access: {0}")]
     Denied(String),
     /// The store is unreachable or does not respond (HTTP 503). The call may be retried.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
     /// The driver does not support the operation, such as writing to an `http` store or reading at an offset (HTTP 410
     /// or 400).
-    #[error("the store cannot do this: {0}")]
+    #[error("the store does not support this operation: {0}")]
     Unsupported(&'static str),
     /// The object is still in use, for example by clones (HTTP 409).
     #[error("the data is in use")]
     InUse,
     /// The location URL does not have this driver's format, or points outside the store's root (HTTP 400).
-    #[error("not a location of this store")]
+    #[error("the location does not belong to this store")]
     BadLocation,
     /// The object ends before the requested range does, or does not match its record. Such data is never served.
     #[error("the stored object is damaged: {0}")]
@@ -44,7 +44,7 @@ pub enum StoreError {
 
 /// The payload of an I/O error that means that the remaining space is reserved.
 #[derive(Debug, thiserror::Error)]
-#[error("kept free")]
+#[error("the remaining disk space is reserved (node.keep_free)")]
 pub(crate) struct SpaceReserved;
 
 /// A result whose error type defaults to `StoreError`.
@@ -73,16 +73,16 @@ impl StoreError {
 
     /// Creates the error for a store that did not respond within `time`.
     pub fn silent(time: Duration) -> Self {
-        Self::Unavailable(format!("it was silent for {time:?}"))
+        Self::Unavailable(format!("it did not respond within {time:?}"))
     }
 
     pub(crate) fn too_short(size: u64, wanted: u64) -> Self {
-        Self::Damaged(format!("it ends at byte {size}, not at {wanted}"))
+        Self::Damaged(format!("it ends at byte {size}, expected {wanted}"))
     }
 
     /// Creates the error for an object that no longer matches what [`crate::Stat::parts`] reported.
     pub fn changed() -> Self {
-        Self::Damaged("it was changed meanwhile".to_owned())
+        Self::Damaged("it was modified since it was last checked".to_owned())
     }
 
     /// Converts an operating system error into a store error.

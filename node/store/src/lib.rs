@@ -141,7 +141,9 @@ pub trait Store: Send + Sync + 'static {
     /// Streams a range of the object, provided that it still has the version tag from [`Stat::parts`]. Fails with
     /// `Damaged` if the data has changed. Only stores that report a tag support this.
     async fn get_part(&self, _url: &str, _range: Range<u64>, _data: &str) -> Result<Pieces> {
-        Err(StoreError::Unsupported("it does not name its data"))
+        Err(StoreError::Unsupported(
+            "reading a specific version of an object",
+        ))
     }
     /// Returns the object's metadata.
     async fn stat(&self, url: &str) -> Result<Stat>;
@@ -157,7 +159,7 @@ pub trait Store: Send + Sync + 'static {
     /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or its
     /// file system cannot do that.
     async fn link(&self, _url: &str, _key: &str) -> Result<()> {
-        Err(StoreError::Unsupported("it has no links"))
+        Err(StoreError::Unsupported("linking objects"))
     }
     /// Removes the object. Fails with `NotFound` if it does not exist.
     async fn delete(&self, url: &str) -> Result<()>;

@@ -43,6 +43,6 @@ impl<'de> Deserialize<'de> for Secret {
         // serde's own error would show the value.
         String::deserialize(deserializer)
             .map(Self)
-            .map_err(|_| D::Error::custom("must be text"))
+            .map_err(|_| D::Error::custom("must be a string"))
     }
 }

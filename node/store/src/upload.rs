@@ -32,7 +32,7 @@ impl SizeCheck {
     pub(crate) fn finish(&self) -> Result<u64> {
         match (self.declared, self.written) {
             (Some(declared), written) if written != declared => Err(StoreError::Damaged(format!(
-                "{written} bytes came, {declared} were declared"
+                "received {written} bytes, but {declared} were declared"
             ))),
             (_, written) => Ok(written),
         }

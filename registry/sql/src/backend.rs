@@ -81,7 +81,7 @@ impl Shared {
             self.is_invalid.fetch_or(is_wrong, Ordering::Relaxed);
         }
         if std::mem::replace(&mut *self.last_logged.lock(), cause.clone()) != cause {
-            tracing::error!(cause, "the database cannot be used now");
+            tracing::error!(cause, "the database is unavailable");
         }
         Ok(result)
     }
@@ -96,7 +96,7 @@ impl Shared {
         if self.unavailable_reason.lock().take().is_some() {
             self.is_invalid.store(false, Ordering::Relaxed);
             self.last_logged.lock().clear();
-            tracing::info!("the database answers again");
+            tracing::info!("the database is available again");
         }
     }
 
@@ -153,8 +153,9 @@ pub fn open(
         .name("database".to_owned())
         .spawn(move || {
             let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work(&thread_shared))));
-            let ended = ended
-                .unwrap_or_else(|_| Err(fault("using the database", "its thread has panicked")));
+            let ended = ended.unwrap_or_else(|_| {
+                Err(fault("using the database", "the database thread panicked"))
+            });
             thread_shared.ended.send_replace(Some(ended));
         });
     thread.map_err(|cause| fault("starting a thread", cause))?;
@@ -189,13 +190,13 @@ pub(crate) async fn open_session(
         },
         Err(error) => error.to_string(),
     };
-    tracing::warn!(cause, "the mirror of the database is made anew");
+    tracing::warn!(cause, "rebuilding the local mirror of the database");
     start(recreate_mirror(path, memory)?).await
 }
 
 /// Creates an empty mirror at `path`, replacing any existing file.
 pub(crate) fn recreate_mirror(path: &Path, memory: usize) -> Result<Mirror, Fault> {
-    const WHAT: &str = "making a mirror";
+    const WHAT: &str = "creating the local mirror of the database";
     if path.exists() {
         fs::remove_file(path)
             .map_err(|cause| fault(WHAT, format!("{}: {cause}", path.display())))?;
@@ -296,7 +297,10 @@ impl glimpse_registry::home::Home for SqlBackend {
             waiting: waiting(shared.requests.capacity()) + waiting(shared.reads.capacity()),
             away: shared.unavailable_reason.lock().clone(),
             stopped: ended.map(|it| {
-                it.map_or_else(|fault| fault.to_string(), |()| "it was told to".to_owned())
+                it.map_or_else(
+                    |fault| fault.to_string(),
+                    |()| "a shutdown was requested".to_owned(),
+                )
             }),
             ..Status::default()
         }

@@ -15,6 +15,6 @@ impl<T: Send + 'static> BackgroundWork<T> {
     /// Waits for the work to finish and returns its result.
     pub(crate) async fn join(self) -> Result<T> {
         let joined = self.0.await;
-        joined.map_err(|cause| fault("taking rows over", cause))?
+        joined.map_err(|cause| fault("loading rows from the database", cause))?
     }
 }

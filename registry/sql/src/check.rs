@@ -134,7 +134,7 @@ impl CheckSnapshot {
                 }
             };
             if !self.pending.contains(&(kind.to_owned(), subject)) && behind.len() < MAX_FINDINGS {
-                let wrong = "its rows were changed past the triggers: run `glimpse registry migrate --again`";
+                let wrong = "its rows were changed without firing the triggers: run `glimpse registry migrate --again`";
                 behind.push(Finding::new(change.subject(), wrong));
             }
         };

@@ -191,7 +191,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         rows.adopt(&mut draft, now)?;
         mirror.publish(draft)?;
         seen += ids.len() as u64;
-        (config.progress)("images and tasks looked at", seen);
+        (config.progress)("images and tasks checked", seen);
         page = walk.next(&mut db).await?;
     }
     let mut draft = mirror.draft()?;
@@ -254,7 +254,7 @@ pub async fn compare(
         .await?;
     // An inconsistent row is always a difference, because no registry can represent it exactly.
     for (row, wrong) in flaws {
-        findings.push(Finding::new(row, format!("breaks the rules: {wrong}")));
+        findings.push(Finding::new(row, format!("is invalid: {wrong}")));
     }
     for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
         let before = view.record_of(&key)?;

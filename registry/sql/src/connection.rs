@@ -266,7 +266,7 @@ impl Connection {
             tracing::warn!(
                 said,
                 ?outcome,
-                "the server was asked to read triggers again"
+                "the database server reported a broken trigger; asked it to reload the triggers"
             );
         }
     }
@@ -382,10 +382,11 @@ impl Connection {
         let size: usize = values.iter().map(Cell::size).sum();
         let limit = self.max_packet;
         if size.max(sql.len()) >= limit {
-            let cause = format!("{size} bytes, and max_allowed_packet is {limit}");
+            let cause =
+                format!("the statement has {size} bytes, but max_allowed_packet is {limit}");
             return Err(Error::Unstorable(cause));
         }
-        let lost = || Error::Lost("the connection has ended".to_owned());
+        let lost = || Error::Lost("the connection is closed".to_owned());
         self.open.as_mut().ok_or_else(lost)
     }
 
@@ -440,6 +441,6 @@ async fn with_timeout<T>(
 ) -> Result<T> {
     match tokio::time::timeout(timeout, work).await {
         Ok(done) => Ok(done?),
-        Err(_) => Err(Error::Lost(format!("nothing came within {timeout:?}"))),
+        Err(_) => Err(Error::Lost(format!("no response within {timeout:?}"))),
     }
 }

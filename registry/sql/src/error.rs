@@ -10,10 +10,10 @@ use sqlx::mysql::MySqlDatabaseError;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// The connection failed or timed out. The outcome of a commit in progress is unknown.
-    #[error("the database does not answer: {0}")]
+    #[error("the database is unreachable: {0}")]
     Lost(String),
     /// A deadlock, a lock wait timeout or a failed Galera certification. The transaction can be retried.
-    #[error("the database has given the transaction up: {0}")]
+    #[error("the database aborted the transaction: {0}")]
     Conflict(String),
     /// The server does not accept writes.
     #[error("the database is read-only: {0}")]
@@ -22,18 +22,19 @@ pub enum Error {
     #[error("the database is full: {0}")]
     Full(String),
     /// A value does not fit its column or exceeds a size limit.
-    #[error("the database does not take it: {0}")]
+    #[error("the database cannot store the value: {0}")]
     Unstorable(String),
     /// A row with the same unique key already exists.
-    #[error("the database has that key already: {0}")]
+    #[error("the database reported a duplicate key: {0}")]
     Duplicate(String),
     /// The schema is not the one that this version needs.
     #[error("{0}")]
     Schema(String),
     /// The database lacks commits that this node has seen.
     #[error(
-        "the database lacks what it had committed: it is at change {has}, and has not this node's change {seen}. If it is \
-         a replica, let it catch up; else see docs/database.md, \"When the database goes back in time\""
+        "the database is missing committed changes: it is at change {has} and lacks change {seen}, which this node \
+         has seen. If it is a replica, let it catch up. Otherwise see docs/database.md, \"When the database goes back \
+         in time\""
     )]
     WentBack {
         /// The version that the database is at.
@@ -43,17 +44,18 @@ pub enum Error {
     },
     /// This node is further behind than the database's change history reaches.
     #[error(
-        "this node has missed more changes than the database remembers: its next start makes its mirror anew"
+        "this node has missed more changes than the database keeps (registry.history); restart the node to rebuild \
+         its local mirror"
     )]
     Forgotten,
     /// An import or export would lose or duplicate data. The message says what to do.
     #[error("{0}")]
     InTheWay(String),
     /// The inbox has a backlog of external changes that are still being applied.
-    #[error("what others have written to the database is still being taken over")]
+    #[error("changes that other services wrote to the database are still being loaded")]
     Busy,
     /// Any other error from the server, such as a wrong password or a missing privilege.
-    #[error("the database refuses: {0}")]
+    #[error("the database rejected the request: {0}")]
     Refused(String),
     /// The node's local mirror has failed.
     #[error(transparent)]
@@ -104,7 +106,8 @@ const ADVICE: [(&str, &str); 3] = [
     ),
     (
         "UnsupportedCertVersion",
-        "The server's certificate is of X.509 version 1: issue one with a subjectAltName, or add ssl_mode=disabled to the URL",
+        "The server has an X.509 version 1 certificate: issue one with a subjectAltName, or add ssl_mode=disabled to \
+         the URL",
     ),
     (
         "CaUsedAsEndEntity",

@@ -89,14 +89,16 @@ impl Export {
                 match (is_closed, by == source.note(IMPORTED_BY)?) {
                     (false, _) => Ok(Readiness::Open),
                     (true, true) => Ok(Readiness::Closed),
-                    (true, false) => Err("another import has taken its registry since"),
+                    (true, false) => {
+                        Err("another import has since moved the registry out of this database")
+                    }
                 }
             }
             Some(_) => match ledger::read_note(&mut db, cipher, CLOSED).await {
-                Ok(Some(why)) if why.starts_with(EXPORT_IN_PROGRESS) => {
-                    Err("it has a part of another registry, whose export or restore has not ended")
-                }
-                _ => Err("it is in use by the nodes of another cluster"),
+                Ok(Some(why)) if why.starts_with(EXPORT_IN_PROGRESS) => Err(
+                    "the database contains part of another registry from an unfinished export or restore",
+                ),
+                _ => Err("the database is in use by the nodes of another cluster"),
             },
             None => {
                 let mut is_empty = true;
@@ -109,7 +111,7 @@ impl Export {
                 }
                 is_empty
                     .then_some(Readiness::Empty)
-                    .ok_or("it has images or tasks, and this registry has not come from there")
+                    .ok_or("the database contains images or tasks, and this registry was not imported from it")
             }
         };
         db.close().await;
@@ -130,7 +132,7 @@ impl Export {
         let readiness = Self::look(config, cluster_id, source).await?;
         if readiness == Readiness::Open {
             return Err(closed_error(
-                "it is in use: what was written there would be lost",
+                "the database is in use, and changes written to it would be lost",
             ));
         }
         migrate(config, false).await?;
@@ -215,7 +217,7 @@ impl Export {
             let some: BTreeSet<Key> = keys.by_ref().take(page).collect::<Result<_, _>>()?;
             seen += some.len() as u64;
             self.carry(source.records(some)?).await?;
-            (self.session.config.progress)("records carried", seen);
+            (self.session.config.progress)("records copied", seen);
         }
         self.copy_soft_deleted(source).await?;
         let notes = cache_notes(source)?;
@@ -236,7 +238,7 @@ impl Export {
             (self.left_out).extend(left.iter().map(|it| it.finding("the database")));
             self.left_out.truncate(MAX_FINDINGS);
             seen += page.len() as u64;
-            (session.config.progress)("images and tasks given their deleted rows", seen);
+            (session.config.progress)("images and tasks with soft-deleted rows copied", seen);
             page = soft_deleted::page(source, Some(last), session.page_size)?;
         }
         Ok(())
@@ -340,11 +342,11 @@ fn closed_by_guard(why: &str) -> impl Fn(&View) -> Result<()> {
 }
 
 fn already_claimed_error() -> Error {
-    Error::InTheWay("another command has taken it meanwhile".to_owned())
+    Error::InTheWay("another command has claimed the database in the meantime".to_owned())
 }
 
 fn closed_error(why: &str) -> Error {
-    Error::InTheWay(format!("{why}; take an empty database"))
+    Error::InTheWay(format!("{why}; use an empty database"))
 }
 
 /// Returns true if a record's rows must be deleted before `after` is stored, because no single command leads from

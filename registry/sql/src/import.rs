@@ -201,13 +201,13 @@ impl Import {
         let why = match outcomes.first() {
             // The rejection's own message is worded for a node that joins a cluster.
             Some(Outcome::Rejected(Rejection::NodeNameTaken)) => {
-                "one of them has its name; take another node.name".to_owned()
+                "another node has the same name; choose a different node.name".to_owned()
             }
             Some(Outcome::Rejected(why)) => why.to_string(),
             _ => return Ok(()),
         };
         Err(Error::InTheWay(format!(
-            "this node cannot become one of its nodes: {why}"
+            "this node cannot register in the database: {why}"
         )))
     }
 
@@ -240,7 +240,7 @@ fn check_can_close(view: &View, name: &str) -> Result<()> {
 fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool> {
     match closed {
         Some(why) if by.as_deref() != Some(name) => Err(Error::InTheWay(format!(
-            "it is closed, and not by this import: {why}"
+            "the database was closed by a different operation: {why}"
         ))),
         closed => Ok(closed.is_some()),
     }
@@ -257,7 +257,7 @@ pub async fn reopen(
         open_session(config, &identify(config).await?, scratch, memory, clock).await?;
     let guard = |view: &View| match view.note(CLOSED)? {
         Some(why) if why.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
-            "{EXPORT_IN_PROGRESS}, so it has only a part of the registry: run that again"
+            "{EXPORT_IN_PROGRESS}, so it contains only part of the registry; run the export again"
         ))),
         _ => Ok(()),
     };

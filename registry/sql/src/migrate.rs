@@ -94,7 +94,7 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
     if let Address::File(path) = &config.target.0
         && !path.exists()
     {
-        return Err(needs_migration("there is no such file"));
+        return Err(needs_migration("the database file does not exist"));
     }
     let mut db = Connection::new(&config.target, config);
     db.connect().await?;
@@ -104,17 +104,20 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
 pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head> {
     let tables = schema_object_names(db, "table").await?;
     if !tables.contains("images") {
-        return Err(needs_migration("it has no table of images"));
+        return Err(needs_migration("the database has no images table"));
     }
     verify_glance(db, &tables).await?;
     if let Some(table) = GLIMPSE_TABLES.iter().find(|it| !tables.contains(it.name)) {
-        return Err(needs_migration(&format!("it has no table {}", table.name)));
+        return Err(needs_migration(&format!(
+            "the database has no table {}",
+            table.name
+        )));
     }
     let head = ledger::head(db, false).await?;
     check_head(&head, config)?;
     match missing_triggers(db).await?.first() {
         Some((name, _)) => Err(needs_migration(&format!(
-            "it has no trigger {name}, so what Glance writes would go unseen"
+            "the database has no trigger {name}, so Glance's writes would be missed"
         ))),
         None => Ok(head),
     }
@@ -124,7 +127,7 @@ pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head>
 /// configured encryption key.
 pub(crate) fn check_head(head: &Head, config: &Config) -> Result<()> {
     if head.revision == 0 {
-        return Err(needs_migration("its migration has not ended"));
+        return Err(needs_migration("the database migration has not finished"));
     }
     check_compatible(head, config)
 }
@@ -132,16 +135,16 @@ pub(crate) fn check_head(head: &Head, config: &Config) -> Result<()> {
 fn check_compatible(head: &Head, config: &Config) -> Result<()> {
     let cause = if head.revision > REVISION {
         format!(
-            "its tables glimpse_* are at revision {}, and this program knows {REVISION}",
+            "the glimpse_* tables are at revision {}, but this build supports {REVISION}; use a newer version",
             head.revision
         )
     } else if head.key_fingerprint != key_fingerprint(config, &head.cluster_id) {
         let how = if head.key_fingerprint.is_empty() {
             "without a key"
         } else {
-            "under another key"
+            "with a different key"
         };
-        format!("it was migrated {how} (registry.encryption_key_file)")
+        format!("the database was migrated {how}; check registry.encryption_key_file")
     } else {
         return Ok(());
     };
@@ -156,7 +159,7 @@ pub(crate) fn key_fingerprint(config: &Config, cluster_id: &str) -> String {
 pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
     if tables.is_empty() {
         return Err(Error::Schema(
-            "it is empty: is it the right one?".to_owned(),
+            "the database is empty; check that the URL names the right database".to_owned(),
         ));
     }
     let mut found = Vec::new();
@@ -167,9 +170,9 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
     let is_earlier = EARLIER_REVISIONS.iter().any(|known| found == [*known]);
     if !is_earlier && found != [GLANCE_REVISION] {
         return Err(Error::Schema(format!(
-            "Glance's schema is at the revisions {found:?}. This program knows those of Glance 22 (Wallaby) to 33, \
-             {EARLIER_REVISIONS:?} and {GLANCE_REVISION:?}. For an older or half migrated schema, run `glance-manage db sync` \
-             of one of these releases, such as 2024.1"
+            "Glance's schema is at the revisions {found:?}. This build supports Glance 22 (Wallaby) to 33: \
+             {EARLIER_REVISIONS:?} and {GLANCE_REVISION:?}. For an older or partly migrated schema, run \
+             `glance-manage db sync` from one of these releases, such as 2024.1"
         )));
     }
     for table in GLANCE_TABLES {
@@ -180,7 +183,7 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
             Err(Error::Schema(cause)) => {
                 let name = table.name;
                 return Err(Error::Schema(format!(
-                    "the table {name} is not as its revision says: {cause}"
+                    "the table {name} does not match the schema revision: {cause}"
                 )));
             }
             probed => probed?,
@@ -316,8 +319,8 @@ pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()
     match url.is_some_and(|url| url.contains("://")) {
         true => Ok(()),
         false => Err(Error::Schema(format!(
-            "image_locations, id {id}, comes to no URL: registry.encryption_key_file must hold Glance's \
-             metadata_encryption_key, and be unset where Glance has none"
+            "image_locations, id {id}, does not decode to a URL: registry.encryption_key_file must contain Glance's \
+             metadata_encryption_key, or be unset if Glance has none"
         ))),
     }
 }

@@ -141,7 +141,7 @@ impl Session {
             if until.is_some_and(|until| until < Instant::now()) {
                 return Err(Error::Busy);
             }
-            (self.config.progress)("images taken over", self.mirror.view().image_count());
+            (self.config.progress)("images loaded", self.mirror.view().image_count());
         }
     }
 
@@ -283,7 +283,7 @@ impl Session {
     /// update at once. The history's length limits its size.
     pub(crate) async fn sync_mirror(&mut self, head: &Head) -> Result<()> {
         if head.cluster_id != self.cluster_id {
-            let cause = "this is another database than the node began with";
+            let cause = "the database belongs to a different cluster than when this node started";
             return Err(Error::Schema(cause.to_owned()));
         }
         crate::migrate::check_head(head, &self.config)?;

@@ -46,8 +46,12 @@ fn rows_in(remains: &SoftDeletedRows) -> u64 {
 
 fn decode(note: &str) -> Result<SoftDeletedRows, Fault> {
     // Discard the parser's message, because it may quote stored values.
-    serde_json::from_str(note)
-        .map_err(|_| fault("reading deleted rows", "their note is of another form"))
+    serde_json::from_str(note).map_err(|_| {
+        fault(
+            "reading deleted rows",
+            "their internal record has an unknown format",
+        )
+    })
 }
 
 /// Returns the preserved soft-deleted rows of up to `limit` images or tasks after the key `after`. The result is empty
@@ -167,7 +171,7 @@ impl SoftDeletedTracker {
         };
         self.update_mirror(db, mirror, &owners).await?;
         self.seen += owners.len() as u64;
-        (self.config.progress)("images and tasks with deleted rows looked at", self.seen);
+        (self.config.progress)("images and tasks with soft-deleted rows checked", self.seen);
         Ok(Some(next))
     }
 

@@ -38,12 +38,12 @@ impl Target {
         if let Some(rest) = url.strip_prefix("sqlite:///") {
             let path = rest.split('?').next().unwrap_or_default();
             return match path {
-                "" | ":memory:" => Err("names no file".to_owned()),
+                "" | ":memory:" => Err("has no file path".to_owned()),
                 path => Ok(Self(Address::File(path.into()))),
             };
         }
-        let url =
-            Url::parse(&Self::encode_login(url)).map_err(|cause| format!("is no URL: {cause}"))?;
+        let url = Url::parse(&Self::encode_login(url))
+            .map_err(|cause| format!("is not a valid URL: {cause}"))?;
         if !matches!(url.scheme().split('+').next(), Some("mysql" | "mariadb")) {
             return Err("must begin with sqlite:/// or mysql://".to_owned());
         }
@@ -59,7 +59,7 @@ impl Target {
         let text = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
         let name = text(url.path().trim_start_matches('/'));
         if name.is_empty() {
-            return Err("names no database".to_owned());
+            return Err("has no database name".to_owned());
         }
         let host = url.host_str().unwrap_or("localhost");
         let mut options = MySqlConnectOptions::new()
@@ -149,7 +149,9 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             }
             _ => {
                 let known = "ssl_ca, ssl_cert, ssl_key, ssl_mode, unix_socket";
-                return Err(format!("has the parameter {key:?}; known are {known}"));
+                return Err(format!(
+                    "has the unknown parameter {key:?}; the supported parameters are {known}"
+                ));
             }
         };
     }
@@ -165,7 +167,7 @@ fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
     let text = match glimpse_text::read_pem(path) {
         Ok(text) => text,
         Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
-        Err(cause) => return Err(format!("names {path}: {cause}")),
+        Err(cause) => return Err(format!("refers to {path}, which cannot be read: {cause}")),
     };
     let mut start = [0; 2];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));

@@ -176,7 +176,7 @@ pub(crate) async fn retry_transaction<T>(
         if !may_help || until.is_some_and(|until| Instant::now() + pause >= until) {
             return Err(error);
         }
-        tracing::debug!(%error, tries, "a transaction is begun again");
+        tracing::debug!(%error, tries, "retrying a transaction");
         tokio::time::sleep(pause).await;
         tries += 1;
     }

@@ -45,7 +45,7 @@ impl Audit {
         if record.is_none_or(|image| image.id != id)
             && !self.report_if_orphaned(tables::IDS, key, value)?
         {
-            self.report_damage(&format!("image {id}"), "its record is lost");
+            self.report_damage(&format!("image {id}"), "its record is missing");
         }
         Ok(())
     }
@@ -69,7 +69,10 @@ impl Audit {
     ) -> Result<bool, Fault> {
         let is_dead = repair::is_orphaned(&self.state, index, key, value)?;
         if is_dead {
-            let (subject, wrong) = (format!("table {}", index.name()), "an entry leads nowhere");
+            let (subject, wrong) = (
+                format!("table {}", index.name()),
+                "an entry refers to a record that does not exist",
+            );
             self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;
         }
         Ok(is_dead)

@@ -95,7 +95,7 @@ impl Audit {
                 if set.contains(row) {
                     self.indexes.count(row, -1);
                 } else {
-                    self.report_misindexed(row, "an index lacks it", None);
+                    self.report_misindexed(row, "it is missing from an index", None);
                 }
             }
         }
@@ -140,7 +140,11 @@ impl Audit {
             let is_it = |posting: &Posting| *posting.chunk_key(chunk_of(row)) == *key;
             if !recount::postings(&self.state, row)?.iter().any(is_it) {
                 self.indexes.count(row, -1);
-                self.report_misindexed(row, "an index has it wrongly", Some(key.to_vec()));
+                self.report_misindexed(
+                    row,
+                    "an index has a stale entry for it",
+                    Some(key.to_vec()),
+                );
             }
         }
         Ok(())

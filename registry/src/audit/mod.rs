@@ -242,7 +242,11 @@ impl Audit {
         let (has, wanted) = (self.state.meta().counters, recount::totals(&self.state)?);
         if has != wanted {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
-            self.report("the counters", format!("{has:?}, not {wanted:?}"), remedy);
+            self.report(
+                "the counters",
+                format!("found {has:?}, expected {wanted:?}"),
+                remedy,
+            );
         }
         Ok(())
     }

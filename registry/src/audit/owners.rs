@@ -82,9 +82,15 @@ impl Audit {
             let subject = format!("usage of {}", owner.as_deref().unwrap_or("no owner"));
             let remedy = match actual.images <= most {
                 true => Remedy::Command(UpkeepCommand::RecountUsage { owner, most }),
-                false => manual_remedy("raise max_recount above the number of its images"),
+                false => manual_remedy(
+                    "raise workers.registry_auditor.max_recount above the owner's number of images",
+                ),
             };
-            self.report(&subject, format!("{counted:?}, not {actual:?}"), remedy);
+            self.report(
+                &subject,
+                format!("found {counted:?}, expected {actual:?}"),
+                remedy,
+            );
         }
         until.map(|next| self.owners.from = next).is_some()
     }

@@ -31,7 +31,7 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
             Some("without a location")
         }
         Status::Active | Status::Deactivated if is_of_other_data => {
-            Some("with a manifest of another size")
+            Some("with a manifest that does not match its size")
         }
         Status::Deleted => Some("but has a record"),
         Status::Queued
@@ -52,7 +52,7 @@ impl Audit {
         if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
             self.lacks_entry(&subject, tables::RECORDS, key)?;
         } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
-            self.report_damage(&subject, "its id does not lead to its record");
+            self.report_damage(&subject, "the ID index does not point to its record");
         }
         if self.was_deleted(id)? {
             self.report_damage(&subject, "it has a record and a tombstone");
@@ -67,7 +67,7 @@ impl Audit {
         if let Some(holder) = image.lock_holder()
             && !tables::task(&self.state, holder)?.is_some_and(|task| task.is_open())
         {
-            let wrong = format!("it is locked by task {holder}, which is not open");
+            let wrong = format!("it is locked by task {holder}, which has ended or does not exist");
             self.report(&subject, wrong, RECREATE_IMAGE);
         }
         if matches!(image.status, Status::Active | Status::Deactivated) {
@@ -81,17 +81,17 @@ impl Audit {
             let store = &location.store;
             if !self.terms.stores.contains(store) {
                 let wrong = format!("it is not configured, but image {id} has a location there");
-                let remedy =
-                    "configure a store that its URLs lead into, and the updater renames them";
+                let remedy = "configure a store that matches the location URLs; the updater then reassigns them";
                 self.report(&format!("store {store:?}"), wrong, manual_remedy(remedy));
             }
             if let Some(named) = location.metadata.get("store").filter(|it| *it != store) {
-                let wrong = format!("the metadata of its location in {store:?} say {named:?}");
+                let wrong =
+                    format!("the metadata of its location in {store:?} names store {named:?}");
                 self.report(subject, wrong, Remedy::NameStores(id));
             }
             if locations.iter().take(place).any(|other| other == location) {
-                let wrong = format!("it has one location in {store:?} twice");
-                let remedy = manual_remedy("remove one of them from its locations");
+                let wrong = format!("it has a duplicate location in {store:?}");
+                let remedy = manual_remedy("remove the duplicate location");
                 self.report(subject, wrong, remedy);
             }
         }
@@ -133,7 +133,7 @@ impl Audit {
             && recount::record(&self.state, row)?
                 .is_some_and(|it| it.lock_holder() != Some(task.id))
         {
-            let wrong = "it is open without the lock of its image";
+            let wrong = "it is unfinished but does not hold the lock on its image";
             self.report(&subject, wrong, manual_remedy("cancel the task"));
         }
         self.check_record_or_tombstone(task.image, "a task")
@@ -153,15 +153,15 @@ impl Audit {
             let cluster: Cluster = decode(tables::META.read_context(), value)?;
             for duty in cluster.duties {
                 if duty.lease_until < self.state.meta().counters.time {
-                    let subject = format!("duty {}", duty.name);
-                    let wrong = format!("the lease of node {} is over", duty.node);
+                    let subject = format!("singleton task {}", duty.name);
+                    let wrong = format!("the lease of node {} has expired", duty.node);
                     let remedy = Remedy::Command(UpkeepCommand::DropDuty(duty));
                     self.report(&subject, wrong, remedy);
                 }
             }
         } else if let Some(rows) = key.strip_prefix(&*tables::note_key(crate::mirror::FLAW)) {
             let wrong: String = decode(tables::META.read_context(), value)?;
-            let remedy = manual_remedy("put the row right in the database");
+            let remedy = manual_remedy("correct the row in the database");
             self.report(&String::from_utf8_lossy(rows), wrong, remedy);
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
@@ -172,7 +172,11 @@ impl Audit {
             let nodes = tables::cluster(&self.state)?.nodes;
             if nodes.iter().any(|it| it.raft_id == node && it.removed) {
                 let remedy = Remedy::DropNote(note.to_owned());
-                self.report(&format!("note {note}"), "its node was removed", remedy);
+                self.report(
+                    &format!("internal record {note}"),
+                    "its node was removed",
+                    remedy,
+                );
             }
         }
         Ok(())

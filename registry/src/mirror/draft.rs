@@ -146,7 +146,8 @@ impl Draft {
         let counters = &mut self.state.meta_mut().counters;
         (image.row, image.version) = (counters.next_row, version);
         let next_row = image.row.checked_add(1);
-        counters.next_row = next_row.ok_or_else(|| fault("adopting an image")("out of rows"))?;
+        counters.next_row =
+            next_row.ok_or_else(|| fault("loading an image from the database")("out of rows"))?;
         after.out_of_order = seconds(image.created_at) < seconds(self.newest)
             || image.created_at > now.plus(MAX_CLOCK_SKEW);
         if !after.out_of_order {

@@ -89,8 +89,8 @@ impl Draft {
                 self.apply_change(Change::PutNote(key.clone(), Some(note)))
             }
             _ => Err(Fault {
-                what: "taking a record over",
-                cause: format!("that of {key} is of another kind"),
+                what: "loading a record from the database",
+                cause: format!("the record for {key} has the wrong type"),
             }),
         }
     }

@@ -44,7 +44,7 @@ impl Registry {
     /// Returns a view at least as new as the confirmed position `now`.
     pub fn read_at(&self, now: Confirmed) -> Result<View> {
         let view = self.read_up_to(now.index);
-        Ok(view.ok_or_else(|| fault("reading")("what is confirmed is not applied"))?)
+        Ok(view.ok_or_else(|| fault("reading")("a committed entry has not been applied"))?)
     }
 
     /// Returns the start time of the last confirmed read. In a cluster, one happens every second.

@@ -420,5 +420,5 @@ fn unexpected_outcome(outcome: &Outcome) -> Error {
         Outcome::Rejected(_) => "a rejection",
         Outcome::Task(_) => "a task",
     };
-    fault("answering a command")(format!("unexpected outcome: {kind}")).into()
+    fault("returning the result of a command")(format!("unexpected outcome: {kind}")).into()
 }

@@ -268,11 +268,11 @@ fn what_no_command_repairs_is_told() {
     let cases: [(Damage, &str); 12] = [
         (
             |s| s.put(tables::IDS, &image_id(1).0, id_entry(2)),
-            "does not lead",
+            "does not point to its record",
         ),
         (
             |s| s.put(tables::RECORDS, &tables::row_key(1), None),
-            "its record is lost",
+            "its record is missing",
         ),
         (
             |s| s.put(tables::RECORDS, &tables::row_key(1), Some(vec![0; 9])),
@@ -298,7 +298,7 @@ fn what_no_command_repairs_is_told() {
                 s.put(tables::IDS, &image_id(1).0, None);
                 s.put(tables::TOMBSTONES, &image_id(1).0, Some(vec![0; 8]));
             },
-            "does not lead",
+            "does not point to its record",
         ),
         (
             |s| rewrite(s, 1, |it| it.status = Status::Importing),
@@ -309,7 +309,7 @@ fn what_no_command_repairs_is_told() {
                 let task = Some(crate::task::TaskId([1; 16]));
                 rewrite(s, 1, |it| it.import.get_or_insert_default().task = task);
             },
-            "which is not open",
+            "which has ended or does not exist",
         ),
         (
             |s| rewrite(s, 1, |it| it.locations.clear()),
@@ -317,7 +317,7 @@ fn what_no_command_repairs_is_told() {
         ),
         (
             |s| rewrite(s, 1, |it| it.locations.push(it.locations[0].clone())),
-            "twice",
+            "duplicate location",
         ),
         (
             |s| rewrite(s, 1, |it| it.locations[0].store = "old".to_owned()),

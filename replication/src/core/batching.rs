@@ -70,7 +70,7 @@ impl<M: StateMachine> Core<M> {
     fn submit_all(&mut self) {
         for message in std::mem::take(&mut self.forwarded) {
             if let Err(error) = self.raw.step(message) {
-                tracing::debug!(%error, "dropped commands of a peer");
+                tracing::debug!(%error, "dropped commands forwarded by a peer");
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;

@@ -87,11 +87,13 @@ impl<M: StateMachine> Core<M> {
         self.is_disk_low = tight;
         match (changed, tight) {
             (true, true) => {
-                tracing::warn!("the disk of the registry is full: it takes only what frees room");
+                tracing::warn!(
+                    "the registry's disk is full, so only writes that free space are accepted; free disk space"
+                );
                 // A leader with free space can accept all commands, including those from this node.
                 self.hand_over(None);
             }
-            (true, false) => tracing::info!("the disk of the registry has room again"),
+            (true, false) => tracing::info!("the registry's disk has free space again"),
             (false, _) => {}
         }
         let news = self.machine.applied_index() > self.checkpoint.durable;

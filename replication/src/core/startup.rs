@@ -29,7 +29,7 @@ fn validate_config(config: &Config) -> Result<(), StartError> {
         ("segment_bytes", config.segment_bytes == 0),
     ];
     match bounds.iter().find(|(_, is_zero)| *is_zero) {
-        Some((name, _)) => Err(StartError::Config(format!("{name} is zero"))),
+        Some((name, _)) => Err(StartError::Config(format!("{name} must not be zero"))),
         None => Ok(()),
     }
 }

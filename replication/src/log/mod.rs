@@ -237,7 +237,7 @@ impl Log {
     /// Returns the free space on the disk in bytes.
     pub(crate) fn available(&self) -> Result<u64, Fault> {
         self.disk.available().map_err(|error| Fault {
-            what: "asking for the room on the disk of the log",
+            what: "checking the free space on the log's disk",
             cause: error.to_string(),
         })
     }
@@ -251,7 +251,7 @@ impl Log {
         let Some(term) = self.state.term(index) else {
             return Err(Fault {
                 what: "compacting the log",
-                cause: format!("it does not hold entry {index}"),
+                cause: format!("it does not contain entry {index}"),
             });
         };
         self.append(vec![Record::Compacted(Position { index, term })])

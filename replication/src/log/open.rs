@@ -47,7 +47,7 @@ impl Log {
             };
             if applied > founders.len() as u64 {
                 return Err(StartError::Damaged(format!(
-                    "there is no log, but the machine has applied up to {applied}"
+                    "there is no log, but the tables have applied entries up to {applied}"
                 )));
             }
             return Self::create(disk, options, founders);
@@ -56,7 +56,7 @@ impl Log {
         let (base, last) = (scanned.state.base.index, scanned.state.last().index);
         if unfinished.is_none() && !(base..=last).contains(&applied) {
             return Err(StartError::Damaged(format!(
-                "the log reaches from {base} to {last}, but the machine has applied up to {applied}"
+                "the log covers entries {base} to {last}, but the tables have applied entries up to {applied}"
             )));
         }
         let mut log = Self::repair(disk, options, scanned)?;

@@ -134,7 +134,7 @@ impl Records {
 
     fn take(&mut self, len: usize) -> Result<Bytes, BadRecord> {
         if len > self.rest.len() {
-            return Err(BadRecord("a record ends early"));
+            return Err(BadRecord("a record is truncated"));
         }
         Ok(self.rest.split_to(len))
     }
@@ -142,7 +142,7 @@ impl Records {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], BadRecord> {
         // Avoid `take`, which updates a reference count for every slice.
         let array = self.rest.first_chunk().copied();
-        let array = array.ok_or(BadRecord("a record ends early"))?;
+        let array = array.ok_or(BadRecord("a record is truncated"))?;
         self.rest.advance(N);
         Ok(array)
     }
@@ -175,7 +175,7 @@ impl Records {
     fn ids(&mut self) -> Result<Vec<u64>, BadRecord> {
         let count = self.length()?;
         if count > self.rest.len() / 8 {
-            return Err(BadRecord("a list of members ends early"));
+            return Err(BadRecord("a list of members is truncated"));
         }
         (0..count).map(|_| self.number()).collect()
     }

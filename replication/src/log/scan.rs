@@ -214,7 +214,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         let name = segment_name(number);
         if let Some(dead) = empty_segment {
             return Err(damage_error(format!(
-                "{} holds no frame, yet {name} was begun after it",
+                "{} contains no frame, but the later segment {name} exists",
                 segment_name(dead)
             )));
         }
@@ -244,7 +244,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             }
             if header.sequence != sequence {
                 return Err(damage_error(format!(
-                    "{name} at {at}: frame {} where {sequence} belongs",
+                    "{name} at {at}: found frame {}, expected {sequence}",
                     header.sequence
                 )));
             }
@@ -260,7 +260,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             }
             sequence = sequence
                 .checked_add(1)
-                .ok_or_else(|| damage_error("the sequence numbers are used up"))?;
+                .ok_or_else(|| damage_error("the sequence numbers are exhausted"))?;
             at += header.frame_bytes();
         }
         // No later frame of this log may follow in this segment. The log may continue only in the next segment, whose
@@ -268,7 +268,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         let behind = classify_tail(file.as_ref(), at, log, sequence)?;
         if behind == Tail::LaterFrame {
             return Err(damage_error(format!(
-                "{name}: frame {sequence} at {at} is bad, but a later one follows"
+                "{name}: frame {sequence} at {at} is corrupt, but a later frame follows"
             )));
         }
         let tail = (behind == Tail::Torn).then_some((number, at));
@@ -287,7 +287,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             Ok(None)
         } else {
             Err(damage_error(format!(
-                "{} holds no frame, and those before it are gone",
+                "{} contains no frame, and the earlier segments are missing",
                 segment_name(first)
             )))
         };

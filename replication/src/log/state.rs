@@ -155,13 +155,13 @@ impl State {
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.missing_up_to > self.compacted {
             return Err(format!(
-                "entries up to {} are missing, compacted are only those up to {}",
+                "entries up to {} are missing, but only those up to {} were compacted",
                 self.missing_up_to, self.compacted
             ));
         }
         if self.hard.commit > self.last().index {
             return Err(format!(
-                "committed up to {}, but the log ends at {}",
+                "entries up to {} are committed, but the log ends at {}",
                 self.hard.commit,
                 self.last().index
             ));

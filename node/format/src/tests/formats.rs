@@ -235,13 +235,13 @@ fn vhdx_that_points_beyond_its_end_is_refused() {
         put(&mut data, TABLE + 64, &start.to_le_bytes());
         put(&mut data, TABLE + 0x1_0000 + 64, &start.to_le_bytes());
         assert!(
-            rejection_message("vhdx", &data).contains("cut short"),
+            rejection_message("vhdx", &data).contains("truncated"),
             "{start}"
         );
     }
     let mut data = vhdx();
     put(&mut data, VHDX_METADATA + 48, &u32::MAX.to_le_bytes());
-    assert!(rejection_message("vhdx", &data).contains("cut short"));
+    assert!(rejection_message("vhdx", &data).contains("truncated"));
 }
 
 /// Such files are rejected because a reader that treats missing bytes as zeros would open them.
@@ -257,7 +257,7 @@ fn files_that_end_within_their_header_are_refused() {
     ] {
         for length in [magic, magic + 1, 100, 511] {
             let why = rejection_message(format, &data[..length]);
-            assert!(why.contains("cut short"), "{format} {length}: {why}");
+            assert!(why.contains("truncated"), "{format} {length}: {why}");
         }
         assert_eq!(accepted("raw", &data[..magic - 1]).0, "raw", "{format}");
     }
@@ -291,7 +291,7 @@ fn a_fixed_vhd_is_told_by_its_footer() {
         for (data, reason) in [
             (fixed(&disk, 4), "parent"),
             (fixed(&disk, 3), "dynamic"),
-            (fixed(&disk, 2)[512..].to_vec(), "cut short"),
+            (fixed(&disk, 2)[512..].to_vec(), "truncated"),
         ] {
             let refused = inspect(rules("vhd"), &data).unwrap_err();
             assert!(refused.0.contains(reason), "{refused}");

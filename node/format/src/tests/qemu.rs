@@ -114,7 +114,7 @@ fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
         (
             "vmdk",
             &["-f", "vmdk", "-F", "vmdk", "-b", "base.vmdk"],
-            "names a parent",
+            "refers to a parent",
         ),
         (
             "vmdk",

@@ -21,7 +21,7 @@ fn a_header_that_makes_no_sense_is_refused() {
         (36, &u64::MAX.to_le_bytes(), "1 MiB"),
         (36, &((1u64 << 55) + 1).to_le_bytes(), "1 MiB"),
         // A descriptor that is longer than the file.
-        (36, &2047u64.to_le_bytes(), "cut short"),
+        (36, &2047u64.to_le_bytes(), "truncated"),
     ] {
         let mut data = vmdk(DESCRIPTOR.as_bytes());
         put(&mut data, offset, bytes);
@@ -97,29 +97,33 @@ fn a_descriptor_with_anything_unknown_is_refused() {
         ),
         ("createType=", "createType =", "no createType"),
         (extent, "", "no extent"),
-        (extent, "RW 2048 FLAT \"/etc/passwd\" 0", "names a path"),
-        (extent, "RDONLY 1 FLAT \"../x\" 0", "names a path"),
+        (extent, "RW 2048 FLAT \"/etc/passwd\" 0", "refers to a path"),
+        (extent, "RDONLY 1 FLAT \"../x\" 0", "refers to a path"),
         (
             extent,
             "rw 2048 sparse \"a\"\nNOACCESS 1 FLAT \"b/c\"",
-            "names a path",
+            "refers to a path",
         ),
-        (extent, "RW\t2048 SPARSE \"disk.vmdk\"", "unknown kind"),
+        (extent, "RW\t2048 SPARSE \"disk.vmdk\"", "unrecognized line"),
         // QEMU treats any whitespace as a word separator.
-        (extent, "RW\t1\tFLAT\t\"/etc/passwd\"\t0\t=", "unknown kind"),
-        (extent, "WO 2048 SPARSE \"disk.vmdk\"", "unknown kind"),
-        ("version=1", "version 1", "unknown kind"),
-        ("version=1", "my version=1", "unknown kind"),
+        (
+            extent,
+            "RW\t1\tFLAT\t\"/etc/passwd\"\t0\t=",
+            "unrecognized line",
+        ),
+        (extent, "WO 2048 SPARSE \"disk.vmdk\"", "unrecognized line"),
+        ("version=1", "version 1", "unrecognized line"),
+        ("version=1", "my version=1", "unrecognized line"),
         ("version=1", "vérsion=1", "not ASCII"),
         (
             "version=1",
             "parentFileNameHint=\"/etc/passwd\"",
-            "names a parent",
+            "refers to a parent",
         ),
         (
             "# Extent",
             "# parentFileNameHint=\"/etc/passwd\"",
-            "names a parent",
+            "refers to a parent",
         ),
         (
             "# Disk",
@@ -363,10 +367,10 @@ fn a_footer_that_says_otherwise_than_the_header_is_refused() {
         (footer + 12, &2u32.to_le_bytes(), "its marker is invalid"),
         (footer + 16, &[1], "its marker is invalid"),
         (footer + 511, &[1], "its marker is invalid"),
-        (footer + 1024, &[1], "end of the stream"),
-        (footer + 1024 + 8, &[1], "end of the stream"),
-        (footer + 1024 + 12, &[3], "end of the stream"),
-        (footer + 1535, &[1], "end of the stream"),
+        (footer + 1024, &[1], "end-of-stream marker"),
+        (footer + 1024 + 8, &[1], "end-of-stream marker"),
+        (footer + 1024 + 12, &[3], "end-of-stream marker"),
+        (footer + 1535, &[1], "end-of-stream marker"),
     ] {
         let mut data = sound.clone();
         put(&mut data, offset, bytes);
@@ -385,7 +389,7 @@ fn a_footer_that_says_otherwise_than_the_header_is_refused() {
         moved.resize(footer + more, 0);
         moved.extend(&sound[footer..]);
         assert!(
-            rejection_message("vmdk", &moved).contains("cut short"),
+            rejection_message("vmdk", &moved).contains("truncated"),
             "{more}"
         );
     }

@@ -128,7 +128,7 @@ pub(super) fn make_folder_and_parents(path: &Path, mode: u32) -> io::Result<()> 
         tracing::warn!(
             directory = %path.display(),
             first_missing = %top.display(),
-            "the parents of a new directory were missing and have been made: check that no disk should be mounted there"
+            "created the missing parents of a new directory; check whether a disk should be mounted there"
         );
     }
     make_folder(path, mode)

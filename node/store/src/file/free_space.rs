@@ -68,7 +68,7 @@ impl FreeSpace {
                 path = %self.path.display(),
                 free = self.disk.free().ok(),
                 node.keep_free = self.keep_free,
-                "the store is full: uploads are refused"
+                "the store is full and rejects uploads; free disk space or lower node.keep_free"
             );
         }
         written

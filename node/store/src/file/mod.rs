@@ -139,7 +139,7 @@ impl FileStore {
             if self.closed_log.allow() {
                 tracing::error!(%problem, "a store is closed");
             }
-            StoreError::unavailable("its directory is not there or not its own")
+            StoreError::unavailable("its directory is missing or does not belong to it")
         })
     }
 
@@ -205,7 +205,7 @@ impl Store for FileStore {
                     read => read.map(Ok),
                 };
                 let piece = limiter.run(read).await?.map_err(|error| {
-                    StoreError::Damaged(format!("the disk does not give byte {start} on: {error}"))
+                    StoreError::Damaged(format!("the disk read at byte {start} failed: {error}"))
                 })?;
                 if piece.len() < len {
                     let end = start.saturating_add(piece.len() as u64);
@@ -313,7 +313,7 @@ fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             // One failure must not block the removal of other files, or the orphan scan that follows.
             Err(error) => {
-                tracing::warn!(file = name, %error, "an unfinished upload cannot be removed")
+                tracing::warn!(file = name, %error, "cannot remove an unfinished upload")
             }
         }
     }

@@ -36,13 +36,21 @@ pub struct Owner {
 #[derive(Debug, thiserror::Error)]
 pub enum NotOurs {
     /// The directory is missing or has no marker.
-    #[error("{} is missing or has no {MARKER} in it: mount its disk. To go on with another directory, new or with images in it, make an empty file {MARKER} there and start the node again", dir.display())]
+    #[error(
+        "{} is missing or has no {MARKER} in it: mount its disk. To use a different directory, empty or with images, \
+         create an empty file {MARKER} there and start the node again",
+        dir.display()
+    )]
     Unmarked {
         /// The directory.
         dir: PathBuf,
     },
     /// The directory would be the store's first, but it is not empty.
-    #[error("{} is not empty (it holds {found:?}): to take it with what it holds, make an empty file {MARKER} in it and start the node again", dir.display())]
+    #[error(
+        "{} is not empty (it contains {found:?}). To use it with its contents, create an empty file {MARKER} in it \
+         and start the node again",
+        dir.display()
+    )]
     NotEmpty {
         /// The directory.
         dir: PathBuf,
@@ -50,13 +58,17 @@ pub enum NotOurs {
         found: String,
     },
     /// The marker is empty. It is filled in at the next start.
-    #[error("{} has an empty {MARKER}: start the node again to take it", dir.display())]
+    #[error("{} has an empty {MARKER}: start the node again to use this directory", dir.display())]
     Blank {
         /// The directory.
         dir: PathBuf,
     },
     /// The directory belongs to another store.
-    #[error("{} belongs to store {:?} of cluster {}, as its {MARKER} says: give each store of each cluster its own directory. If only the marker is damaged, empty it and start the node again", dir.display(), owner.store, owner.cluster)]
+    #[error(
+        "{} belongs to store {:?} of cluster {}, according to its {MARKER}. Give each store of each cluster its own \
+         directory. If only the marker is damaged, empty it and start the node again",
+        dir.display(), owner.store, owner.cluster
+    )]
     Other {
         /// The directory.
         dir: PathBuf,
@@ -64,7 +76,10 @@ pub enum NotOurs {
         owner: Owner,
     },
     /// The marker's contents are not recognized.
-    #[error("{}: not a marker that this program knows. If it is damaged, empty it and start the node again", path.display())]
+    #[error(
+        "{}: this version does not recognize the store marker. If it is damaged, empty it and start the node again",
+        path.display()
+    )]
     Unknown {
         /// The path of the marker.
         path: PathBuf,

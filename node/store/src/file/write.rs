@@ -87,7 +87,7 @@ impl Drop for TempFileGuard {
         let disk = Arc::clone(&self.disk);
         let remove = move || {
             if let Err(error) = disk.remove(&name) {
-                tracing::warn!(%error, name, "an unfinished object was left behind");
+                tracing::warn!(%error, name, "cannot remove an unfinished object");
             }
         };
         match Handle::try_current() {
@@ -193,7 +193,10 @@ impl FileWrite {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) if matches!(StoreError::from_io(&error), StoreError::BadLocation) => {
                     let file = path.display();
-                    tracing::error!(%file, "not a file: nothing can be uploaded under this name");
+                    tracing::error!(
+                        %file,
+                        "cannot upload: the object's path exists and is not a regular file; move it away"
+                    );
                     return Err(Errno::EXIST.into());
                 }
                 Err(error) => return Err(error),
@@ -385,13 +388,13 @@ fn create_temp_file(
 
 async fn await_write(writing: JoinHandle<Result<WriteData>>) -> Result<WriteData> {
     let ended = writing.await;
-    ended.unwrap_or_else(|_| Err(StoreError::unavailable("a write did not end")))
+    ended.unwrap_or_else(|_| Err(StoreError::unavailable("a write panicked or was cancelled")))
 }
 
 /// Maps `NotFound` to `Unavailable`: for a writer, a file that vanishes is a store failure, not a missing object.
 fn not_found_as_unavailable(error: StoreError) -> StoreError {
     if matches!(error, StoreError::NotFound) {
-        return StoreError::unavailable("the store's directory or file has gone");
+        return StoreError::unavailable("its directory or the file being written has disappeared");
     }
     error
 }

@@ -84,7 +84,7 @@ impl Retry {
         else {
             return Err(error);
         };
-        tracing::debug!(%error, "a call of a store is made again");
+        tracing::debug!(%error, "retrying a store operation");
         *failures += 1;
         tokio::time::sleep(delay).await;
         Ok(())

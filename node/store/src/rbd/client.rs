@@ -125,7 +125,7 @@ impl Client {
         let fsid = pool.fsid().map_err(StoreError::unavailable)?;
         if *self.fsid.get_or_init(|| fsid.clone()) != fsid {
             return Err(StoreError::unavailable(
-                "its ceph_conf names another cluster than at the start",
+                "ceph_conf now points to a different Ceph cluster than at startup",
             ));
         }
         Ok(Session {

@@ -37,7 +37,7 @@ impl Config {
     /// Returns the errors in this configuration. Missing Ceph libraries are not one of them: the store is `Unavailable`
     /// until they are installed.
     pub fn problems(&self) -> Vec<Problem> {
-        let name = "must be a name";
+        let name = "must be a valid name";
         problems([
             (!is_name(&self.pool), ("pool", name)),
             (
@@ -46,7 +46,7 @@ impl Config {
             ),
             (
                 self.user.starts_with("client."),
-                ("user", "is named without \"client.\""),
+                ("user", "must not include the prefix \"client.\""),
             ),
         ])
     }

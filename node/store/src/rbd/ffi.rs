@@ -186,7 +186,9 @@ impl Pool {
         options: &[(&CStr, &str)],
     ) -> Result<Self, (&'static str, io::Error)> {
         let at = |step, result| check_errno(result).map_err(|error| (step, error));
-        let text = |text: &str| CString::new(text).map_err(|error| ("its settings", error.into()));
+        let text = |text: &str| {
+            CString::new(text).map_err(|error| ("applying the Ceph settings", error.into()))
+        };
         let (user, file) = (text(&config.user)?, text(&config.ceph_conf)?);
         let name = text(&config.pool)?;
         let mut cluster = NONE;
@@ -205,13 +207,13 @@ impl Pool {
             for (option, value) in options {
                 let value = text(value)?;
                 let set = (ceph.rados_conf_set)(cluster, option.as_ptr(), value.as_ptr());
-                at("its settings", set)?;
+                at("applying the Ceph settings", set)?;
             }
             let connected = (ceph.rados_connect)(cluster);
             skip_destructors();
-            at("connecting with its keyring", connected)?;
+            at("connecting to Ceph with the keyring", connected)?;
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
-            at("opening its pool", opened)?;
+            at("opening the Ceph pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.
             (ceph.rados_set_pool_full_try)(pool.io);
             Ok(pool)

@@ -68,13 +68,13 @@ impl RbdWrite {
             })
         });
         let write = begun.await.optional()?;
-        write.ok_or_else(|| StoreError::unavailable("its pool or data_pool is not there"))
+        write.ok_or_else(|| StoreError::unavailable("its pool or data_pool does not exist"))
     }
 
     fn image(&self) -> Result<Arc<AsyncImage>> {
         self.image
             .clone()
-            .ok_or_else(|| StoreError::unavailable("the upload has ended"))
+            .ok_or_else(|| StoreError::unavailable("the upload has already ended"))
     }
 
     async fn send(&mut self, piece: Bytes) -> Result<()> {

@@ -28,7 +28,7 @@ const DOCUMENT_TIMEOUT_FACTOR: u32 = 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The text that precedes the status code in a [`error_for_status`] message.
-const STATUS_PREFIX: &str = "it answers ";
+const STATUS_PREFIX: &str = "the server returned ";
 
 /// A request without credentials, which can be sent more than once.
 #[derive(Clone)]
@@ -99,7 +99,9 @@ impl Request {
             head = head.header("content-length", length);
         }
         let head = head.uri(format!("{base}{}", self.target)).body(());
-        let bad = |_| StoreError::unavailable("its address or credentials do not fit into HTTP");
+        let bad = |_| {
+            StoreError::unavailable("its address or credentials are not valid in an HTTP request")
+        };
         Ok(head.map_err(bad)?.into_parts().0)
     }
 }
@@ -118,8 +120,9 @@ impl HttpClient {
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
         let trust = Trust::new(settings.ca_file.as_deref(), settings.insecure);
         // The cause is left out because it names a path.
-        let tls = glimpse_tls::client_config_or_plain(trust, None)
-            .map_err(|_| StoreError::unavailable("its file of certificates has none"))?;
+        let tls = glimpse_tls::client_config_or_plain(trust, None).map_err(|_| {
+            StoreError::unavailable("no certificates could be loaded from its CA file")
+        })?;
         let mut builder = Client::builder()
             .no_proxy()
             // Following a redirect would send the credentials along.
@@ -130,7 +133,8 @@ impl HttpClient {
             .tls_backend_preconfigured(tls);
         if !settings.proxy.is_empty() {
             let proxy = Proxy::all(settings.proxy.reveal());
-            let proxy = proxy.map_err(|_| StoreError::unavailable("its proxy is not a URL"))?;
+            let proxy = proxy
+                .map_err(|_| StoreError::unavailable("its proxy setting is not a valid URL"))?;
             builder = builder.proxy(proxy);
         }
         Ok(Self {
@@ -189,7 +193,9 @@ impl HttpClient {
             if all.len() > MAX_DOCUMENT_BYTES
                 || began.elapsed() / DOCUMENT_TIMEOUT_FACTOR > self.timeout
             {
-                return Err(StoreError::unavailable("its answer does not end"));
+                return Err(StoreError::unavailable(
+                    "the response is too large or too slow",
+                ));
             }
         }
     }
@@ -204,8 +210,8 @@ pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> Stor
         404 => StoreError::NotFound,
         412 => StoreError::Exists,
         413 | 507 => StoreError::Full,
-        416 => StoreError::Damaged("it ends before the range begins".to_owned()),
-        501 => StoreError::Unsupported("its server does not implement the request"),
+        416 => StoreError::Damaged("it ends before the start of the requested range".to_owned()),
+        501 => StoreError::Unsupported("the server does not implement the request"),
         _ => StoreError::Unavailable(text),
     }
 }
@@ -230,7 +236,7 @@ pub(crate) fn transport_error(error: reqwest::Error) -> StoreError {
 
 /// Returns the error for a malformed response. It omits the parser's error, which could quote the response.
 pub(crate) fn malformed_response() -> StoreError {
-    StoreError::unavailable("its answer cannot be understood")
+    StoreError::unavailable("the response is malformed")
 }
 
 pub(crate) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {

@@ -85,6 +85,6 @@ pub(crate) fn spawn_cleanup(undo: impl Future<Output = Result<()>> + Send + 'sta
 /// Logs a failed cleanup, for cases where no caller is waiting or another error must be returned.
 pub(crate) fn log_cleanup_failure(undone: Result<()>) {
     if let Err(error) = undone {
-        tracing::warn!(%error, "parts of a failed upload stay in their store for now");
+        tracing::warn!(%error, "cannot remove the parts of a failed upload from the store");
     }
 }

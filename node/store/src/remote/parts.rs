@@ -207,7 +207,7 @@ impl<S: UploadProtocol> Target<S> {
             }
             self.server.ensure_container(&self.key).await?;
             let done = request().await.optional()?;
-            done.ok_or_else(|| StoreError::unavailable("it has lost the upload"))
+            done.ok_or_else(|| StoreError::unavailable("the server no longer has the upload"))
         };
         self.uploads.settings.retry.run_for_upload(once).await
     }

@@ -38,10 +38,12 @@ pub(crate) fn stream_range(
             .map_err(http_client::transport_error)?
         {
             None if left == 0 => Ok(None),
-            None => Err(StoreError::unavailable("its answer ends early")),
+            None => Err(StoreError::unavailable("the response is truncated")),
             Some(piece) => match left.checked_sub(piece.len() as u64) {
                 Some(left) => Ok(Some((piece, (response, left)))),
-                None => Err(StoreError::unavailable("its answer is too long")),
+                None => Err(StoreError::unavailable(
+                    "the response is longer than requested",
+                )),
             },
         }
     });
@@ -63,7 +65,7 @@ fn validate_response(
         Some((_, size)) if size < wanted.end => Err(StoreError::too_short(size, wanted.end)),
         Some((range, _)) if range == *wanted && fits => Ok(()),
         _ => Err(StoreError::unavailable(
-            "it answers with other bytes than were asked for",
+            "the response has a different byte range than requested",
         )),
     }
 }

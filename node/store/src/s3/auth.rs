@@ -71,7 +71,7 @@ impl Auth {
         let signer = self.signer.lock().0.clone();
         let signer = signer.with_request_signer(RequestSigner::new("s3", region));
         // Discard the error's text, which may quote a credentials file.
-        let none = |_| StoreError::Denied("no credentials were found for it".to_owned());
+        let none = |_| StoreError::Denied("no S3 credentials were found".to_owned());
         signer.sign(head, None).await.map_err(none)
     }
 
@@ -135,5 +135,5 @@ impl CryptoProvider for RingHasher {
 
 fn array<const N: usize>(hash: impl AsRef<[u8]>) -> Result<[u8; N], Error> {
     let array = hash.as_ref().try_into();
-    array.map_err(|_| Error::unexpected("a hash of another length"))
+    array.map_err(|_| Error::unexpected("the hash has an unexpected length"))
 }

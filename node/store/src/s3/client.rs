@@ -130,7 +130,8 @@ impl Client {
             tracing::warn!(
                 bucket = self.config.bucket,
                 region = route.region,
-                "S3 has named the region of a bucket, and requests go there now: check s3.region and s3.endpoint"
+                "S3 reported a different region for a bucket, and requests now go there; check s3.region and \
+                 s3.endpoint"
             );
         }
     }

@@ -67,7 +67,7 @@ impl Config {
             let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
             name.starts_with(char::is_alphanumeric) && name.chars().all(plain)
         };
-        let plain = "must be letters, digits, '-', '_' and '.'";
+        let plain = "must contain only letters, digits, '-', '_' and '.'";
         let has_key = !self.access_key.is_empty();
         let has_file = !self.credentials_file.is_empty();
         problems([
@@ -79,11 +79,11 @@ impl Config {
             (!is_plain(&self.region), ("region", plain)),
             (
                 has_key == self.secret_key.is_empty(),
-                ("secret_key", "and access_key come together"),
+                ("secret_key", "and access_key must be set together"),
             ),
             (
                 has_key && has_file,
-                ("credentials_file", "is set together with access_key"),
+                ("credentials_file", "cannot be set together with access_key"),
             ),
             (
                 has_file && std::fs::File::open(&self.credentials_file).is_err(),

@@ -62,7 +62,7 @@ impl UploadProtocol for S3Store {
         }
         if !self.config.create_bucket {
             return Err(StoreError::unavailable(
-                "its bucket is not there (create_bucket)",
+                "its bucket does not exist; create it or set create_bucket",
             ));
         }
         let mut request = Request::new(Method::PUT, []);
@@ -74,7 +74,9 @@ impl UploadProtocol for S3Store {
         }
         match self.client.send(&request).await {
             Ok(_) | Err(StoreError::Exists) => Ok(()),
-            Err(StoreError::NotFound) => Err(StoreError::unavailable("it makes no bucket")),
+            Err(StoreError::NotFound) => Err(StoreError::unavailable(
+                "the server did not create the bucket",
+            )),
             Err(error) => Err(error),
         }
     }

@@ -155,7 +155,8 @@ impl Authenticator<'_> {
             ("", all) => {
                 let count = all.len();
                 return Err(StoreError::Unavailable(format!(
-                    "its login names {count} endpoints, not one (region, interface, service_type)"
+                    "the service catalog has {count} matching endpoints, expected one; check region, interface and \
+                     service_type"
                 )));
             }
             (configured, _) => configured,
@@ -184,7 +185,7 @@ impl Authenticator<'_> {
     async fn send(&self, request: Request) -> Result<Response> {
         let head = request.build_parts(self.config.auth_url())?;
         let response = self.http_client.send(head, &request).await?;
-        let text = format!("its login is answered {}", response.status());
+        let text = format!("the authentication request returned {}", response.status());
         // Never return `NotFound` here, because callers would take it to mean that an object is missing.
         match response.status().as_u16() {
             200..300 => Ok(response),

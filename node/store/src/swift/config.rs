@@ -110,7 +110,7 @@ impl Config {
 
     /// Returns the errors in this configuration.
     pub fn problems(&self) -> Vec<Problem> {
-        let (url, name) = ("must be http(s)://host[:port]/path", "must be a name");
+        let (url, name) = ("must be http(s)://host[:port]/path", "must be a valid name");
         let has_file = !self.key_file.is_empty();
         let is_application = !self.application_credential_id.is_empty();
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();
@@ -137,7 +137,7 @@ impl Config {
             ),
             (
                 has_file != self.key.is_empty(),
-                ("key", "or key_file must be set, and not both"),
+                ("key", "or key_file must be set, but not both"),
             ),
             (
                 has_file && std::fs::File::open(&self.key_file).is_err(),
@@ -149,7 +149,7 @@ impl Config {
             ),
             (
                 self.multiple_containers_seed > 32,
-                ("multiple_containers_seed", "must be 32 at most"),
+                ("multiple_containers_seed", "must be at most 32"),
             ),
             (
                 self.multi_tenant && self.auth_version != 3,
@@ -161,7 +161,7 @@ impl Config {
             ),
             (
                 self.max_leftovers == 0,
-                ("max_leftovers", "must be 1 at least"),
+                ("max_leftovers", "must be at least 1"),
             ),
             (
                 self.trust_roles.is_empty(),
@@ -169,7 +169,7 @@ impl Config {
             ),
             (
                 !self.admin_tenants.iter().all(|id| is_project_id(id)),
-                ("admin_tenants", "must be ids of projects"),
+                ("admin_tenants", "must be project IDs"),
             ),
         ])
     }

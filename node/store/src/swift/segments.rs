@@ -134,7 +134,7 @@ impl SwiftStore {
             Some(Manifest::Dynamic(prefix)) if !prefix.name.contains(&object.name) => {
                 tracing::warn!(
                     object = object.name,
-                    "segments that are not named after their object stay"
+                    "not deleting the segments of an object, because their prefix may match other objects"
                 );
             }
             Some(manifest) => {

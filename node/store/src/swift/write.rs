@@ -47,7 +47,9 @@ impl SwiftStore {
             }
             tokio::time::sleep(timeout / MAX_LISTING_POLLS).await;
         }
-        Err(StoreError::unavailable("it does not list all segments"))
+        Err(StoreError::unavailable(
+            "the container listing does not show all uploaded segments",
+        ))
     }
 
     /// Sends a request to the container that holds `key`.
@@ -78,11 +80,11 @@ impl UploadProtocol for SwiftStore {
     async fn ensure_container(&self, key: &str) -> Result<()> {
         if !self.config.create_container && !self.config.multi_tenant {
             return Err(StoreError::unavailable(
-                "its container is not there (create_container)",
+                "its container does not exist; create it or set create_container",
             ));
         }
         let created = self.send_to_container(Method::PUT, key).await.optional()?;
-        created.ok_or_else(|| StoreError::unavailable("its account is not there"))
+        created.ok_or_else(|| StoreError::unavailable("its Swift account does not exist"))
     }
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {

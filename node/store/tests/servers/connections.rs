@@ -77,7 +77,7 @@ async fn a_wrong_key_is_denied_and_not_told() {
         let mut place = TestContainer::new(server, driver).await;
         place.s3.secret_key = Secret::new("hunter2");
         place.swift.key = Secret::new("hunter2");
-        assert_all_calls_fail(&place, &["denies"]).await;
+        assert_all_calls_fail(&place, &["denied access"]).await;
     }
 }
 
@@ -91,7 +91,7 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
             (place.s3.create_bucket, place.swift.create_container) = (false, false);
             let error = upload(&*place.store(), "first", &data).await.unwrap_err();
             assert!(
-                error.to_string().contains("(create_"),
+                error.to_string().contains("set create_"),
                 "{server:?}: {error}"
             );
             let url = upload(&*making, "first", &data).await.unwrap();

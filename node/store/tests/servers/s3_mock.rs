@@ -203,7 +203,10 @@ async fn an_aborted_upload_does_not_create_the_bucket() {
     for quirk in quirks {
         let mock = Mock::start(quirk).await;
         let error = mock.upload(&mock.origin, settings(MIB)).await.unwrap_err();
-        assert!(error.to_string().contains("lost the upload"), "{error}");
+        assert!(
+            error.to_string().contains("no longer has the upload"),
+            "{error}"
+        );
         assert!(!mock.requests().contains(&"PUT /images".to_owned()));
     }
 }

@@ -283,7 +283,7 @@ pub(super) async fn store(
     };
     let sql = "SELECT id FROM metadef_namespaces WHERE namespace = ?";
     let name = cells![&*namespace.attributes.name];
-    let gone = || Error::Conflict("a namespace has gone".to_owned());
+    let gone = || Error::Conflict("a namespace was deleted concurrently".to_owned());
     let id: i64 = db.query_row(sql, &name).await?.ok_or_else(gone)?.number();
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
     store_definitions(db, id, old, new).await?;

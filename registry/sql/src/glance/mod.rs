@@ -326,7 +326,7 @@ impl Adopter<'_> {
                 tracing::warn!(
                     row = subject,
                     wrong,
-                    "a row of the database breaks the rules"
+                    "the database has an invalid row; run `glimpse registry check` and correct the row"
                 );
             }
             self.changed.push(key);

@@ -30,7 +30,10 @@ fn format_acl(container: &str, projects: &[String]) -> String {
     let mut list = String::new();
     for project in projects.iter().filter(|project| is_project_id(project)) {
         if list.len() + project.len() >= MAX_ACL_BYTES {
-            tracing::warn!(container, "an ACL has no room for all of its projects");
+            tracing::warn!(
+                container,
+                "a container ACL reached its size limit, so some projects were left out"
+            );
             break;
         }
         list += &format!("{project}:*,");

@@ -63,8 +63,11 @@ impl SwiftStore {
             }];
             return Ok(Layout { etag, segments });
         };
-        Layout::from_segments(etag, self.own_segments(object, &manifest).await?)
-            .ok_or_else(|| StoreError::Damaged("it is not made of its own segments".to_owned()))
+        Layout::from_segments(etag, self.own_segments(object, &manifest).await?).ok_or_else(|| {
+            StoreError::Damaged(
+                "its manifest refers to segments that do not belong to it".to_owned(),
+            )
+        })
     }
 
     /// Returns the manifest's segments that are in the object's container and named after the object.

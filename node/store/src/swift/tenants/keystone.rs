@@ -56,11 +56,12 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustee_user_id", trustee);
     let response = client.send(Some(client.config.auth_url()), &request).await;
     // Never return `NotFound` here, because callers would take it to mean that an object is missing.
-    let unlisted = |error| StoreError::unavailable(format!("listing its trusts: {error}"));
+    let unlisted =
+        |error| StoreError::unavailable(format!("cannot list its Keystone trusts: {error}"));
     let parsing = parse_trusts(response.map_err(unlisted)?);
     let Ok(all) = timeout(client.http_client.timeout, parsing).await else {
         return Err(StoreError::unavailable(
-            "the list of its trusts does not end",
+            "listing its Keystone trusts timed out",
         ));
     };
     let mut all = all?;
@@ -100,7 +101,7 @@ async fn send_as(client: &Client, user: &User<'_>, request: Request) -> Result<R
     let head = request.build_parts(client.config.auth_url())?;
     let response = client.http_client.send(head, &request).await?;
     let status = response.status();
-    let rejected = || http_client::error_for_status(status, Some("to a new trust"));
+    let rejected = || http_client::error_for_status(status, Some("to a Keystone trust request"));
     status.is_success().then_some(response).ok_or_else(rejected)
 }
 

@@ -27,7 +27,7 @@ impl TenantStore {
             Err(error) if self.account_urls.get().is_some_and(is_tenant) => {
                 // These errors are normal for owners that have never used the store.
                 if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
-                    tracing::warn!(project, %error, "an account is not searched");
+                    tracing::warn!(project, %error, "cannot list a Swift account; skipping it");
                 }
                 Ok(T::default())
             }

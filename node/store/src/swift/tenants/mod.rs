@@ -88,7 +88,7 @@ impl TenantStore {
         }
         let login = self.base_store.account.service_client.login(None).await?;
         let accounts = login.account.strip_suffix(&login.project).ok_or_else(|| {
-            StoreError::unavailable("the URL of its account does not end in the id of its project")
+            StoreError::unavailable("its account URL does not end with its project ID")
         })?;
         Ok(self.account_urls.get_or_init(|| AccountUrls {
             prefix: accounts.to_owned(),

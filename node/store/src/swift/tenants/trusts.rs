@@ -89,7 +89,7 @@ impl Trusts {
     /// known trusts if that fails.
     pub(super) async fn projects(&self) -> Vec<String> {
         if let Err(error) = self.refresh().await {
-            tracing::warn!(%error, "only the trusts that are known already are used");
+            tracing::warn!(%error, "cannot refresh the list of Keystone trusts; using the known trusts");
         }
         self.known.lock().keys().cloned().collect()
     }
@@ -204,7 +204,7 @@ impl Project {
         }
         listed?;
         Err(StoreError::Denied(format!(
-            "{reason}, and no trust lets it into the project's account"
+            "{reason}, and no trust grants access to the project's account"
         )))
     }
 
