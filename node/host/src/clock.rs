@@ -59,8 +59,8 @@ pub async fn watch(registry: Registry, stopping: CancellationToken) {
         if behind > MAX_CLOCK_LAG {
             tracing::warn!(
                 seconds = behind.as_secs(),
-                "the clock is behind the times in the registry, so it was ahead once or is wrong now: \
-                 created_at and updated_at stand still until it has caught up"
+                "the clock is behind the registry's latest timestamp, so it is wrong now or was ahead earlier; \
+                 created_at and updated_at do not advance until it catches up; check time synchronization"
             );
         }
     }

@@ -140,7 +140,7 @@ impl DataDir {
             Some(identity) => identity,
             None => {
                 let made = create(root, now, founder)?;
-                tracing::warn!(data_dir = %root.display(), "a new data directory was made");
+                tracing::warn!(data_dir = %root.display(), "created a new data directory");
                 made
             }
         };
@@ -314,7 +314,7 @@ impl DataDir {
         let text = toml::to_string(roots).map_err(|cause| DataDirError::Damaged {
             path: self.root.join("STORES"),
             // The likely cause is a path that is not valid Unicode.
-            cause: format!("the stores' directories cannot be noted: {cause}"),
+            cause: format!("cannot record the store directories: {cause}"),
         })?;
         replace(&self.root, "STORES", &checksum::prepend(&text))
     }

@@ -27,298 +27,325 @@ use self::registration::{NewMetric, metrics, register};
 
 metrics! {
     node_build: Family<BuildLabel, Gauge> = "node_build",
-        "Always 1; the label says which version runs";
+        "Always 1. The labels give the version, node name and Raft ID";
     node_start: Gauge = "node_start_seconds",
-        "When this process began, seconds since the Unix epoch";
+        "Start time of this process, in seconds since the Unix epoch";
     node_ready: Gauge = "node_ready",
-        "Whether requests should be sent to this node (1); 0: a store is closed, a disk takes nothing, or what else /ready tells";
+        "1 if this node should receive requests, otherwise 0. /ready gives the reasons, such as a closed store or an \
+         unwritable disk";
     config_stale: Gauge = "config_stale",
-        "1: the last reload was refused, and the settings of before hold";
+        "1 if the last configuration reload was rejected and the previous settings still apply";
     config_pending_restart: Gauge = "config_pending_restart",
-        "Settings that the last reload found changed and that need a restart";
+        "Changed settings from the last reload that need a restart to take effect";
     process_cpu: Counter<f64> = "process_cpu_seconds_total",
-        "Time that the process has spent on processors";
+        "CPU time used by the process";
     process_resident: Gauge = "process_resident_bytes",
-        "Memory of the process that is resident, mapped pool included";
+        "Resident memory of the process, including the memory-mapped disk cache";
     process_anonymous: Gauge = "process_anonymous_bytes",
-        "Resident memory that belongs to no file, without the memory tier of the cache";
+        "Resident memory that is not backed by a file, excluding the cache's memory tier";
     process_open_files: Gauge = "process_open_files",
-        "File descriptors in use";
+        "Open file descriptors";
     process_lateness: Gauge = "process_lateness_milliseconds",
-        "How long work of this node waited for a processor last; past limits.max_lateness new downloads are refused";
+        "Latest scheduling delay: how long work waited for a CPU. New downloads are rejected above \
+         limits.max_scheduling_delay";
     log_dropped_lines: Counter = "log_dropped_lines_total",
-        "Lines of the log that were lost: its reader did not keep up, or is gone";
+        "Log lines dropped because the log reader was too slow or had exited";
 
     policy_reloads: Counter = "policy_reloads_total",
-        "Times that the policy was read again, because its files had changed or on demand";
+        "Policy reloads, after a file change or on request";
     policy_reload_failures: Counter = "policy_reload_failures_total",
-        "Changes of the policy's files that cannot be used";
+        "Policy reloads that failed because the changed files are unusable";
     policy_stale: Gauge = "policy_stale",
-        "1: the policy's files cannot be used as they are now, and the rules of before hold";
+        "1 if the current policy files are unusable and the previous rules still apply";
     policy_remote_failures: Counter = "policy_remote_failures_total",
-        "Questions to servers that the policy's rules name which were not answered, and refused";
+        "Remote policy checks that were denied because the server failed or timed out";
 
     http_connections: Gauge = "http_connections",
-        "Connections to the API that are open";
+        "Open API connections";
     http_accepted_connections: Counter = "http_accepted_connections_total",
-        "Connections to the API that were taken";
+        "Accepted API connections";
     http_refused_connections: Counter = "http_refused_connections_total",
-        "Connections to the API past a bound (of all, or of one peer), answered 503 or dropped";
+        "API connections that got 503 or were dropped because of limits.connections or limits.connections_per_peer";
     http_failed_connections: Counter = "http_failed_connections_total",
-        "Connections to the API that ended with an error: cut, late, slow or not HTTP";
+        "API connections that ended with an error: interrupted, timed out, too slow or not valid HTTP";
     http_panics: Counter = "http_panics_total",
-        "Requests whose handler panicked, answered 500";
+        "Requests that got 500 because their handler panicked";
     http_last_panic: Gauge = "http_last_panic_seconds",
-        "When a handler panicked last, seconds since the Unix epoch; 0: never";
+        "Time of the last handler panic, in seconds since the Unix epoch, or 0 if there was none";
     http_requests: Family<RequestLabels, Counter> = "http_requests_total",
-        "Requests answered, by route template, method and class of status";
+        "Requests that got a response, by route template, method and status class";
     http_request_duration: Family<RouteLabel, Histogram> = "http_request_duration_seconds",
-        "Time from the head of a request to the head of its answer, by route template";
+        "Time from receiving the request headers to sending the response headers, by route template";
     http_held: Gauge = "http_held_bytes",
-        "Bytes of large JSON bodies and answers in memory (limits.json_memory)";
+        "Memory used by large JSON request bodies and responses (limits.json_memory)";
     http_refused_memory: Counter = "http_refused_memory_total",
-        "JSON bodies and answers that were answered 503 because others hold limits.json_memory";
+        "Requests that got 503 because limits.json_memory had no space for their body or response";
     http_refused_turns: Counter = "http_refused_turns_total",
-        "Listings and PATCHes that were answered 503 because their turn did not come within limits.turn_timeout";
+        "List and PATCH requests that got 503 after waiting for limits.queue_timeout";
     http_refused_creates: Counter = "http_refused_creates_total",
-        "Images that were not made because their project makes them faster than limits.create_rate, answered 429";
+        "Image creation requests that got 429 because the project exceeded limits.create_rate";
     http_event_streams: Gauge = "http_event_streams",
-        "Streams by which edges hear of changes to images (api.events.max_streams)";
+        "Open event streams that notify edges of image changes (api.events.max_streams)";
     http_received_bytes: Counter = "http_received_bytes_total",
-        "Bytes read from connections to the API, heads included";
+        "Bytes read from API connections, including headers";
     http_sent_bytes: Counter = "http_sent_bytes_total",
-        "Bytes written to connections to the API, heads included";
+        "Bytes written to API connections, including headers";
 
     auth_cache_hits: Counter = "auth_cache_hits_total",
-        "Tokens about which the answer of the identity service was remembered";
+        "Token lookups served from the token cache";
     auth_cache_misses: Counter = "auth_cache_misses_total",
-        "Tokens about which it was not: the request asked, or waited for another one's answer";
+        "Token lookups that missed the token cache, and either called Keystone or waited for a running validation";
     auth_validations: Family<OutcomeLabel, Counter> = "auth_validations_total",
-        "Questions to the identity service about tokens, by outcome (valid, invalid; failed: late, unreachable or a wrong answer)";
+        "Token validations sent to Keystone, by outcome: valid, invalid or failed (timeout, unreachable or unusable \
+         response)";
     auth_validation_duration: Histogram = "auth_validation_duration_seconds",
-        "Time that such a question took";
+        "Duration of token validations sent to Keystone";
     auth_cached_tokens: Gauge = "auth_cached_tokens",
-        "Valid tokens that are remembered";
+        "Valid tokens in the token cache";
 
     upload_transfers: Gauge = "upload_transfers",
         "Uploads in progress";
     upload_open: Gauge = "upload_open",
-        "Uploads that can be resumed and have not come to their end, whether data comes or not";
+        "Unfinished resumable uploads, whether or not they are receiving data";
     upload_finished: Counter = "upload_finished_total",
         "Uploads that made an image active";
     upload_failed: Counter = "upload_failed_total",
-        "Uploads whose head was in order and that failed all the same: the registry did not let them begin, or data, store or client failed";
+        "Uploads with valid request headers that failed because the registry rejected them, or because of the data, \
+         the store or the client";
     upload_refused: Family<ReasonLabel, Counter> = "upload_refused_total",
-        "Uploads that were refused because of a bound of this node, by reason (slots)";
+        "Uploads rejected by a limit of this node, by reason: slots (concurrency limit)";
     upload_bytes: Counter = "upload_bytes_total",
-        "Bytes of image data taken in, of uploads whose data came whole";
+        "Bytes of image data from uploads that were received completely";
     download_transfers: Gauge = "download_transfers",
         "Downloads in progress";
     download_begun: Counter = "download_begun_total",
-        "Downloads begun: answers with image data, their first chunk at hand";
+        "Downloads started, counted when the first chunk is available";
     download_refused: Family<ReasonLabel, Counter> = "download_refused_total",
-        "Downloads that were answered 503, by reason (slots; overload: work waits longer than limits.max_lateness; unreadable: the first chunk could not be had; cache: there was no room for it; manifest: it is lost, and no store has the data that it is made from)";
+        "Downloads that got 503, by reason: slots (concurrency limit), overload (limits.max_scheduling_delay \
+         exceeded), unreadable (the first chunk could not be read), cache (no space for the first chunk) or manifest \
+         (it is lost, and no store has the data to rebuild it)";
     download_left: Counter = "download_left_total",
-        "Downloads that had begun and that the client broke off";
+        "Started downloads that the client aborted";
     download_broken: Counter = "download_broken_total",
-        "Downloads that had begun and were broken off because the rest could not be read or was damaged";
+        "Started downloads that the node aborted because the remaining data was unreadable or corrupt";
     download_bytes: Counter = "download_bytes_total",
-        "Bytes of image data handed to connections";
+        "Bytes of image data passed to client connections";
 
     task_running: Gauge = "task_running",
-        "Tasks that this node works on";
+        "Tasks running on this node";
     task_ended: Family<OutcomeLabel, Counter> = "task_ended_total",
-        "Tasks that this node brought to their end, by outcome (success, failure, cancelled)";
+        "Tasks that ended on this node, by outcome: success, failure or cancelled";
     task_bytes: Counter = "task_bytes_total",
-        "Bytes of image data that tasks put into staging and stores";
+        "Bytes of image data that tasks wrote to staging and to stores";
     task_oldest: Gauge = "task_oldest_seconds",
-        "Time since the oldest task that has not ended was made; 0: there is none";
+        "Age of the oldest unfinished task, or 0 if there is none";
 
     registry_term: Gauge = "registry_term",
-        "Raft term";
+        "Current Raft term";
     registry_leader: Gauge = "registry_leader",
-        "Whether this node leads the group (1) or not (0)";
+        "1 if this node is the Raft leader, otherwise 0";
     registry_committed: Gauge = "registry_committed_index",
-        "Last log entry that is committed";
+        "Index of the last committed log entry";
     registry_applied: Gauge = "registry_applied_index",
-        "Last log entry that is applied";
+        "Index of the last applied log entry";
     registry_durable: Gauge = "registry_durable_index",
-        "Last log entry whose effect on the tables survives a power cut";
+        "Index of the last log entry whose changes to the tables survive a power failure";
     registry_first: Gauge = "registry_first_index",
-        "First entry that is still in the log";
+        "Index of the oldest entry that is still in the log";
     registry_voter: Gauge = "registry_voter",
-        "Whether this node votes in the group (1) or only learns (0)";
+        "1 if this node is a voter, 0 if it is a learner";
     registry_waiting: Gauge = "registry_waiting_requests",
-        "Proposals and reads that wait for the group";
+        "Proposals and reads that are waiting for Raft";
     registry_snapshots: Gauge = "registry_sent_snapshots",
-        "Snapshots of the registry on their way from this node to others";
+        "Registry snapshots that this node is currently sending to other nodes";
     registry_syncs: Counter = "registry_log_syncs_total",
-        "Times that the log was made durable (fsync)";
+        "Fsyncs of the Raft log";
     registry_sync_time: Counter = "registry_log_sync_milliseconds_total",
-        "How long that took together";
+        "Total time spent in fsyncs of the Raft log";
     registry_slowest_sync: Gauge = "registry_log_slowest_sync_milliseconds",
-        "How long the slowest of the last 10 to 20 seconds took; each write waits for one";
+        "Duration of the slowest Raft log fsync in the last 10 to 20 seconds. Every write waits for an fsync";
     registry_clock_behind: Gauge = "registry_clock_behind_seconds",
-        "How far this node's clock is behind the latest time in the registry; until it has caught up, times of images stand still";
+        "How far this node's clock is behind the latest timestamp in the registry. Image timestamps do not advance \
+         until it catches up";
     registry_torn_writes: Gauge = "registry_torn_writes",
-        "Torn or damaged writes that were found at the end of the log, and whose saved files an operator has not removed; see the warnings of /status";
+        "Torn or corrupt writes found at the end of the Raft log whose saved files an operator has not yet removed. \
+         See the warnings in /status";
     registry_images: Gauge = "registry_images",
         "Images in the registry";
     reaper_pending_deletes: Gauge = "reaper_pending_deletes",
-        "Deleted images and broken uploads whose data waits to be removed (10000: or more)";
+        "Deleted images and failed uploads whose data is waiting for deletion. The count is capped at 10000";
 
     reaper_objects: Counter = "reaper_objects_total",
-        "Objects of deleted images that were removed from stores";
+        "Objects of deleted images that the reaper removed from stores";
     reaper_uploads: Counter = "reaper_uploads_total",
-        "Uploads of dead processes that were undone";
+        "Uploads that were rolled back because their process had died";
     reaper_orphans: Counter = "reaper_orphans_total",
-        "Objects without an image that were removed from stores";
+        "Orphans (objects that belong to no image) that the reaper removed from stores";
     reaper_manifests: Counter = "reaper_manifests_total",
-        "Manifests that no image names any more and that were removed";
+        "Manifests removed because no image refers to them any more";
     purger_unremembered_keys: Counter = "purger_unremembered_keys_total",
-        "Encryption keys of deleted images that stay because they could not be noted: see workers.purger.max_secrets";
+        "Encryption keys of deleted images that were left behind because their deletion could not be queued \
+         (workers.purger.max_secrets)";
     purger_left_keys: Counter = "purger_left_keys_total",
-        "Those that stay because they are not known to be of the image's project, were refused, or were given up";
+        "Encryption keys of deleted images that were left behind because they may belong to another project, the key \
+         manager refused, or the purger gave up";
 
     worker_steps: Family<WorkerLabels, Counter> = "worker_steps_total",
-        "Steps of a worker that went well";
+        "Successful steps of a worker";
     worker_failures: Family<WorkerLabels, Counter> = "worker_failures_total",
-        "Those that failed";
+        "Failed steps of a worker";
     worker_bytes: Family<WorkerLabels, Counter> = "worker_bytes_total",
-        "Bytes that its steps have read or moved";
+        "Bytes that a worker has read or moved";
     worker_items: Family<WorkerLabels, Counter> = "worker_items_total",
-        "Items that they have seen to";
+        "Items that a worker has processed";
     worker_passes: Family<WorkerLabels, Counter> = "worker_passes_total",
-        "Its passes that have ended";
+        "Passes that a worker has completed";
     worker_found: Family<WorkerLabels, Counter> = "worker_found_total",
-        "Things that it has found to be wrong or to do";
+        "Problems and work items that a worker has found";
     worker_healed: Family<WorkerLabels, Counter> = "worker_healed_total",
-        "Those that it has put right";
+        "Findings that a worker has resolved";
     worker_backlog: Family<WorkerLabels, Gauge> = "worker_backlog_items",
-        "Things that wait for it";
+        "Items waiting for a worker";
     worker_backlog_age: Family<WorkerLabels, Gauge> = "worker_backlog_age_seconds",
-        "How long the oldest of them has waited";
+        "How long the oldest item in a worker's backlog has waited";
     worker_quarantined: Family<WorkerLabels, Gauge> = "worker_quarantined_items",
-        "Things that have failed workers.quarantine_after times in a row";
+        "Items that have failed workers.quarantine_after times in a row";
     worker_last_pass: Family<WorkerLabels, Gauge> = "worker_last_pass_timestamp_seconds",
-        "When its last pass ended; 0: none has";
+        "Time at which a worker's last pass ended, in seconds since the Unix epoch, or 0 if none has";
     worker_dry_run: Family<WorkerLabels, Gauge> = "worker_dry_run",
-        "1: an operator has told it to change nothing";
+        "1 if an operator has put the worker in dry-run mode";
     worker_paused: Family<WorkerLabels, Gauge> = "worker_paused",
-        "1: an operator has paused it";
+        "1 if an operator has paused the worker";
     audit_bytes: Counter = "audit_bytes_total",
-        "Bytes that the auditor of stores has read";
+        "Bytes that the store auditor has read";
     audit_suspected: Gauge = "audit_suspected_copies",
-        "Stored copies that were defective at one look, and wait for the second";
+        "Stored copies that failed one check and are waiting for their recheck";
     audit_defective: Gauge = "audit_defective_copies",
-        "Stored copies that were missing, of the wrong size, corrupt or unreadable at two looks";
+        "Stored copies that a recheck confirmed as missing, of the wrong size, corrupt or unreadable";
     images_lost: Gauge = "images_lost",
-        "Images of which every copy is defective";
+        "Images whose copies are all defective";
     images_short: Gauge = "images_short_of_copies",
-        "Other images that have fewer sound copies than they are to have";
+        "Images that have fewer healthy copies than required, excluding lost images";
     audit_unchecked: Gauge = "audit_unchecked_copies",
-        "Copies that the last pass left out: their store stayed away, or is not configured";
+        "Copies that the last scrub pass skipped because their store stayed unavailable or is not configured";
     audit_last_pass: Gauge = "audit_last_pass_timestamp_seconds",
-        "When this node's last pass through the stores ended; 0: none has";
+        "Time at which this node's last scrub pass ended, in seconds since the Unix epoch, or 0 if none has";
 
     cache_hits: Counter = "cache_hits_total",
         "Chunks found in the cache";
     cache_misses: Counter = "cache_misses_total",
-        "Chunks that had to be filled";
+        "Chunks that were not in the cache and had to be fetched";
     cache_shared_fills: Counter = "cache_shared_fills_total",
-        "Readers that waited for another reader's fill";
+        "Reads that waited for a chunk that another reader was already fetching";
     cache_fill: Counter = "cache_fill_bytes_total",
-        "Bytes filled into the cache";
+        "Bytes fetched into the cache";
     cache_from_nodes: Counter = "cache_from_nodes_bytes_total",
-        "Bytes filled into the cache that another node gave, which had them or read them for all";
+        "Bytes fetched into the cache from other nodes, which had them cached or read them for the whole cluster";
     cache_to_nodes: Counter = "cache_to_nodes_bytes_total",
-        "Bytes of chunks that other nodes were given";
+        "Bytes of chunks sent to other nodes";
     cache_checks: Counter = "cache_checks_total",
-        "Chunks in the cache that were compared with their names again";
+        "Cached chunks that were verified against their digest again";
     cache_audits: Counter = "cache_audits_total",
-        "Chunks in the cache that were compared with their names though nobody read them";
+        "Cached chunks that were verified in the background, without being read by a client";
     cache_audit_walk: Gauge = "cache_audit_walk_seconds",
-        "How long it takes to audit all that the cache has in memory: the last time, or this time if that is longer already; more than cache.audit_interval if cache.audit_rate is too low";
+        "Time to verify all cached chunks in memory: the last pass, or the current one if it has already taken \
+         longer. It exceeds cache.audit_interval if cache.audit_rate is too low";
     cache_unsaved_reads_age: Gauge = "cache_unsaved_reads_age_seconds",
-        "How long the oldest hit or time of access has waited to be written; more than cache.accounts_interval if the data directory cannot be written";
+        "Age of the oldest unsaved hit count or access time. It exceeds cache.stats_save_interval if the data \
+         directory is not writable";
     cache_corrupt_slots: Counter = "cache_corrupt_slots_total",
-        "Slots whose bytes did not match their name; refilled, and not served once found";
+        "Cache slots whose data did not match its digest. Once detected, the data is not served and is fetched again";
     cache_stale_slots: Counter = "cache_stale_slots_total",
-        "Slots that after a crash did not hold what the index said; refilled, never served";
+        "Cache slots that did not contain the indexed chunk after a crash. The data is never served and is fetched \
+         again";
     cache_corrupt_sources: Counter = "cache_corrupt_sources_total",
-        "Chunks from a store that did not match their name; never served";
+        "Chunks from a store that did not match their digest. They are never served";
     cache_failed_sources: Counter = "cache_failed_sources_total",
-        "Times that no store gave a chunk that was asked for: its object is lost, cut short or out of reach";
+        "Chunk reads that no store could serve because the object is missing, truncated or unreachable";
     cache_unpooled: Counter = "cache_unpooled_total",
-        "Chunks served from cache.unpooled_memory because neither tier could take them";
+        "Chunks served from cache.overflow_memory because neither cache tier had a slot for them";
     cache_unwritten: Counter = "cache_unwritten_total",
-        "Chunks that only memory has, because the pool could not take them";
+        "Chunks kept only in memory because the disk tier could not store them";
     cache_failed_writes: Counter = "cache_failed_writes_total",
-        "Writes that the disk of the pool refused: of chunks, which are served all the same, and of its index";
+        "Failed writes of chunks or of the index to the cache disk. The affected chunks are still served";
     cache_pool_lost: Gauge = "cache_pool_lost",
-        "1: the pool is lost or its disk takes nothing, see the warnings of /status; what is read is kept in memory alone, or in what is still open of the pool; one that was lost at the start needs a restart";
+        "1 if the disk tier is lost or not writable; see the warnings in /status. Chunks are then cached only in \
+         memory and in disk tier files that are still open. A disk tier that was lost at startup needs a restart";
     cache_refused_unpooled: Counter = "cache_refused_unpooled_total",
-        "Chunks for which there was neither a slot nor room in cache.unpooled_memory";
+        "Chunks that got neither a cache slot nor space in cache.overflow_memory";
     cache_refused_growth: Counter = "cache_refused_growth_total",
-        "Times that the cache could not grow because the disk has no room that need not stay free";
+        "Times that the disk tier could not grow because the disk had no free space beyond cache.keep_free";
     cache_busy_slots: Counter = "cache_busy_slots_total",
-        "Slots passed over for a fill because what they held was still on its way to a client";
+        "Cache slots that could not be reused because their data was still being sent to a client";
     cache_evictions: Counter = "cache_evictions_total",
-        "Slots of the pool that were reused";
+        "Disk tier slots whose chunk was evicted to make room for another";
     cache_prefetched_images: Counter = "cache_prefetched_images_total",
-        "Images that were to be fetched into the cache and are there, or on a disk of this node";
+        "Prefetched images that are now in the cache or on one of this node's disks";
     cache_prefetch_failures: Counter = "cache_prefetch_failures_total",
-        "Images whose fetch into the cache was given up";
+        "Images whose prefetch was abandoned";
     store_read_places: Family<StoreLabel, Gauge> = "store_read_places",
-        "Chunks that are read from a store at once at most: cache.max_fills, and fewer where it is slow or fails";
+        "Current limit on concurrent chunk reads from a store: cache.max_fills, or less while the store is slow or \
+         failing";
     store_reads: Family<StoreLabel, Gauge> = "store_reads",
-        "Chunks that are being read from a store";
+        "Chunk reads from a store that are in progress";
     store_up: Family<StoreLabel, Gauge> = "store_up",
-        "1: the server of a store answered its last probe; 0: it did not, or refused it";
+        "1 if a store's server passed its last health probe, 0 if it did not respond or rejected the probe";
     store_calls: Family<CallLabels, Counter> = "store_calls_total",
-        "Calls of a store, by operation (stat; get and put begin a range and an object, read and write are a piece of them; delete; list)";
+        "Calls to a store, by operation: stat, get (open a range), read (one piece of it), put (start an object), \
+         write (one piece of it), delete or list";
     store_failures: Family<CallLabels, Counter> = "store_failures_total",
-        "Those of them that failed, after all their tries";
+        "Calls to a store that failed after all retries";
     store_seconds: Family<CallLabels, Counter<f64>> = "store_call_seconds_total",
-        "Time that they took";
+        "Total time spent in calls to a store";
     store_bytes: Family<CallLabels, Counter> = "store_bytes_total",
-        "Bytes of image data that they read and wrote";
+        "Bytes of image data read from and written to a store";
     cache_used_slots: Gauge = "cache_used_slots",
-        "Slots of the pool in use";
+        "Used slots in the disk tier";
     cache_slots: Gauge = "cache_slots",
-        "Slots of the pool in all";
+        "Total slots in the disk tier";
     cache_aside_slots: Gauge = "cache_aside_slots",
-        "Slots of the disk tier that are set aside until the next start, because bytes in them did not stay what they were; one in 64 at most";
+        "Disk tier slots that are out of use until the next restart because their data became corrupt. At most one \
+         slot in 64 is set aside";
     cache_behind: Gauge = "cache_behind_chunks",
-        "Chunks in the memory tier that are still to be written to the pool";
+        "Chunks in the memory tier that are waiting to be written to the disk tier";
     cache_used_memory_slots: Gauge = "cache_used_memory_slots",
-        "Slots of the memory tier in use";
+        "Used slots in the memory tier";
     cache_memory_slots: Gauge = "cache_memory_slots",
-        "Slots of the memory tier in all";
+        "Total slots in the memory tier";
 
-    edge_offline: Gauge = "edge_offline", "1 while no address of the upstream is there";
-    edge_link: Counter = "edge_link_bytes_total", "Bytes of answers that came from the upstream";
+    edge_offline: Gauge = "edge_offline",
+        "1 while no upstream address is reachable";
+    edge_link: Counter = "edge_link_bytes_total",
+        "Response bytes received from the upstream";
     edge_served: Counter = "edge_served_bytes_total",
-        "Bytes of image data that this edge served itself";
-    edge_hit: Counter = "edge_hit_bytes_total", "Those of them that were held when they were asked for";
+        "Bytes of image data that this edge served itself, excluding proxied requests";
+    edge_hit: Counter = "edge_hit_bytes_total",
+        "Bytes of served image data that were already cached when requested";
     edge_from_site: Counter = "edge_from_site_bytes_total",
-        "Bytes of chunks that came from other edges of the site";
-    edge_to_site: Counter = "edge_to_site_bytes_total", "Bytes of chunks that went to them";
-    edge_peers: Gauge = "edge_site_peers", "Other edges of the site that are there";
-    edge_rights: Gauge = "edge_rights", "Pairs of caller and image that are remembered";
+        "Bytes of chunks received from other edges of the site";
+    edge_to_site: Counter = "edge_to_site_bytes_total",
+        "Bytes of chunks sent to other edges of the site";
+    edge_peers: Gauge = "edge_site_peers",
+        "Other edges of the site that are reachable";
+    edge_rights: Gauge = "edge_rights",
+        "Cached authorizations, each for one caller and one image";
     edge_right_bound: Gauge = "edge_right_bound_seconds",
-        "How long a right can outlast its revocation now: edge.right_ttl, or edge.offline_grace while cut off";
+        "Current maximum delay before a revocation takes effect: edge.authorization_ttl, or edge.offline_grace while \
+         offline";
     edge_right_questions: Counter = "edge_right_questions_total",
-        "Times that the upstream was asked whether a caller may download an image";
+        "Authorization checks sent to the upstream for image downloads";
     edge_invalidations: Counter = "edge_invalidations_total",
-        "Changes of images that a Glimpse upstream has told of";
+        "Image change events received from a Glimpse upstream";
     edge_mismatches: Counter = "edge_mismatches_total",
-        "Images that were thrown away because their data was not that of their hash";
-    nbd_connections: Gauge = "nbd_connections", "Open connections of `[[edge.nbd]]`";
+        "Images evicted because their data did not match their hash";
+    nbd_connections: Gauge = "nbd_connections",
+        "Open connections to the `[[edge.nbd]]` listeners";
     nbd_refused_connections: Counter = "nbd_refused_connections_total",
-        "Connections that were closed at once: `edge.nbd_limits.connections`";
-    nbd_requests: Counter = "nbd_requests_total", "Requests of NBD clients";
-    nbd_errors: Counter = "nbd_errors_total", "Those of them that were answered with an error";
+        "NBD connections closed immediately because of `edge.nbd_limits.connections`";
+    nbd_requests: Counter = "nbd_requests_total",
+        "Requests from NBD clients";
+    nbd_errors: Counter = "nbd_errors_total",
+        "NBD requests that got an error response";
 }
 
 /// This list and the following ones hold the label values that are exported as 0 from startup.
@@ -385,9 +412,10 @@ impl Metrics {
     pub fn document() -> String {
         let mut out = String::from(
             "# Metrics\n\n\
-             What `/metrics` of the admin listener (`admin.listen`) shows, in OpenMetrics text.\n\
-             This file is the list in `node/host/src/metrics.rs`, and a test keeps it so.\n\n\
-             | name | kind | meaning |\n| --- | --- | --- |\n",
+             The admin listener (`admin.listen`) serves these metrics at `/metrics`, in OpenMetrics text format.\n\
+             [monitoring.md](../monitoring.md) suggests alerts.\n\n\
+             This page is generated from `node/host/src/metrics.rs`. Do not edit it by hand.\n\n\
+             | Name | Type | Meaning |\n| --- | --- | --- |\n",
         );
         for Description { name, kind, help } in Self::default().descriptions() {
             let _ = writeln!(out, "| `{name}` | {kind} | {help} |");

@@ -161,7 +161,7 @@ pub async fn watch(
             tracing::warn!(
                 late_ms,
                 count,
-                "too much to do: new downloads are answered 503 (limits.max_lateness)"
+                "the node is overloaded: new downloads get 503 (limits.max_scheduling_delay)"
             );
         }
         let probe = async {

@@ -55,13 +55,13 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
         let word = !level.is_empty() && level.bytes().all(|c| c.is_ascii_alphabetic());
         if !word || level.parse::<LevelFilter>().is_err() {
             return Err(format!(
-                "{level:?} is no level: off, error, warn, info, debug or trace"
+                "{level:?} is not a log level: use off, error, warn, info, debug or trace"
             ));
         }
     }
     text.parse()
         .map(targets::with_moved_modules)
-        .map_err(|_| format!("{text:?} is not understood"))
+        .map_err(|_| format!("{text:?} is not a valid log filter"))
 }
 
 /// Sets up logging for the process. Dropping the returned guard flushes the buffer. A second call leaves the first
@@ -88,7 +88,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         tracing::subscriber::set_global_default(registry.with(layer))
     };
     if set.is_err() {
-        tracing::debug!("the logs of this process are set up already");
+        tracing::debug!("logging is already set up");
     } else {
         access::set(shared, human, accesses);
         let _: Result<(), _> = FILTER.set(handle);

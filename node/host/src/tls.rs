@@ -34,7 +34,7 @@ pub enum TlsError {
         cause: std::io::Error,
     },
     /// A file does not contain the expected PEM item.
-    #[error("{}: no {what} in PEM form in it", path.display())]
+    #[error("{}: the file contains no {what} in PEM format", path.display())]
     NotPem {
         /// The path of the file.
         path: PathBuf,
@@ -192,10 +192,10 @@ impl Certificate {
         let cert = self.cert.display();
         match self.reload() {
             None => {}
-            Some(Ok(())) => tracing::info!(%cert, "the certificate was read anew"),
+            Some(Ok(())) => tracing::info!(%cert, "reloaded the certificate"),
             Some(Err(cause)) => tracing::error!(
                 %cause,
-                "api.tls: the new certificate is not taken; the one before stays in use"
+                "api.tls: cannot load the new certificate; the previous one stays in use"
             ),
         }
     }
@@ -232,7 +232,7 @@ mod tests {
         assert!(certificate.reload().is_none());
         std::fs::write(&key, "no key").unwrap();
         let told = certificate.reload().unwrap().unwrap_err().to_string();
-        assert!(told.ends_with("no private key in PEM form in it"), "{told}");
+        assert!(told.ends_with("no private key in PEM format"), "{told}");
         assert!(certificate.reload().is_none());
         assert!(Arc::ptr_eq(&first, &certificate.config()));
         write(folder.path());

@@ -18,7 +18,7 @@ const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("K
 /// Parses a size: an integer with an optional unit, which defaults to bytes. KB, MB, GB and TB are powers of 1024 too,
 /// as in Glance.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is no size: write it as \"20GiB\"");
+    let wrong = || format!("{text:?} is not a valid size: use a value such as \"20GiB\"");
     let text = text.trim();
     let (number, unit) = split_while(text, char::is_ascii_digit);
     let number: u64 = number.parse().map_err(|_| wrong())?;
@@ -70,7 +70,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration such as "1h30m", and also accepts zero ("0s").
 fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no duration: write it as \"30s\"");
+    let wrong = || format!("{text:?} is not a valid duration: use a value such as \"30s\"");
     let mut rest = text.trim();
     if rest.is_empty() {
         return Err(wrong());
@@ -283,7 +283,7 @@ pub mod file_mode {
         match u32::from_str_radix(&text, 8) {
             Ok(mode) if mode <= 0o777 && mode & 0o600 == 0o600 => Ok(Some(mode)),
             Ok(_) | Err(_) => Err(D::Error::custom(format!(
-                "{text:?} is no mode that its owner can read and write: write it as \"0640\""
+                "{text:?} is not a file mode that lets the owner read and write: use a value such as \"0640\""
             ))),
         }
     }

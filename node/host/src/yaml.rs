@@ -218,7 +218,7 @@ impl<'t> Reader<'t> {
     fn check_depth(&self, depth: usize) -> Result<(), Error> {
         match depth < MAX_DEPTH {
             true => Ok(()),
-            false => Err(self.error("nested too deep")),
+            false => Err(self.error("the document is nested too deeply")),
         }
     }
 
@@ -243,7 +243,7 @@ impl<'t> Reader<'t> {
         }
         match self.copied_bytes <= MAX_COPIED_BYTES {
             true => Ok(()),
-            false => Err(self.error("aliases repeat too many values")),
+            false => Err(self.error("aliases expand to too many values")),
         }
     }
 }
@@ -354,7 +354,11 @@ mod tests {
         }
         assert!(read(&bomb).unwrap_err().ends_with("too many values"));
         let deep = "[".repeat(100) + &"]".repeat(100);
-        assert!(read(&deep).unwrap_err().ends_with("nested too deep"));
+        assert!(
+            read(&deep)
+                .unwrap_err()
+                .ends_with("the document is nested too deeply")
+        );
     }
 
     #[test]
@@ -367,7 +371,11 @@ mod tests {
         assert!(read(&long).unwrap_err().ends_with("too many values"));
         let chain = (1..40).map(|n| format!("a{n}: &a{n} [*a{}]\n", n - 1));
         let chain = format!("a0: &a0 x\n{}", chain.collect::<String>());
-        assert!(read(&chain).unwrap_err().ends_with("nested too deep"));
+        assert!(
+            read(&chain)
+                .unwrap_err()
+                .ends_with("the document is nested too deeply")
+        );
         assert!(read("a: &a [*a]").unwrap_err().starts_with("line 1: "));
     }
 

@@ -62,7 +62,7 @@ pub fn check_origin(
     match method.is_safe() || request.get_all(ORIGIN).iter().all(is_allowed) {
         true => Ok(()),
         false => Err(ApiError::forbidden(
-            "Web pages of this origin may not change anything here (api.cors.allowed_origin).",
+            "Web pages from this origin are not allowed to make changes (api.cors.allowed_origin).",
         )),
     }
 }

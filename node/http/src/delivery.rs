@@ -34,7 +34,7 @@ impl Delivery<'_> {
             Condition::NotModified => Ok(None),
             Condition::Failed => Err(ApiError::new(
                 StatusCode::PRECONDITION_FAILED,
-                "the image data is not what If-Match names",
+                "the image data's ETag does not match If-Match",
             )),
             // RFC 9110 14.2: `Range` applies only to GET.
             Condition::Proceed

@@ -41,7 +41,7 @@ impl ApiError {
     pub fn record_changed() -> Self {
         Self::new(
             StatusCode::PRECONDITION_FAILED,
-            "The record has changed: it is not in the state that the request's conditions ask for.",
+            "The record has changed and does not match the request's preconditions. Fetch it again and retry.",
         )
     }
 
@@ -181,7 +181,7 @@ impl From<RegistryError> for ApiError {
             ) => Self::unavailable(error.to_string()),
             RegistryError::Unavailable(Unavailable::Away(cause)) => Self {
                 cause: cause.to_string(),
-                ..Self::unavailable("The database cannot be used now; try again later")
+                ..Self::unavailable("The database is unavailable; try again later")
             },
             RegistryError::Fault(fault) => {
                 tracing::error!(error = %fault, "the registry failed");

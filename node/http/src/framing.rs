@@ -28,7 +28,7 @@ pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
             .eq_ignore_ascii_case(b"chunked");
         if !chunked || codings.next().is_some() {
             return Err(framing_error(
-                "The only Transfer-Encoding that is understood is \"chunked\", once.",
+                "The only supported Transfer-Encoding is a single \"chunked\".",
             ));
         }
     }

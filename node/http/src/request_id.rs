@@ -19,7 +19,7 @@ pub fn adopt_or_generate(
     if text.len() > limit {
         return Err(ApiError::new(
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            format!("The request id is longer than {limit} characters."),
+            format!("The request ID is longer than {limit} characters."),
         ));
     }
     if text.starts_with("req-") {

@@ -22,7 +22,7 @@ pub(crate) fn strict_rejection_reason(certificate: &Certificate) -> Option<&'sta
     let fields = certificate.tbs_certificate();
     let constraints = fields.get_extension::<BasicConstraints>();
     if fields.version() == Version::V1 {
-        Some("is of X.509 version 1")
+        Some("uses X.509 version 1")
     } else if matches!(
         constraints,
         Ok(Some((_, BasicConstraints { ca: true, .. })))

@@ -113,13 +113,18 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
     let text = glimpse_text::read_pem(path).map_err(|cause| in_file(path, cause))?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let found = found.ok().filter(|found| !found.is_empty());
-    found.ok_or_else(|| in_file(path, "no certificate in PEM form in it"))
+    found.ok_or_else(|| in_file(path, "the file contains no certificate in PEM format"))
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let text = glimpse_text::read_pem(path).map_err(|cause| in_file(path, cause))?;
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes());
-    key.map_err(|_| in_file(path, "no unencrypted private key in PEM form in it"))
+    key.map_err(|_| {
+        in_file(
+            path,
+            "the file contains no unencrypted private key in PEM format",
+        )
+    })
 }
 
 fn in_file(path: &Path, cause: impl Display) -> String {

@@ -6,8 +6,9 @@ use std::{
 };
 
 /// Advice for the operator in errors about a data directory that is damaged beyond repair.
-pub const RECOVERY_ADVICE: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
-     otherwise restore a backup. docs/backup.md, \"Damaged files\", has the steps, also for a node without a backup";
+pub const RECOVERY_ADVICE: &str = "replace the node if it is a cluster member \
+     (`glimpse cluster join --replace NAME@HOST:PORT`), and otherwise restore a backup. See \"Damaged files\" in \
+     docs/backup.md, which also covers a node without a backup";
 
 /// Why a data directory cannot be used. A rejected directory is left unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -21,7 +22,12 @@ pub enum DataDirError {
         pid: Option<u32>,
     },
     /// The directory uses unknown formats, written by a newer version or another program.
-    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY_ADVICE}", dir.display(), unknown.join(", "))]
+    #[error(
+        "{} uses formats that this version does not support: {}. Start a version that supports them. If no newer \
+         version has run here, FORMAT is damaged: restore a copy of it, or {RECOVERY_ADVICE}",
+        dir.display(),
+        unknown.join(", ")
+    )]
     Format {
         /// The data directory.
         dir: PathBuf,
@@ -30,7 +36,11 @@ pub enum DataDirError {
     },
     /// The directory belongs to another user. Only some of its files would be readable, and new files would be
     /// inaccessible to that user.
-    #[error("{} belongs to uid {owner}, and this process runs as uid {ours}: start it as the user who owns the data directory, or give the whole of it to this one", path.display())]
+    #[error(
+        "{} belongs to uid {owner}, but this process runs as uid {ours}. Run it as the user who owns the data \
+         directory, or change the owner of the whole directory",
+        path.display()
+    )]
     Owner {
         /// The file whose owner was checked.
         path: PathBuf,
@@ -40,7 +50,7 @@ pub enum DataDirError {
         ours: u32,
     },
     /// `FORMAT` or another of the TOML files is corrupt.
-    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY_ADVICE}", path.display())]
+    #[error("{} is damaged: {cause}. Restore a copy of the file, or {RECOVERY_ADVICE}", path.display())]
     Damaged {
         /// The corrupt file.
         path: PathBuf,
@@ -48,7 +58,11 @@ pub enum DataDirError {
         cause: String,
     },
     /// The directory is not empty and is not a data directory.
-    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY_ADVICE}", dir.display())]
+    #[error(
+        "{} is not empty and not a Glimpse data directory (it contains {found:?} but no FORMAT). Check node.data_dir. \
+         If FORMAT was lost, restore a copy of it, or {RECOVERY_ADVICE}",
+        dir.display()
+    )]
     Foreign {
         /// The rejected directory.
         dir: PathBuf,
@@ -56,13 +70,21 @@ pub enum DataDirError {
         found: String,
     },
     /// A registry was created here, but all or part of it is missing.
-    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY_ADVICE}", path.display())]
+    #[error(
+        "{} is missing, but this data directory had a registry. No new registry was created. Check the disk. If it is \
+         mounted and healthy, {RECOVERY_ADVICE}",
+        path.display()
+    )]
     RegistryGone {
         /// The missing path.
         path: PathBuf,
     },
     /// `MEMBERS` exists without `FORMAT`, as after an interrupted `glimpse cluster join`.
-    #[error("{}: FORMAT is missing, so it was lost or joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
+    #[error(
+        "{}: FORMAT is missing, because it was lost or a cluster join was interrupted. Join again with \
+         `glimpse cluster join --replace`",
+        dir.display()
+    )]
     JoinCut {
         /// The data directory.
         dir: PathBuf,

@@ -131,10 +131,10 @@ fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<Stri
         .filter_map(|(name, version)| match known.get(&name) {
             Some(known) if *known == version => None,
             Some(known) => Some(format!(
-                "format version {version} of {name} (this program knows {known})"
+                "format version {version} of {name} (this build supports {known})"
             )),
             None => Some(format!(
-                "format version {version} of {name} (this program knows no such format)"
+                "format version {version} of {name} (this build does not know that format)"
             )),
         })
         .collect()

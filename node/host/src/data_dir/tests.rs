@@ -91,7 +91,7 @@ fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
         assert_ne!(changed, text, "{name} is not in FORMAT");
         fs::write(&path, changed).unwrap();
         let what = if name == "version" { "layout" } else { &name };
-        let told = format!("format version 99 of {what} (this program knows ");
+        let told = format!("format version 99 of {what} (this build supports ");
         let before = snapshot_files(temp.path());
         let error = DataDir::open(temp.path(), NOW).unwrap_err();
         assert!(matches!(error, DataDirError::Format { .. }), "{error}");
@@ -118,7 +118,7 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
     assert!(matches!(error, DataDirError::Owner { .. }), "{error}");
     let error = DataDir::open(temp.path(), NOW).unwrap_err();
     let told = format!(
-        "belongs to uid {}, and this process runs as uid {ours}",
+        "belongs to uid {}, but this process runs as uid {ours}",
         ours + 4711
     );
     assert!(error.to_string().contains(&told), "{error}");

@@ -9,11 +9,11 @@ fn the_document_lists_every_metric_as_it_is() {
         "/../../docs/reference/metrics.md"
     );
     let wanted = Metrics::document();
-    if std::env::var_os("UPDATE_METRICS_MD").is_some() {
+    if std::env::var_os("UPDATE_REFERENCE").is_some() {
         std::fs::write(path, &wanted).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap();
-    assert_eq!(written, wanted, "run the test with UPDATE_METRICS_MD=1");
+    assert_eq!(written, wanted, "run the test with UPDATE_REFERENCE=1");
 }
 
 #[test]

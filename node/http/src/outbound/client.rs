@@ -107,7 +107,7 @@ impl Outbound {
         };
         let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
         let Ok(Ok(found)) = lookup.await else {
-            return Err(UrlRejected("the host is not found"));
+            return Err(UrlRejected("the host name cannot be resolved"));
         };
         self.filter.addresses(host, &found).map(drop)
     }
@@ -222,7 +222,11 @@ impl Outbound {
             let response = match timeout_at(deadline.min(response_deadline), request).await {
                 Ok(Ok(response)) => response,
                 Ok(Err(error)) => return Err(FetchError::no_response(error)),
-                Err(_) => return Err(FetchError::Unreachable("no answer in time".to_owned())),
+                Err(_) => {
+                    return Err(FetchError::Unreachable(
+                        "timed out waiting for a response".to_owned(),
+                    ));
+                }
             };
             let max_delay = self.config.max_retry_after;
             self.retry_after.record(&url, &response, max_delay);
@@ -263,7 +267,7 @@ impl Outbound {
         }
         let joined = url.join(to).map_err(|_| FetchError::Redirects)?;
         if joined.host_str() != url.host_str() {
-            return Err(UrlRejected("a host in an odd form").into());
+            return Err(UrlRejected("the redirect names its host in a non-standard form").into());
         }
         Ok(self.filter.url(joined.as_str())?)
     }
@@ -293,7 +297,7 @@ impl Outbound {
             Err(error) if matches!(trust, Trust::System) => {
                 tracing::warn!(
                     %error,
-                    "no certificates are trusted: nothing is fetched over https"
+                    "cannot load the system's CA certificates, so https fetches will fail"
                 );
                 glimpse_tls::client_config(Trust::Nothing, None)
             }
@@ -307,7 +311,7 @@ impl Outbound {
                 filter: Arc::clone(&self.filter),
                 dns: Arc::clone(&self.dns),
             }),
-            proxy => builder.proxy(Proxy::all(proxy).map_err(|_| "the proxy is no URL")?),
+            proxy => builder.proxy(Proxy::all(proxy).map_err(|_| "the proxy is not a valid URL")?),
         };
         builder
             .redirect(Policy::none())
@@ -341,7 +345,7 @@ fn carry_credentials(from: &Url, to: &mut Url) {
 /// Returns the URL for logging, without the parts that may be secret: user name, password, query and fragment.
 pub fn redact_url(url: &str) -> String {
     let Ok(mut url) = Url::parse(&without_credentials(url)) else {
-        return "(no URL)".to_owned();
+        return "(invalid URL)".to_owned();
     };
     // These fail only for a URL that cannot have credentials.
     let _none = (url.set_username(""), url.set_password(None));

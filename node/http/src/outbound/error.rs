@@ -17,22 +17,22 @@ pub enum FetchError {
     #[error("The source cannot be reached.")]
     Unreachable(String),
     /// The source responded with an unsuccessful status.
-    #[error("The source answered with status {0}.")]
+    #[error("The source responded with status {0}.")]
     Status(u16),
     /// The source redirected too many times, or in a way that is not followed.
-    #[error("The source redirects in a way that is not followed.")]
+    #[error("The source sent too many redirects or an unsupported redirect.")]
     Redirects,
     /// The source is larger than the given limit in bytes.
-    #[error("The source has more than {0} bytes.")]
+    #[error("The source is larger than {0} bytes.")]
     TooLarge(u64),
     /// The body ended early or stalled, and could not be resumed.
-    #[error("The source broke off.")]
+    #[error("The transfer from the source was interrupted.")]
     Cut(String),
     /// The fetch exceeded its overall timeout.
-    #[error("The source took too long.")]
+    #[error("The transfer from the source timed out.")]
     Slow,
     /// The response headers contradict each other or the request. The text is Glimpse's own, not the source's.
-    #[error("The source's answer cannot be used: {0}.")]
+    #[error("The source's response is invalid: {0}.")]
     BadAnswer(&'static str),
 }
 
@@ -42,7 +42,7 @@ impl FetchError {
         match self {
             Self::Refused(UrlRejected(rule)) => format!("not allowed: {rule}"),
             Self::Unreachable(cause) => format!("unreachable: {cause}"),
-            Self::Cut(cause) => format!("broke off: {cause}"),
+            Self::Cut(cause) => format!("interrupted: {cause}"),
             Self::BadAnswer(_)
             | Self::Status(_)
             | Self::Redirects

@@ -205,7 +205,7 @@ impl Fetch {
             let cut = match chunk {
                 Ok(Ok(Some(bytes))) => {
                     match self.min_rate.add(waited, bytes.len(), idle, minimum) {
-                        Err(_) => "it came too slowly".to_owned(),
+                        Err(_) => "the transfer was slower than outbound.min_rate".to_owned(),
                         Ok(()) => match self.take_in_range(bytes)? {
                             Some(bytes) => return Ok(Some(bytes)),
                             None => continue,
@@ -214,10 +214,10 @@ impl Fetch {
                 }
                 // No length was given, and the body's framing shows that it is complete.
                 Ok(Ok(None)) if self.end.is_none() => return Ok(None),
-                Ok(Ok(None)) => "it ended too early".to_owned(),
+                Ok(Ok(None)) => "the response ended early".to_owned(),
                 Ok(Err(error)) => format_request_error(error),
                 Err(_) if Instant::now() >= self.deadline => return Err(FetchError::Slow),
-                Err(_) => "it stalled".to_owned(),
+                Err(_) => "no data arrived within outbound.idle_timeout".to_owned(),
             };
             self.resume(cut).await?;
         }
@@ -300,7 +300,9 @@ impl Fetch {
                 !self.source.is_import || content_encoding(&response) == self.content_encoding;
             if !(same_size && same && same_coding) {
                 self.needs_restart = true;
-                return Err(FetchError::Cut("its data changed meanwhile".to_owned()));
+                return Err(FetchError::Cut(
+                    "the source's data changed during the transfer".to_owned(),
+                ));
             }
             (self.response, self.skip) = (response, skip);
             self.progress.time = self.progress.time.saturating_add(began.elapsed());
@@ -369,7 +371,7 @@ fn validate_response(
                 && (range.end == u64::MAX || end == range.end);
             if !is_as_requested {
                 return Err(FetchError::BadAnswer(
-                    "another Content-Range than was asked for",
+                    "Content-Range does not match the requested range",
                 ));
             }
             let size = total;
@@ -379,11 +381,13 @@ fn validate_response(
             let chunked = headers.contains_key(header::TRANSFER_ENCODING);
             if length.is_none() && !chunked {
                 // The end of such a body could not be distinguished from a broken connection.
-                return Err(FetchError::BadAnswer("neither a length nor chunks"));
+                return Err(FetchError::BadAnswer(
+                    "no Content-Length and no chunked encoding",
+                ));
             }
             let end = range.map_or(0, |range| range.end);
             if end != u64::MAX && length.is_some_and(|length| length < end) {
-                return Err(FetchError::BadAnswer("less data than was asked for"));
+                return Err(FetchError::BadAnswer("less data than requested"));
             }
             let size = length;
             Ok((SourceInfo { size, validator }, at))

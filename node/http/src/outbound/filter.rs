@@ -41,8 +41,9 @@ impl UrlFilter {
 
     /// Parses a URL and applies every check that needs no DNS lookup.
     pub fn url(&self, text: &str) -> Result<Url, UrlRejected> {
-        let url = Url::parse(text).map_err(|_| UrlRejected("it is no URL"))?;
-        let spelled = RawAuthority::parse(text).ok_or(UrlRejected("it is no URL of a host"))?;
+        let url = Url::parse(text).map_err(|_| UrlRejected("the URL is invalid"))?;
+        let spelled =
+            RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
         let (rules, scheme) = (&self.0, url.scheme());
         if !matches!(scheme, "http" | "https")
             || !passes_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme)
@@ -52,14 +53,14 @@ impl UrlFilter {
         if let Some(port) = spelled.port {
             let port = port
                 .parse()
-                .map_err(|_| UrlRejected("it has no such port"))?;
+                .map_err(|_| UrlRejected("the port is invalid"))?;
             if url.port_or_known_default() != Some(port)
                 || !passes_lists(&rules.allowed_ports, &rules.disallowed_ports, &port)
             {
                 return Err(UrlRejected("port"));
             }
         }
-        let host = url.host().ok_or(UrlRejected("it names no host"))?;
+        let host = url.host().ok_or(UrlRejected("the URL has no host"))?;
         let is_standard_form = match host {
             Host::Ipv4(address) => spelled.host.parse() == Ok(address),
             Host::Ipv6(address) => {
@@ -70,7 +71,7 @@ impl UrlFilter {
             Host::Domain(_) => true,
         };
         if !is_standard_form {
-            return Err(UrlRejected("an address in an odd form"));
+            return Err(UrlRejected("the IP address is in a non-standard form"));
         }
         // The host lists have IPv6 addresses without the brackets that `Host` would print.
         let address = ip_address(&host);

@@ -121,7 +121,7 @@ impl Client {
         let of_disk = Errno::from_io_error(error) == Some(Errno::IO);
         if of_disk || error.kind() == io::ErrorKind::UnexpectedEof {
             self.0.unreadable.store(true, Ordering::Relaxed);
-            tracing::error!(%error, "cached bytes could not be sent from their file");
+            tracing::error!(%error, "cannot send cached data: reading its file failed");
         }
     }
 }

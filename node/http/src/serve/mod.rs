@@ -287,7 +287,7 @@ impl Server {
                                     listener = %address,
                                     open = connections.len(),
                                     last_from = %peer.ip(),
-                                    "connections are answered 503: too many, of all or of one peer"
+                                    "rejecting connections: the total or per-client connection limit is reached"
                                 );
                             }
                             // With TLS, a response would require a handshake, so just close the connection.

@@ -29,8 +29,8 @@ pub fn fit_connection_limits(config: &mut Config) {
     }
     tracing::warn!(
         open_files = now,
-        "limits.connections is {room} instead of {}: this process may not have more open files \
-         (ulimit -n)",
+        "limits.connections is {room} instead of {} because the open file limit is too low; \
+         raise it (ulimit -n, or LimitNOFILE in the systemd unit)",
         limits.connections,
     );
     // Scale the per-peer limit so that one peer's share stays the same.

@@ -42,7 +42,10 @@ impl RunningListener {
     /// Stops a listener that serves transfers, and warns if `limits.drain_timeout` cut any of them short.
     pub async fn drain(self) -> Result<(), JoinError> {
         if let DrainOutcome { cut: cut @ 1.. } = self.stop().await? {
-            tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
+            tracing::warn!(
+                cut,
+                "closed active connections because limits.drain_timeout expired"
+            );
         }
         Ok(())
     }

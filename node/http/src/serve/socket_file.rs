@@ -73,7 +73,7 @@ fn is_stale(path: &Path) -> io::Result<bool> {
     if !file.file_type().is_socket() {
         return Err(io::Error::new(
             ErrorKind::AlreadyExists,
-            "something is there that is no socket",
+            "the path exists and is not a socket",
         ));
     }
     let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;

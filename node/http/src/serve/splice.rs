@@ -27,7 +27,7 @@ thread_local! {
     static PIPE: RefCell<Option<Pipe>> = RefCell::new(
         Pipe::open()
             .inspect_err(|error| {
-                tracing::info!(%error, "a thread has no pipe: it sends cached bytes 64 KiB at a time");
+                tracing::info!(%error, "cannot create a pipe; this thread sends cached data 64 KiB at a time");
             })
             .ok(),
     );
