@@ -98,7 +98,7 @@ pub fn find(
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
     let own = settings::resolve(&entry_from_variables(environment), &Value::Null, region);
-    let own = own.map_err(|cause| format!("the variables OS_*: {cause}"))?;
+    let own = own.map_err(|cause| format!("OS_* variables: {cause}"))?;
     let own_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_own = own
         .text(&ADDRESSES)
@@ -136,15 +136,15 @@ fn find_in_files(
     let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
     let (name, entry) = match name {
         Some(name) if sources.is_empty() => {
-            return Err(format!("cloud {name}: there is no clouds.yaml"));
+            return Err(format!("cloud {name}: no clouds.yaml was found"));
         }
         Some(name) => {
-            let none = || format!("{sources} has no cloud {name}, but: {names}");
+            let none = || format!("{sources} has no cloud {name}; available clouds: {names}");
             clouds.get_key_value(name).ok_or_else(none)?
         }
         None if clouds.len() > 1 => {
             return Err(format!(
-                "{sources} has several clouds: name one with --os-cloud, of {names}"
+                "{sources} has several clouds; select one with --os-cloud: {names}"
             ));
         }
         None => match clouds.iter().next() {
@@ -343,8 +343,12 @@ clouds:
         let south = find(Some("two"), Some("South"), false, &set).unwrap();
         assert_eq!(south.text(&["auth_url"]), Some("http://south"));
         for (name, region, words) in [
-            ("two", Some("West"), "no region West, but: North, South"),
-            ("three", None, "no cloud three, but: one, two"),
+            (
+                "two",
+                Some("West"),
+                "no region West; available regions: North, South",
+            ),
+            ("three", None, "no cloud three; available clouds: one, two"),
         ] {
             let Err(told) = find(Some(name), region, false, &set) else {
                 panic!("{name} was found");

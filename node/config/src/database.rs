@@ -28,14 +28,14 @@ impl RegistryConfig {
         let dialect = match self.kind.as_str() {
             "replicated" if self.url.is_empty() && self.read_url.is_empty() => return Ok(None),
             "replicated" => {
-                let message = "is \"replicated\", which has no url: say sqlite or mysql";
+                let message = "is \"replicated\", which takes no URL; use sqlite or mysql, or remove the URLs";
                 return Err(Problem::new("registry.type", message));
             }
             "sqlite" => Dialect::Sqlite,
             "mysql" => Dialect::MySql,
             other => {
                 let message =
-                    format!("{other:?} is no type of registry: replicated, sqlite, mysql");
+                    format!("{other:?} is not a registry type; use replicated, sqlite or mysql");
                 return Err(Problem::new("registry.type", message));
             }
         };
@@ -44,7 +44,7 @@ impl RegistryConfig {
             let target = Target::parse(url.reveal(), password.as_deref());
             match target.map_err(|message| Problem::new(key, message))? {
                 target if target.dialect() == dialect => Ok(target),
-                _ => Err(Problem::new(key, format!("is none of {}", self.kind))),
+                _ => Err(Problem::new(key, format!("is not a {} URL", self.kind))),
             }
         };
         let replica =
@@ -75,7 +75,7 @@ impl RegistryConfig {
         let name = key.map_or("registry.encryption_key_file", |_| "--encryption-key-file");
         let cipher = read_secret(name, key.or(self.encryption_key_file.as_ref()))?.map(|text| {
             Cipher::new(text.as_bytes())
-                .ok_or_else(|| Problem::new(name, "must hold 16, 24 or 32 bytes"))
+                .ok_or_else(|| Problem::new(name, "must contain 16, 24 or 32 bytes"))
         });
         Ok(glimpse_sql::Config {
             target,
@@ -90,7 +90,7 @@ impl RegistryConfig {
             history: self.history,
             self_url: Some(self.worker_self_reference_url.clone()).filter(|url| !url.is_empty()),
             progress: throttled_progress(|what, count| {
-                tracing::info!(count, "of the database: {what}")
+                tracing::info!(count, "database progress: {what}")
             }),
         })
     }
@@ -141,7 +141,8 @@ impl Config {
             found.add("registry.poll_interval", "must not be 0");
         }
         if registry.is_database() && !self.cluster.bootstrap.is_empty() {
-            let message = "must be empty: nodes on one database find each other there";
+            let message =
+                "must be empty: nodes that share a database discover each other through it";
             found.add("cluster.bootstrap", message);
         }
     }

@@ -8,7 +8,11 @@ use std::ffi::OsString;
 use serde::Serialize;
 use toml::{Table, Value};
 
-use crate::{Problem, schema};
+use crate::{
+    Problem,
+    renamed::{self, Spelling},
+    schema,
+};
 
 /// The prefix of all variable names. A variable with this prefix that matches no key is an error.
 const PREFIX: &str = "GLIMPSE_";
@@ -22,8 +26,8 @@ pub struct Override {
     pub variable: String,
 }
 
-/// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names and values of the
-/// wrong type.
+/// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names, values of the
+/// wrong type and keys that are set under both their old and their new name.
 pub(crate) fn overlay<E>(
     known: &Table,
     table: &mut Table,
@@ -40,17 +44,40 @@ where
         .collect();
     // Sort so that a whole table is set before its individual keys, and so that errors have a stable order.
     variables.sort();
+    let mut spelled: Vec<(Spelling, String)> = Vec::new();
     for (variable, value) in variables {
         let placed = match value.into_string() {
             Ok(text) => apply_variable(known, table, &variable, &text),
-            Err(_) => Err("not UTF-8".to_owned()),
+            Err(_) => Err("the value is not valid UTF-8".to_owned()),
         };
         match placed {
-            Ok(key) => overrides.push(Override { key, variable }),
+            Ok((key, spellings)) => {
+                for spelling in spellings {
+                    problems.extend(name_conflict(&spelled, &spelling, &variable));
+                    spelled.push((spelling, variable.clone()));
+                }
+                overrides.push(Override { key, variable });
+            }
             Err(message) => problems.push(Problem::new(variable, message)),
         }
     }
     (overrides, problems)
+}
+
+/// Returns a problem if an earlier variable has set the key of `spelling` under its other name.
+fn name_conflict(
+    earlier: &[(Spelling, String)],
+    spelling: &Spelling,
+    variable: &str,
+) -> Option<Problem> {
+    let Spelling { key, old, is_old } = spelling;
+    let (_, other) = earlier
+        .iter()
+        .find(|(it, _)| it.key == *key && it.is_old != *is_old)?;
+    let message = format!(
+        "sets the same key as {other}: {old} is the old name of {key}; remove one of the two"
+    );
+    Some(Problem::new(variable, message))
 }
 
 /// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
@@ -75,44 +102,47 @@ fn unknown_variable_message(known: &Table, path: &str) -> String {
     }
 }
 
-/// Stores one variable's value in `table` and returns its dotted key.
+/// Stores one variable's value in `table` and returns its dotted key and the renamed keys that it sets.
 fn apply_variable(
     all: &Table,
     table: &mut Table,
     name: &str,
     text: &str,
-) -> Result<String, String> {
+) -> Result<(String, Vec<Spelling>), String> {
     let path = name
         .strip_prefix(PREFIX)
         .unwrap_or(name)
         .to_ascii_lowercase();
     let mut known = all;
     let mut table = table;
+    let mut section = String::new();
     let mut parts = path.split("__").peekable();
     while let Some(part) = parts.next() {
-        let Some(default) = known.get(part) else {
+        let current = renamed::current_name(&section, part);
+        let Some(default) = known.get(current) else {
             return Err(unknown_variable_message(all, &path));
         };
         if parts.peek().is_none() {
-            let value = parse_typed(default, text)?;
-            let unknown = match (default, &value) {
-                (Value::Table(known), Value::Table(table)) => schema::unknown_keys(known, table),
-                (Value::Array(_), Value::Array(_)) => {
-                    let pair = |value: &Value| Table::from_iter([(part.to_owned(), value.clone())]);
-                    schema::unknown_keys(&pair(default), &pair(&value))
+            let mut given = Table::from_iter([(part.to_owned(), parse_typed(default, text)?)]);
+            let mut problems = Vec::new();
+            let spellings = renamed::normalize(&mut given, &section, &mut problems);
+            problems.extend(match (default, given.get(current)) {
+                (Value::Table(known), Some(Value::Table(table))) => {
+                    schema::unknown_keys(known, table)
                 }
-                _ => Vec::new(),
-            };
-            if let Some(problem) = unknown.first() {
+                _ => schema::unknown_keys(known, &given),
+            });
+            if let Some(problem) = problems.first() {
                 return Err(problem.to_string());
             }
-            table.insert(part.to_owned(), value);
-            return Ok(path.replace("__", "."));
+            table.extend(given);
+            return Ok((renamed::dotted(&section, current), spellings));
         }
         let Value::Table(inner) = default else {
             return Err(format!("{part:?} has no keys below it"));
         };
         known = inner;
+        section = renamed::dotted(&section, part);
         let below = table
             .entry(part)
             .or_insert_with(|| Value::Table(Table::new()));
@@ -132,7 +162,7 @@ fn parse_typed(default: &Value, text: &str) -> Result<Value, String> {
             .trim()
             .parse()
             .map(Value::Integer)
-            .map_err(|_| format!("{text:?} is no whole number")),
+            .map_err(|_| format!("{text:?} is not an integer")),
         Value::Boolean(_) => text
             .trim()
             .parse()
@@ -153,7 +183,9 @@ fn parse_typed(default: &Value, text: &str) -> Result<Value, String> {
             .parse::<Table>()
             .ok()
             .and_then(|mut table| table.remove("value"))
-            .ok_or_else(|| "not in TOML form".to_owned()),
-        Value::Float(_) | Value::Datetime(_) => Err("no key has this type".to_owned()),
+            .ok_or_else(|| "the value is not valid TOML".to_owned()),
+        Value::Float(_) | Value::Datetime(_) => {
+            Err("this key cannot be set by a variable".to_owned())
+        }
     }
 }

@@ -14,6 +14,7 @@ mod live;
 pub(crate) mod network;
 pub mod peer_tls;
 mod problems;
+mod renamed;
 mod schedule;
 mod schema;
 pub mod sections;
@@ -31,11 +32,11 @@ use glimpse_host::telemetry::config::LogConfig;
 use glimpse_protocol::{image_format::ImageFormatConfig, properties::Properties};
 use serde::{Deserialize, Serialize};
 
-use self::problems::Problems;
 pub use self::{
     environment::Override,
     live::{LiveConfig, is_live},
     network::Network,
+    renamed::serialize_with_old_names,
     schedule::{Schedule, Window},
     schema::{changed_keys, nearest_name},
     sections::{
@@ -68,6 +69,7 @@ pub use self::{
         },
     },
 };
+use self::{problems::Problems, renamed::Spelling};
 
 /// The whole configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -168,15 +170,19 @@ impl Problem {
         }
     }
 
-    /// Adds the name of the environment variable that set the key, if any, so that the operator does not search the
-    /// file for it.
-    fn with_variable_name(mut self, overrides: &[Override]) -> Self {
+    /// Adds the environment variable or the old name that set the key, if any, so that the operator does not search the
+    /// file for it in vain.
+    fn with_source(mut self, overrides: &[Override], in_file: &[Spelling]) -> Self {
         let sets_key = |set: &&Override| {
             let below = self.key.strip_prefix(&set.key);
             below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
         };
         if let Some(Override { variable, .. }) = overrides.iter().find(sets_key) {
             self.message.push_str(&format!(" (set by {variable})"));
+        } else if let Some(Spelling { old, .. }) =
+            in_file.iter().find(|it| it.is_old && it.key == self.key)
+        {
+            self.message.push_str(&format!(" (set as {old})"));
         }
         self
     }
@@ -229,14 +235,16 @@ impl Config {
             None => toml::Table::new(),
         };
         let known = schema::default_table();
-        let mut problems = schema::unknown_keys(&known, &table);
+        let mut problems = Vec::new();
+        let in_file = renamed::normalize(&mut table, "", &mut problems);
+        problems.extend(schema::unknown_keys(&known, &table));
         let (overrides, invalid) = environment::overlay(&known, &mut table, environment);
         problems.extend(invalid);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
         let config = Self::from_table(table).map_err(|problems| {
-            let annotate = |problem: Problem| problem.with_variable_name(&overrides);
+            let annotate = |problem: Problem| problem.with_source(&overrides, &in_file);
             ConfigError::Invalid(problems.into_iter().map(annotate).collect())
         })?;
         Ok(Self {
@@ -247,10 +255,12 @@ impl Config {
     }
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
-    pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
-        let unknown = schema::unknown_keys(&schema::default_table(), &table);
-        if !unknown.is_empty() {
-            return Err(unknown);
+    pub fn from_table(mut table: toml::Table) -> Result<Self, Vec<Problem>> {
+        let mut misnamed = Vec::new();
+        renamed::normalize(&mut table, "", &mut misnamed);
+        misnamed.extend(schema::unknown_keys(&schema::default_table(), &table));
+        if !misnamed.is_empty() {
+            return Err(misnamed);
         }
         let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
             .map_err(|error| {

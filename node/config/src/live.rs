@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use crate::Config;
+use crate::{Config, renamed};
 
 /// The maximum number of configuration versions per process. A reload that changes nothing creates no version.
 const MAX_VERSIONS: usize = 1024;
@@ -55,9 +55,9 @@ const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
         "limits.max_request_id_length" limits.max_request_id_length;
         "limits.json_body" limits.json_body_bytes;
         "limits.json_timeout" limits.json_timeout;
-        "limits.turn_timeout" limits.turn_timeout;
+        "limits.queue_timeout" limits.turn_timeout;
         "limits.max_staleness" limits.max_staleness;
-        "limits.max_lateness" limits.max_lateness;
+        "limits.max_scheduling_delay" limits.max_lateness;
         "limits.upload_idle_timeout" limits.upload_idle_timeout;
         "limits.upload_min_rate" limits.upload_min_rate;
         "limits.upload_drain_size" limits.upload_drain_size;
@@ -72,8 +72,10 @@ const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
     }
 };
 
-/// Whether a change of the key takes effect without a restart.
+/// Whether a change of the key takes effect without a restart. A renamed key may be given by either name.
 pub fn is_live(key: &str) -> bool {
+    let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
+    let key = renamed::dotted(section, renamed::current_name(section, name));
     RELOADABLE_KEYS.iter().any(|(live, _)| *live == key)
 }
 

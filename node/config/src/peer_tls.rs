@@ -54,7 +54,9 @@ pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
     let (chain, _) = read_pair(&files.cert, &files.key).ok()?;
     let (own, others) = chain.split_first()?;
     if !certificate_has_name(own, name) {
-        return Some(format!("the certificate is not for {name:?} (node.name)"));
+        return Some(format!(
+            "the certificate is not issued for {name:?} (node.name)"
+        ));
     }
     let verifier = client_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
     let now = UnixTime::now();
@@ -62,11 +64,11 @@ pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
         UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_WARNING_PERIOD);
     let refused = |at| verifier.verify_client_cert(own, others, at).err();
     if let Some(cause) = refused(now) {
-        return Some(format!("other nodes refuse the certificate: {cause}"));
+        return Some(format!("other nodes reject the certificate: {cause}"));
     }
     let cause = refused(soon)?;
     Some(format!(
-        "other nodes will refuse the certificate in 30 days: {cause}"
+        "other nodes will reject the certificate within 30 days: {cause}"
     ))
 }
 
@@ -90,7 +92,7 @@ impl PeerTls {
             Ok(keys) => *last = keys,
             Err(cause) => tracing::error!(
                 %cause,
-                "cluster.tls: the files cannot be used; the certificate of before stays in use"
+                "cluster.tls: cannot load the certificate files; the previous certificate stays in use"
             ),
         }
         last.clone()
@@ -195,6 +197,6 @@ mod tests {
     #[test]
     fn it_is_said_weeks_before_a_certificate_ends() {
         assert_eq!(expiry_warning(60), None);
-        assert!(expiry_warning(10).unwrap().contains("will refuse"));
+        assert!(expiry_warning(10).unwrap().contains("will reject"));
     }
 }

@@ -29,14 +29,15 @@ impl Schedule {
         }
         let parser = CronParser::builder().seconds(seconds);
         let cron = parser.year(Year::Disallowed).build().parse(&written);
-        let cron = cron.map_err(|error| format!("{written:?} is no cron expression: {error}"))?;
+        let cron =
+            cron.map_err(|error| format!("{written:?} is not a valid cron expression: {error}"))?;
         let schedule = Self {
             written,
             cron: Some(cron),
         };
         match schedule.next_after(Timestamp(0)) {
             Some(_) => Ok(schedule),
-            None => Err(format!("{:?} never comes", schedule.written)),
+            None => Err(format!("{:?} never matches a date", schedule.written)),
         }
     }
 

@@ -1,5 +1,8 @@
 //! Tests of configuration loading: defaults, key names, environment overrides, validation and secrets.
 
+mod examples;
+mod reference;
+mod renamed_keys;
 mod stores;
 mod values;
 mod variables;
@@ -250,7 +253,11 @@ fn values_of_a_wrong_type_are_refused_by_key() {
             "\"30s\"",
         ),
         ("[log]\nformat = \"xml\"", "log.format", "unknown variant"),
-        ("[auth]\nmode = \"basic\"", "auth.mode", "no mode"),
+        (
+            "[auth]\nmode = \"basic\"",
+            "auth.mode",
+            "not an authentication mode",
+        ),
     ] {
         assert_rejected(load(text), key, words);
     }
@@ -261,7 +268,7 @@ fn what_is_not_built_yet_is_refused_by_name() {
     assert_rejected(
         load("[cache]\nenabled = false"),
         "cache.enabled",
-        "not built yet",
+        "cannot run without a cache",
     );
 }
 
@@ -269,13 +276,13 @@ fn what_is_not_built_yet_is_refused_by_name() {
 fn a_database_needs_a_url_of_its_type() {
     let mysql = "type = \"mysql\"\nurl = \"mysql://u@h/d\"\n";
     for (keys, key, words) in [
-        ("type = \"oracle\"", "registry.type", "no type"),
-        ("url = \"sqlite:///x\"", "registry.type", "has no url"),
+        ("type = \"oracle\"", "registry.type", "not a registry type"),
+        ("url = \"sqlite:///x\"", "registry.type", "takes no URL"),
         ("type = \"sqlite\"", "registry.url", "no URL"),
         (
             "type = \"mysql\"\nurl = \"sqlite:///x\"",
             "registry.url",
-            "none of mysql",
+            "not a mysql URL",
         ),
         (
             &format!("{mysql}password_file = \"/none\""),
@@ -301,7 +308,7 @@ fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
         (
             "[cluster]\ntls = { ca = \"a\" }",
             "cluster.tls.cert",
-            "go together",
+            "must be set together",
         ),
         (
             "[cluster]\ntls = { ca = \"a\", cert = \"a\", key = \"a\" }",
@@ -336,12 +343,12 @@ fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
         (
             &format!("{begin}bootstrap = [\"node-1@127.0.0.1:2\"]"),
             "cluster.bootstrap",
-            "another address",
+            "an address that differs",
         ),
         (
             &format!("{begin}bootstrap = [\"b@127.0.0.1:2\"]"),
             "cluster.bootstrap",
-            "does not name this node",
+            "must include this node",
         ),
     ] {
         assert_rejected(load(text), key, words);
@@ -351,11 +358,11 @@ fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
 #[test]
 fn options_of_import_plugins_that_cannot_be_are_refused_by_name() {
     for (table, line, words) in [
-        ("import", "plugins = [\"noop\"]", "is none of no_op,"),
+        ("import", "plugins = [\"noop\"]", "is not one of no_op,"),
         (
             "import.conversion",
             "output_format = \"vdi\"",
-            "is none of raw,",
+            "is not one of raw,",
         ),
         ("import.inject", "properties = [\"name\"]", "name=value"),
         (
@@ -363,7 +370,7 @@ fn options_of_import_plugins_that_cannot_be_are_refused_by_name() {
             "methods = [\"glance-download\"]",
             "needs auth.mode",
         ),
-        ("import", "methods = [\"other\"]", "is no import method"),
+        ("import", "methods = [\"other\"]", "is not an import method"),
     ] {
         let (name, _) = line.split_once(' ').unwrap();
         let text = format!("[{table}]\n{line}");
@@ -374,8 +381,8 @@ fn options_of_import_plugins_that_cannot_be_are_refused_by_name() {
 #[test]
 fn a_certificate_and_its_key_go_together() {
     for (text, key, words) in [
-        ("cert = \"a\"", "api.tls.key", "must name the key"),
-        ("key = \"a\"", "api.tls.cert", "must name the certificate"),
+        ("cert = \"a\"", "api.tls.key", "together with api.tls.cert"),
+        ("key = \"a\"", "api.tls.cert", "together with api.tls.key"),
         ("cert = \"/absent/a\", key = \"b\"", "api.tls", "/absent/a"),
     ] {
         assert_rejected(load(&format!("[api]\ntls = {{ {text} }}")), key, words);
@@ -473,7 +480,7 @@ fn nonsense_is_refused_by_name() {
         (
             "[[stores]]\ntype = \"cinder\"".to_owned(),
             "stores[0].type",
-            "no type",
+            "not a store type",
         ),
         (
             "[limits]\nconnections = 0".to_owned(),
@@ -536,12 +543,12 @@ fn what_was_most_likely_meant_otherwise_is_warned_of() {
         (
             "[image_format]\ndisk_formats = [\"raw\", \"qcow3\"]",
             "image_format.disk_formats",
-            "\"qcow3\" is none of those",
+            "\"qcow3\" is not a known format",
         ),
         (
             "[image_format]\ncontainer_formats = [\"bare\", \"tar\"]",
             "image_format.container_formats",
-            "\"tar\" is none of those",
+            "\"tar\" is not a known format",
         ),
         (
             "[log]\nlevel = \"info,glimpse_nope=debug\"",
@@ -556,12 +563,12 @@ fn what_was_most_likely_meant_otherwise_is_warned_of() {
         (
             "[limits]\nuser_storage_quota = \"10\"",
             "limits.user_storage_quota",
-            "10 bytes only",
+            "only 10 bytes",
         ),
         (
             "[limits]\nimage_size_cap = 100",
             "limits.image_size_cap",
-            "100 bytes only",
+            "only 100 bytes",
         ),
     ] {
         let found = load(text).unwrap().warnings();
@@ -702,11 +709,19 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     ))
     .unwrap();
     for (text, key, words) in [
-        ("keyfile = \"/dev/null\"", "certfile", "go together"),
+        (
+            "keyfile = \"/dev/null\"",
+            "certfile",
+            "must be set together",
+        ),
         ("cafile = \"/nowhere\"", "cafile", "No such file"),
         ("concurrent_calls = 0", "concurrent_calls", "at least 1"),
         ("cached_tokens = 0", "cached_tokens", "at least 1"),
-        ("answer_size = \"1KiB\"", "answer_size", "at least 16KiB"),
+        (
+            "max_response_size = \"1KiB\"",
+            "max_response_size",
+            "at least 16KiB",
+        ),
         (
             "www_authenticate_uri = \"x\"",
             "www_authenticate_uri",

@@ -28,7 +28,7 @@ impl Config {
         self.check_maintenance(&mut found);
         self.check_pinned_sets(&mut found);
         if !self.cache.enabled {
-            let message = "a node without a cache is not built yet in this version";
+            let message = "must be true: this version cannot run without a cache";
             found.add("cache.enabled", message);
         }
         self.check_database(&mut found);
@@ -53,7 +53,7 @@ impl Config {
             || name.len() > 255
             || name.contains(|c: char| c == '@' || c.is_whitespace() || c.is_control())
         {
-            found.add("node.name", "must be 1 to 255 bytes without spaces and '@'");
+            found.add("node.name", "must be 1 to 255 bytes without spaces or '@'");
         }
         if self.node.data_dir.as_os_str().is_empty() {
             found.add("node.data_dir", "must not be empty");

@@ -55,7 +55,7 @@ impl Config {
             AuthMode::None => found.add(
                 "auth.mode",
                 format!(
-                    "\"none\": whoever reaches {} is an admin, without a password",
+                    "\"none\": anyone who can connect to {} is an admin, without a password",
                     self.api.listen
                 ),
             ),
@@ -63,22 +63,25 @@ impl Config {
             AuthMode::TrustedHeaders => found.add(
                 "auth.mode",
                 format!(
-                    "\"trusted-headers\": whoever reaches {} without passing the authenticating \
-                     proxy is whom it claims to be",
+                    "\"trusted-headers\": anyone who can connect to {} without going through the \
+                     authenticating proxy can claim any identity",
                     self.api.listen
                 ),
             ),
         }
         if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() {
-            found.add("api.listen", "plain HTTP beyond this host");
+            found.add(
+                "api.listen",
+                "other hosts connect over plain HTTP; set api.tls or use a TLS proxy",
+            );
         }
         if !self.admin.listen.is_empty() && !is_loopback(&self.admin.listen) {
-            let message = "metrics and status are readable beyond this host, without a password";
+            let message = "other hosts can read metrics and status without a password";
             found.add("admin.listen", message);
         }
         let tls = &self.cluster.tls;
         if !self.cluster.listen.is_empty() && tls.is_empty() {
-            let message = "none: every process of this machine can be a node of the cluster, and end the membership of others";
+            let message = "is not set, so any process on this machine can join the cluster and remove its nodes";
             found.add("cluster.tls", message);
         }
         if let Some(cause) = certificate_warning(tls, &self.node.name) {
@@ -88,7 +91,7 @@ impl Config {
             if store.cache == StoreCache::Trust {
                 let name = &store.name;
                 let message = format!(
-                    "\"trust\": images of store {name:?} go out unverified, damaged ones too"
+                    "\"trust\": images in store {name:?} are served without verification, even if they are corrupt"
                 );
                 found.add(format!("stores[{index}].cache"), message);
             }
@@ -104,14 +107,13 @@ impl Config {
             let host = origin.split_once("://").map(|(_, host)| host);
             if !host.is_some_and(|host| !host.is_empty() && !host.contains('/')) {
                 let message = format!(
-                    "{origin:?} is no origin such as \"https://host:port\": no page matches"
+                    "{origin:?} is not an origin such as \"https://host:port\", so it matches no request"
                 );
                 found.add("api.cors.allowed_origin", message);
             }
         }
         if self.api.cors.allow_credentials && origins.iter().any(|origin| origin == "*") {
-            let message =
-                "has no effect on pages that only \"*\" allows: browsers refuse the two together";
+            let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";
             found.add("api.cors.allow_credentials", message);
         }
         self.warn_single_copy(is_shared, &mut found);
@@ -186,7 +188,7 @@ impl Config {
             ..KeystoneConfig::default()
         };
         if self.auth.mode != AuthMode::Keystone && self.auth.keystone != keystone {
-            let message = "has no effect but for auth_url and www_authenticate_uri: auth.mode is not \"keystone\"";
+            let message = "has no effect, except for auth_url and www_authenticate_uri: auth.mode is not \"keystone\"";
             found.add("auth.keystone", message);
         }
         if self.auth.mode == AuthMode::None && self.auth.allow_anonymous {
@@ -214,7 +216,8 @@ impl Config {
         ] {
             for name in names.iter().filter(|name| !known.contains(name)) {
                 let known = known.join(", ");
-                let message = format!("{name:?} is none of those that are known: {known}");
+                let message =
+                    format!("{name:?} is not a known format; the known formats are {known}");
                 found.add(key, message);
             }
         }
@@ -230,7 +233,7 @@ impl Config {
                 .any(|known| known.starts_with(target) || below(known, target))
             {
                 let message = format!(
-                    "nothing logs as {target:?}: those that do are {} and what is below them",
+                    "{target:?} is not a log target; the targets are {} and their submodules",
                     LOG_TARGETS.join(", ")
                 );
                 found.add("log.level", message);
@@ -241,7 +244,7 @@ impl Config {
             ("limits.user_storage_quota", self.limits.user_storage_quota),
         ] {
             if let Some(bytes) = bytes.filter(|bytes| *bytes < SUSPICIOUSLY_SMALL_BYTES) {
-                let message = format!("is {bytes} bytes only: a number without a unit is bytes");
+                let message = format!("is only {bytes} bytes: a number without a unit means bytes");
                 found.add(key, message);
             }
         }

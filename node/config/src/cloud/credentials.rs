@@ -11,7 +11,8 @@ use crate::cloud::Cloud;
 
 /// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
 pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
-    let mut token = HeaderValue::from_str(token).map_err(|_| "the token is no token")?;
+    let mut token =
+        HeaderValue::from_str(token).map_err(|_| "the token contains invalid characters")?;
     token.set_sensitive(true);
     Ok(token)
 }
@@ -121,7 +122,7 @@ impl Credentials {
         let given = token.map(token_header).transpose()?;
         let need = |name: &str| {
             let value = cloud.text(&[name]);
-            value.ok_or_else(|| format!("{name} is not set, which a login by {kind} needs"))
+            value.ok_or_else(|| format!("{name} is not set, but auth_type {kind} requires it"))
         };
         let identity = match kind {
             "none" | "None" => return Ok(Self::Token(None)),
@@ -135,7 +136,7 @@ impl Credentials {
                 scope(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {
-                let user = user(cloud, kind).ok_or("username is not set, nor user_id")?;
+                let user = user(cloud, kind).ok_or("neither username nor user_id is set")?;
                 Some(Identity::Password(user, need("password")?))
             }
             "v3applicationcredential" => {
@@ -144,7 +145,7 @@ impl Credentials {
                     Some(Identity::Credential(id, secret))
                 } else {
                     let name = need("application_credential_name")?;
-                    let user = user(cloud, kind).ok_or("user_id is not set, nor username")?;
+                    let user = user(cloud, kind).ok_or("neither username nor user_id is set")?;
                     Some(Identity::NamedCredential(user, name, secret))
                 }
             }

@@ -91,7 +91,7 @@ pub(super) fn resolve(
         yaml::reject_tags(layer).map_err(|cause| cause.to_string())?;
     }
     if !entry.is_object() {
-        return Err("it is not a mapping of settings".to_owned());
+        return Err("the entry is not a mapping of settings".to_owned());
     }
     let (region, values) = choose_region(entry, profile, wanted)?;
     let (mut top, mut auth) = (BTreeMap::new(), BTreeMap::new());
@@ -166,7 +166,7 @@ fn warnings(
             && beside != inside
         {
             let place = match cloud.settings.get(name) == Some(beside) {
-                true => "beside",
+                true => "outside",
                 false => "inside",
             };
             found.push(format!(
@@ -238,7 +238,7 @@ fn choose_region(
     }
     let names = Vec::from_iter(regions.iter().map(|(name, _)| name.as_str())).join(", ");
     let found = regions.into_iter().find(|(name, _)| name == wanted);
-    found.ok_or_else(|| format!("no region {wanted}, but: {names}"))
+    found.ok_or_else(|| format!("there is no region {wanted}; available regions: {names}"))
 }
 
 /// Splits a region entry into its name and the settings it overrides. An entry is either a name or a mapping with
@@ -285,7 +285,7 @@ fn expand(
         text.push_str(value);
         if text.len() > MAX_EXPANDED_BYTES {
             return Err(format!(
-                "it expands to more than {MAX_EXPANDED_BYTES} bytes"
+                "the value expands to more than {MAX_EXPANDED_BYTES} bytes"
             ));
         }
         rest = after;

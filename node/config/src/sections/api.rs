@@ -69,6 +69,7 @@ pub struct EventsConfig {
     pub interval: Duration,
     /// Timeout for one poll. When it expires, the stream is closed.
     #[serde(with = "values::duration")]
+    #[serde(rename = "timeout", alias = "patience")]
     pub patience: Duration,
 }
 

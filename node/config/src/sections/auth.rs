@@ -103,7 +103,7 @@ impl<'de> Deserialize<'de> for AuthMode {
             "trusted-headers" => Ok(Self::TrustedHeaders),
             "keystone" => Ok(Self::Keystone),
             other => Err(D::Error::custom(format!(
-                "{other:?} is no mode: none, keystone or trusted-headers"
+                "{other:?} is not an authentication mode; use none, keystone or trusted-headers"
             ))),
         }
     }

@@ -18,12 +18,15 @@ pub struct CacheConfig {
     /// Also enable the legacy `/v2/cached_images` and `/v2/queued_images`.
     pub legacy_api: bool,
     /// Maximum number of images for which access statistics (hits and times) are kept.
+    #[serde(rename = "max_image_stats", alias = "accounts")]
     pub accounts: usize,
     /// How often the access statistics are written to disk, if they have changed.
     #[serde(with = "values::duration")]
+    #[serde(rename = "stats_save_interval", alias = "accounts_interval")]
     pub accounts_interval: Duration,
     /// Number of recent downloads kept for `glimpse cache explain`. The limit applies separately to downloads that
     /// waited for a chunk and to those that did not.
+    #[serde(rename = "max_download_traces", alias = "explained_downloads")]
     pub explained_downloads: usize,
     /// Maximum number of images queued for prefetching.
     pub queue: usize,
@@ -50,12 +53,14 @@ pub struct CacheConfig {
     pub fill_timeout: Duration,
     /// Maximum backoff before a failed read from an `http` store is retried.
     #[serde(with = "values::duration_or_zero")]
+    #[serde(rename = "max_outage_backoff", alias = "outage_pause")]
     pub outage_pause: Duration,
     /// How long a peer that reads a chunk for this node may stay silent before the next peer is tried.
     #[serde(with = "values::duration")]
     pub peer_timeout: Duration,
     /// Maximum age of this node's inventory of the chunks that its peers have cached.
     #[serde(with = "values::duration")]
+    #[serde(rename = "inventory_interval", alias = "holdings_interval")]
     pub holdings_interval: Duration,
     /// A chunk that was last verified longer ago than this is verified again when it is read. 0 verifies on every read.
     #[serde(with = "values::duration_or_zero")]
@@ -75,9 +80,11 @@ pub struct CacheConfig {
     pub read_ahead: usize,
     /// Bytes of memory for serving chunks when no cache slot is available.
     #[serde(with = "values::size")]
+    #[serde(rename = "overflow_memory", alias = "unpooled_memory")]
     pub unpooled_memory: u64,
     /// How long a download waits for space in `unpooled_memory`.
     #[serde(with = "values::duration")]
+    #[serde(rename = "overflow_timeout", alias = "unpooled_wait")]
     pub unpooled_wait: Duration,
     /// Bytes of memory for chunks that were compressed for edges. 0 compresses them again for each request.
     #[serde(with = "values::size")]
@@ -88,11 +95,13 @@ pub struct CacheConfig {
     /// Maximum number of lost manifests that are rebuilt from image data concurrently.
     pub manifest_rebuilds: usize,
     /// Maximum number of manifests that are built concurrently for images that never had one.
+    #[serde(rename = "concurrent_manifest_builds", alias = "manifest_learns")]
     pub manifest_learns: usize,
     /// Maximum number of manifest builds that are running, queued or recently failed.
     pub manifest_rebuild_queue: usize,
     /// How long to wait before retrying a failed manifest build.
     #[serde(with = "values::duration")]
+    #[serde(rename = "manifest_retry_delay", alias = "manifest_rebuild_pause")]
     pub manifest_rebuild_pause: Duration,
 }
 

@@ -32,14 +32,17 @@ pub struct EdgeConfig {
     pub health_timeout: Duration,
     /// Timeout for an upstream response, and for each further byte of it.
     #[serde(with = "values::duration")]
+    #[serde(rename = "response_timeout", alias = "answer_timeout")]
     pub answer_timeout: Duration,
     /// How long the upstream's authorization for a caller to download an image is cached.
     #[serde(with = "values::duration")]
+    #[serde(rename = "authorization_ttl", alias = "right_ttl")]
     pub right_ttl: Duration,
     /// How long a cached authorization stays valid while the edge is offline. 0 means no longer than `right_ttl`.
     #[serde(with = "values::duration_or_zero")]
     pub offline_grace: Duration,
     /// Maximum number of cached authorizations, each for one caller and one image.
+    #[serde(rename = "max_authorizations", alias = "max_rights")]
     pub max_rights: usize,
     /// Maximum number of images that the edge keeps track of.
     pub max_images: usize,
@@ -47,6 +50,7 @@ pub struct EdgeConfig {
     pub unverified: Unverified,
     /// How long an image is refused after its data failed hash verification. The time doubles with each failure.
     #[serde(with = "values::duration")]
+    #[serde(rename = "mismatch_backoff", alias = "mismatch_pause")]
     pub mismatch_pause: Duration,
     /// A Unix socket on which the API is also served.
     #[serde(with = "values::optional_path")]
@@ -94,6 +98,7 @@ pub struct LinkConfig {
     pub target_delay: Duration,
     /// How long a running transfer waits for a failed link to recover.
     #[serde(with = "values::duration_or_zero")]
+    #[serde(rename = "retry_timeout", alias = "patience")]
     pub patience: Duration,
 }
 

@@ -35,6 +35,7 @@ pub struct KeyManagerConfig {
     pub concurrent_calls: usize,
     /// Maximum size of a response, which holds a certificate, in bytes.
     #[serde(with = "values::size")]
+    #[serde(rename = "max_response_size", alias = "answer_size")]
     pub answer_size: usize,
     /// Use the `[auth.keystone]` account to delete a deleted image's key when the caller's token is lost or expired.
     /// This is done only if the caller could have deleted the key.
@@ -62,12 +63,12 @@ impl Default for KeyManagerConfig {
 impl Config {
     pub(crate) fn warn_key_manager(&self, found: &mut Problems) {
         if self.key_manager.insecure {
-            let message = "whoever is between this node and the key manager signs images";
+            let message = "anyone between this node and the key manager can forge image signatures";
             found.add("key_manager.insecure", message);
         }
         let is_set = self.key_manager != KeyManagerConfig::default();
         if is_set && self.key_manager.endpoint.is_empty() && self.auth.mode != AuthMode::Keystone {
-            let message = "has no effect without endpoint: there is no catalog";
+            let message = "has no effect without endpoint: only auth.mode = \"keystone\" has a service catalog";
             found.add("key_manager", message);
         }
     }
@@ -87,6 +88,6 @@ impl Config {
         }
         found.require_nonzero("key_manager.concurrent_calls", manager.concurrent_calls);
         let answer_size = manager.answer_size as u64;
-        found.require_size("key_manager.answer_size", answer_size, 4 << 10);
+        found.require_size("key_manager.max_response_size", answer_size, 4 << 10);
     }
 }

@@ -73,6 +73,7 @@ pub struct KeystoneConfig {
     pub queued_validations: usize,
     /// Maximum size of a Keystone response, in bytes.
     #[serde(with = "values::size")]
+    #[serde(rename = "max_response_size", alias = "answer_size")]
     pub answer_size: usize,
     /// How long a valid token is cached, and thus how long a revocation can take to apply. 0 validates on every
     /// request.
@@ -184,7 +185,7 @@ impl KeystoneConfig {
         found.require_readable(&format!("{section}.keyfile"), self.keyfile.as_deref());
         if self.certfile.is_some() != self.keyfile.is_some() {
             let key = format!("{section}.certfile");
-            found.add(key, "and keyfile go together");
+            found.add(key, "must be set together with keyfile");
         }
     }
 
@@ -211,7 +212,7 @@ impl Config {
         let mut read = |section: &str, name: &str, secret: &mut Secret, file: &Option<PathBuf>| {
             let key = format!("{section}.keystone.{name}_file");
             if file.is_some() && !secret.is_empty() {
-                return found.add(key, format!("is set together with {name}"));
+                return found.add(key, format!("cannot be set together with {name}"));
             }
             match read_secret(&key, file.as_ref()) {
                 Ok(Some(text)) => *secret = Secret::new(text),
@@ -245,12 +246,11 @@ impl Config {
     pub(crate) fn warn_keystone(&self, found: &mut Problems) {
         let keystone = &self.auth.keystone;
         if keystone.insecure {
-            let message =
-                "whoever is between this node and the identity service makes every token valid";
+            let message = "anyone between this node and Keystone can make any token appear valid";
             found.add("auth.keystone.insecure", message);
         }
         if !keystone.service_token_roles_required {
-            let message = "any valid token counts as that of a service";
+            let message = "any valid token is accepted as a service token";
             found.add("auth.keystone.service_token_roles_required", message);
         }
     }
@@ -270,7 +270,7 @@ impl Config {
             found.require_nonzero(&format!("auth.keystone.{key}"), count);
         }
         let answer_size = keystone.answer_size as u64;
-        found.require_size("auth.keystone.answer_size", answer_size, 16 << 10);
+        found.require_size("auth.keystone.max_response_size", answer_size, 16 << 10);
         if self.auth.mode == AuthMode::Keystone {
             keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
         }

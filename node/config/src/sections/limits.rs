@@ -80,6 +80,7 @@ pub struct Limits {
     /// How long a request may queue for one of the `concurrent_pages` permits, or behind other changes to the image it
     /// patches.
     #[serde(with = "values::duration")]
+    #[serde(rename = "queue_timeout", alias = "turn_timeout")]
     pub turn_timeout: Duration,
     /// Upper limit on the staleness that a caller can accept with `Cache-Control: max-stale`. 0 disables stale
     /// responses.
@@ -95,6 +96,7 @@ pub struct Limits {
     pub concurrent_downloads_per_project: usize,
     /// New downloads are rejected while the scheduling delay exceeds this. 0 disables the check.
     #[serde(with = "values::duration_or_zero")]
+    #[serde(rename = "max_scheduling_delay", alias = "max_lateness")]
     pub max_lateness: Duration,
     /// An upload that sends no data for this long is aborted.
     #[serde(with = "values::duration")]

@@ -25,13 +25,16 @@ pub struct RegistryAuditorConfig {
     pub interval: Duration,
     /// Delay before an inconsistency is rechecked. It is confirmed only if it is still there.
     #[serde(with = "values::duration")]
+    #[serde(rename = "recheck_delay", alias = "second_look")]
     pub second_look: Duration,
     /// Number of rows checked per step.
+    #[serde(rename = "batch", alias = "slice")]
     pub slice: usize,
     /// Maximum number of rows checked per second. 0 means unlimited.
     pub rows_per_second: u32,
     /// A scan that is held up for this long releases its registry snapshot and continues on a newer one.
     #[serde(with = "values::duration")]
+    #[serde(rename = "max_view_age", alias = "max_hold")]
     pub max_hold: Duration,
     /// How often the progress of a scan is saved.
     #[serde(with = "values::duration")]
@@ -92,10 +95,12 @@ pub struct UpdaterConfig {
     pub reads_per_second: u32,
     /// Bytes read per step.
     #[serde(with = "values::size")]
+    #[serde(rename = "read_size", alias = "slice")]
     pub slice: u64,
     /// An image is postponed if reading one slice takes longer than this, so that a slow server does not delay other
     /// images.
     #[serde(with = "values::duration")]
+    #[serde(rename = "timeout", alias = "patience")]
     pub patience: Duration,
     /// How often the worker saves the progress of a pass and checks for due work.
     #[serde(with = "values::duration")]
@@ -129,9 +134,11 @@ pub struct PurgerConfig {
     /// If an image still exists this long after its deletion was requested, the deletion of its encryption key is
     /// cancelled.
     #[serde(with = "values::duration")]
+    #[serde(rename = "image_delete_timeout", alias = "delete_patience")]
     pub delete_patience: Duration,
     /// How long the purger keeps trying to delete an encryption key after its image is permanently deleted.
     #[serde(with = "values::duration")]
+    #[serde(rename = "secret_retry_timeout", alias = "secret_patience")]
     pub secret_patience: Duration,
     /// Maximum number of pending key deletions, including those of images that can still be restored. A project can add
     /// no more once it has as many entries as there are free slots. A key that cannot be queued gets a single attempt,
@@ -159,15 +166,15 @@ impl Config {
         let workers = &self.workers;
         let (auditor, keep_ids) = (&workers.registry_auditor, workers.purger.keep_ids);
         for (key, count) in [
-            ("slice", auditor.slice),
+            ("batch", auditor.slice),
             ("max_findings", auditor.max_findings),
             ("max_owners", auditor.max_owners),
         ] {
             found.require_nonzero(&format!("workers.registry_auditor.{key}"), count);
         }
-        found.require_size("workers.updater.slice", workers.updater.slice, 1 << 20);
+        found.require_size("workers.updater.read_size", workers.updater.slice, 1 << 20);
         if !keep_ids.is_zero() && keep_ids < MIN_KEEP_IDS {
-            let message = "must be 0s (ids stay taken) or at least 30d";
+            let message = "must be 0s (IDs stay reserved forever) or at least 30d";
             found.add("workers.purger.keep_ids", message);
         }
     }

@@ -41,6 +41,7 @@ pub struct NbdLimits {
     pub handshake_timeout: Duration,
     /// Minimum time between two logins of one listener.
     #[serde(with = "values::duration")]
+    #[serde(rename = "min_login_interval", alias = "login_pause")]
     pub login_pause: Duration,
 }
 

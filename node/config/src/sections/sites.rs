@@ -48,6 +48,7 @@ pub struct SiteReplicatorConfig {
     #[serde(with = "values::duration")]
     pub recheck_interval: Duration,
     /// Maximum number of images that are sent to one site concurrently.
+    #[serde(rename = "concurrency", alias = "at_once")]
     pub at_once: usize,
     /// Maximum number of a site's chunks that are remembered to avoid sending them again.
     pub known_chunks: usize,

@@ -56,6 +56,7 @@ pub struct StoreConfig {
     pub retries: u32,
     /// Remote stores: maximum delay before the first retry. It doubles for each further retry.
     #[serde(with = "values::duration")]
+    #[serde(rename = "retry_delay", alias = "retry_pause")]
     pub retry_pause: Duration,
     /// Remote stores: maximum number of concurrent calls, not counting upload parts.
     pub concurrent_calls: usize,

@@ -14,16 +14,21 @@ use crate::{
 #[serde(default)]
 pub struct WorkersConfig {
     /// Throttle factor: after a step that did work, a worker sleeps for this multiple of the step's duration.
+    #[serde(rename = "throttle_factor", alias = "rest")]
     pub rest: u32,
     /// Maximum additional throttle factor while clients keep the node busy.
+    #[serde(rename = "load_throttle_factor", alias = "rest_under_load")]
     pub rest_under_load: u32,
     /// Maximum throttle delay after a step.
     #[serde(with = "values::duration")]
+    #[serde(rename = "max_throttle_delay", alias = "max_rest")]
     pub max_rest: Duration,
     /// While clients saturate the CPUs, the workers together pause for up to this multiple of their compute time.
+    #[serde(rename = "cpu_throttle_factor", alias = "break_under_load")]
     pub break_under_load: u32,
     /// Maximum length of a pause caused by `break_under_load`.
     #[serde(with = "values::duration")]
+    #[serde(rename = "max_cpu_throttle_delay", alias = "max_break")]
     pub max_break: Duration,
     /// Backoff after a failed step. It doubles with each consecutive failure.
     #[serde(with = "values::duration")]
@@ -40,9 +45,11 @@ pub struct WorkersConfig {
     pub max_failing: usize,
     /// Duration of the lease that a node holds on a cluster-wide singleton task.
     #[serde(with = "values::duration")]
+    #[serde(rename = "singleton_lease", alias = "duty_lease")]
     pub duty_lease: Duration,
     /// How long a node must be down before other nodes take over its copies and its work.
     #[serde(with = "values::duration")]
+    #[serde(rename = "node_down_timeout", alias = "absence")]
     pub absence: Duration,
     /// `[workers.prefetcher]`
     pub prefetcher: PrefetcherConfig,
@@ -126,6 +133,7 @@ pub struct CleanerConfig {
     pub schedule: Schedule,
     /// Unpinned images that have not been read for this long are evicted. 0 disables this.
     #[serde(with = "values::duration_or_zero")]
+    #[serde(rename = "max_idle", alias = "max_unread")]
     pub max_unread: Duration,
 }
 
@@ -233,12 +241,15 @@ pub struct StoreAuditorConfig {
     pub reads_per_second: u32,
     /// Bytes read per step.
     #[serde(with = "values::size")]
+    #[serde(rename = "read_size", alias = "slice")]
     pub slice: u64,
     /// Delay before a defective copy is rechecked. The defect is confirmed only if it is still there.
     #[serde(with = "values::duration")]
+    #[serde(rename = "recheck_delay", alias = "second_look")]
     pub second_look: Duration,
     /// How long a pass waits for an unavailable store before it skips that store's copies.
     #[serde(with = "values::duration_or_zero")]
+    #[serde(rename = "outage_timeout", alias = "outage_patience")]
     pub outage_patience: Duration,
     /// How often the worker saves the progress of a pass and checks for due work.
     #[serde(with = "values::duration")]
@@ -281,6 +292,7 @@ pub struct ReplicatorConfig {
     pub rate: u64,
     /// An image is postponed if it takes this much longer than its size divided by `min_rate`.
     #[serde(with = "values::duration")]
+    #[serde(rename = "timeout", alias = "patience")]
     pub patience: Duration,
     /// The slowest expected copy rate in bytes per second, excluding throttle delays.
     #[serde(with = "values::size")]
@@ -289,6 +301,7 @@ pub struct ReplicatorConfig {
     pub copies_per_second: u32,
     /// Bytes copied per step.
     #[serde(with = "values::size")]
+    #[serde(rename = "read_size", alias = "slice")]
     pub slice: u64,
     /// How long an image that was saved in the spool stays there after its copies are repaired.
     #[serde(with = "values::duration_or_zero")]

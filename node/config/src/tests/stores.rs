@@ -31,7 +31,7 @@ fn a_wrong_value_is_refused_by_its_key() {
         (RBD, "rbd.user", "'client.glance'", "without"),
         (RBD, "rbd.pol", "'a'", "did you mean"),
         (RBD, "s3", "{ bucket = 'b' }", "of type \"rbd\""),
-        (RBD, "cache", "'trust'", "files"),
+        (RBD, "cache", "'trust'", "of type file"),
         (RBD, "concurrent_calls", "0", "at least 1"),
         (RBD, "probe_interval", "'0s'", "longer than 0"),
         (RBD, "proxy", "'http://proxy:3128'", "s3 and swift"),

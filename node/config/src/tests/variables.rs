@@ -91,9 +91,9 @@ fn what_the_environment_sets_is_named() {
 #[test]
 fn variables_of_a_wrong_type_are_refused_by_name() {
     for (name, value, words) in [
-        ("GLIMPSE_LIMITS__CONNECTIONS", "many", "no whole number"),
+        ("GLIMPSE_LIMITS__CONNECTIONS", "many", "not an integer"),
         ("GLIMPSE_CACHE__ENABLED", "yes", "neither true nor false"),
-        ("GLIMPSE_API__TLS", "{cert", "not in TOML form"),
+        ("GLIMPSE_API__TLS", "{cert", "not valid TOML"),
         ("GLIMPSE_API__TLS", "{crt = ''}", "crt: unknown key"),
         (
             "GLIMPSE_STORES",
@@ -103,7 +103,7 @@ fn variables_of_a_wrong_type_are_refused_by_name() {
         (
             "GLIMPSE_IMPORT__URI_FILTER__ALLOWED_PORTS",
             "80,x",
-            "no whole number",
+            "not an integer",
         ),
     ] {
         assert_rejected(load_with("", &[(name, value)]), name, words);

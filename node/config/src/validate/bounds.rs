@@ -9,7 +9,7 @@ use crate::{Config, Problems};
 /// The minimum of `cache.peer_timeout`. A peer that is working on a request reports that every 100 ms.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The maximum of `cache.explained_downloads`. This many slots take 80 MiB.
+/// The maximum of `cache.max_download_traces`. This many slots take 80 MiB.
 const MAX_EXPLAINED_DOWNLOADS: usize = 1_000_000;
 
 /// The maximum of `workers.store_auditor.max_findings`.
@@ -25,12 +25,12 @@ impl Config {
             ("admin.connections", self.admin.connections),
             ("api.events.max_streams", self.api.events.max_streams),
             ("cache.max_fills", cache.max_fills),
-            ("cache.accounts", cache.accounts),
-            ("cache.explained_downloads", cache.explained_downloads),
+            ("cache.max_image_stats", cache.accounts),
+            ("cache.max_download_traces", cache.explained_downloads),
             ("cache.queue", cache.queue),
             ("cache.prefetch_attempts", cache.prefetch_attempts as usize),
             ("cache.manifest_rebuilds", cache.manifest_rebuilds),
-            ("cache.manifest_learns", cache.manifest_learns),
+            ("cache.concurrent_manifest_builds", cache.manifest_learns),
             ("locations.concurrency", self.locations.concurrency),
             ("cache.manifest_rebuild_queue", cache.manifest_rebuild_queue),
             ("limits.api_limit_max", limits.api_limit_max),
@@ -80,7 +80,7 @@ impl Config {
         let bytes = |bytes: usize| bytes as u64;
         for (key, size, min) in [
             ("cache.size", cache.size, 4 << 20),
-            ("cache.unpooled_memory", cache.unpooled_memory, 1 << 20),
+            ("cache.overflow_memory", cache.unpooled_memory, 1 << 20),
             (
                 "cluster.max_message",
                 bytes(self.cluster.max_message),
@@ -115,10 +115,10 @@ impl Config {
                 limits.resumable_min_append.max(1 << 20),
             ),
             ("workers.store_auditor.rate", auditor.rate, 1 << 20),
-            ("workers.store_auditor.slice", auditor.slice, 1 << 20),
+            ("workers.store_auditor.read_size", auditor.slice, 1 << 20),
             ("workers.replicator.rate", replicator.rate, 1 << 20),
             ("workers.replicator.min_rate", replicator.min_rate, 1),
-            ("workers.replicator.slice", replicator.slice, 1 << 20),
+            ("workers.replicator.read_size", replicator.slice, 1 << 20),
             ("log.buffer", bytes(self.log.buffer), 64 << 10),
             ("registry.max_batch_size", bytes(registry.max_batch_size), 1),
             (
@@ -139,7 +139,7 @@ impl Config {
         // The slots are allocated at startup.
         if cache.explained_downloads > MAX_EXPLAINED_DOWNLOADS {
             let message = format!("must be at most {MAX_EXPLAINED_DOWNLOADS}");
-            found.add("cache.explained_downloads", message);
+            found.add("cache.max_download_traces", message);
         }
         // All findings are saved in a single registry command.
         let max_findings = (registry.max_command_size / FINDING_BYTES).clamp(256, MAX_FINDINGS);
@@ -151,7 +151,7 @@ impl Config {
             found.add("workers.reaper.max_orphan_percent", "must be at most 100");
         }
         if (1..1 << 20).contains(&cache.audit_rate) {
-            let message = "must be 0 (nothing is audited but what is read) or at least 1MiB";
+            let message = "must be 0 (no background verification) or at least 1MiB";
             found.add("cache.audit_rate", message);
         }
         if cache.peer_timeout < MIN_PEER_TIMEOUT {
@@ -169,8 +169,8 @@ impl Config {
             .max(limits.json_body_bytes);
         if limits.json_memory < largest {
             let message = format!(
-                "must be at least {}: limits.json_body, or limits.page_size and 8 times \
-                     limits.image_properties_size",
+                "must be at least {}: limits.page_size plus 8 times limits.image_properties_size, or \
+                 limits.json_body if that is larger",
                 format_size(largest as u64)
             );
             found.add("limits.json_memory", message);

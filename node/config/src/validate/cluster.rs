@@ -12,12 +12,13 @@ impl Config {
             for (key, path) in [("cert", &tls.cert), ("key", &tls.key), ("ca", &tls.ca)] {
                 if path.as_os_str().is_empty() {
                     let key = format!("cluster.tls.{key}");
-                    return found.add(key, "cert, key and ca go together");
+                    return found.add(key, "cert, key and ca must be set together");
                 }
             }
             found.require_ok("cluster.tls", peer_tls::check(tls));
             if rustls::pki_types::ServerName::try_from(self.node.name.as_str()).is_err() {
-                let message = "must be as a host's name: certificates are for it";
+                let message =
+                    "must be a valid host name, because the cluster certificate is issued for it";
                 found.add("node.name", message);
             }
         }
@@ -29,8 +30,8 @@ impl Config {
         match cluster.listen.parse::<SocketAddr>() {
             Ok(listen) if listen.port() != 0 => {
                 if listen.ip().is_unspecified() && cluster.advertise.is_empty() {
-                    let message =
-                        "must say where the others reach this node: cluster.listen does not";
+                    let message = "must be set to the address at which other nodes reach this node, because \
+                         cluster.listen is a wildcard address";
                     found.add("cluster.advertise", message);
                 } else if plain && !listen.ip().is_loopback() {
                     found.add("cluster.listen", NEEDS_TLS);
@@ -49,12 +50,12 @@ impl Config {
         let mut names = HashSet::new();
         for entry in &cluster.bootstrap {
             let problem = match member(entry) {
-                None => "is no \"name@host:port\"",
-                Some((name, _)) if !names.insert(name) => "names a node twice",
+                None => "is not of the form \"name@host:port\"",
+                Some((name, _)) if !names.insert(name) => "repeats a node name",
                 Some((name, address))
                     if name == self.node.name && address != cluster.advertised() =>
                 {
-                    "gives this node another address than cluster.advertise or cluster.listen"
+                    "gives this node an address that differs from cluster.advertise or cluster.listen"
                 }
                 Some((_, address)) => match problem(address) {
                     Some(problem) => problem,
@@ -66,14 +67,14 @@ impl Config {
         }
         let own = self.node.name.as_str();
         if !names.is_empty() && !names.contains(own) {
-            let message = format!("does not name this node, {own:?}");
+            let message = format!("must include this node, {own:?}");
             found.add("cluster.bootstrap", message);
         }
     }
 }
 
 const NEEDS_TLS: &str =
-    "is not of this machine's loopback: between machines nodes need certificates (cluster.tls)";
+    "is not a loopback address, so the nodes need certificates; set cluster.tls";
 
 /// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
 /// addresses are allowed.
@@ -82,7 +83,9 @@ fn address_problem(address: &str, plain: bool) -> Option<&'static str> {
         return Some("must be host:port");
     }
     match address.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_unspecified() => Some("is no address to reach a node at"),
+        Ok(address) if address.ip().is_unspecified() => {
+            Some("is a wildcard address, which other nodes cannot connect to")
+        }
         Ok(address) if address.ip().is_loopback() || !plain => None,
         Err(_) if !plain => None,
         Ok(_) | Err(_) => Some(NEEDS_TLS),

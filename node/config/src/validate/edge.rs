@@ -12,7 +12,7 @@ impl Config {
         let edge = &self.edge;
         if !edge.is_on() {
             if !(edge.fallbacks.is_empty() && edge.site.listen.is_empty()) {
-                let message = "must be set where other keys of an edge are";
+                let message = "must be set if edge.fallbacks or edge.site.listen is set";
                 found.add("edge.upstream", message);
             }
             return;
@@ -38,11 +38,11 @@ impl Config {
         }
         found.require_ok("edge.ca_file", upstream_tls_config(edge));
         if !self.cluster.listen.is_empty() {
-            let message = "an edge is no member of a cluster; edges share by [edge.site]";
+            let message = "must be empty on an edge; use [edge.site] to share chunks between edges";
             found.add("cluster.listen", message);
         }
         for (key, count) in [
-            ("edge.max_rights", edge.max_rights),
+            ("edge.max_authorizations", edge.max_rights),
             ("edge.max_images", edge.max_images),
             ("edge.link.max_parallel", edge.link.max_parallel),
             ("edge.boot_sets.max_boots", edge.boot_sets.max_boots),
@@ -54,7 +54,7 @@ impl Config {
         let site = &edge.site;
         if site.listen.is_empty() {
             if !site.peers.is_empty() {
-                let message = "must be set where there are edge.site.peers";
+                let message = "must be set if edge.site.peers is set";
                 found.add("edge.site.listen", message);
             }
             return;
@@ -68,17 +68,17 @@ impl Config {
                 .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
         };
         if !site.peers.iter().all(has_port) {
-            let message = "must be hosts with ports, such as \"edges.example.org:9394\"";
+            let message =
+                "each entry must be a host and a port, such as \"edges.example.org:9394\"";
             found.add("edge.site.peers", message);
         }
         if site.tls.is_empty() {
-            let message =
-                "is needed: edges know each other by certificates (`glimpse edge up --site-ca`)";
+            let message = "must be set: edges authenticate each other with certificates (`glimpse edge up --site-ca`)";
             found.add("edge.site.tls", message);
         } else if let Err(cause) = peer_tls::check(&site.tls) {
             found.add("edge.site.tls", cause.to_string());
         } else if !peer_tls::is_issued_for(&site.tls, &site.name) {
-            let message = "is not what the certificate of edge.site.tls is for";
+            let message = "does not match the name in the certificate of edge.site.tls";
             found.add("edge.site.name", message);
         }
     }
@@ -92,11 +92,11 @@ impl Config {
             uri.scheme_str() == Some("http") && !uri.host().is_some_and(is_loopback)
         };
         if is_unencrypted(&self.edge.upstream) || self.edge.fallbacks.iter().any(is_unencrypted) {
-            let message = "tokens and images cross the link in plain HTTP";
+            let message = "tokens and images are sent over plain HTTP; use https URLs";
             found.add("edge.upstream", message);
         }
         if self.auth.mode == AuthMode::TrustedHeaders {
-            let message = "identity headers are passed on: nobody but an authenticating proxy may reach this edge";
+            let message = "this edge forwards identity headers, so allow only an authenticating proxy to connect to it";
             found.add("auth.mode", message);
         }
     }

@@ -13,7 +13,7 @@ impl Config {
             ("image_format.container_formats", &formats.container_formats),
         ] {
             if names.is_empty() {
-                found.add(key, "must not be empty: no image could be active");
+                found.add(key, "must not be empty: no image could become active");
             }
         }
         for (key, names, known) in [
@@ -43,7 +43,7 @@ impl Config {
                 GLANCE_DOWNLOAD if self.auth.mode == AuthMode::Keystone => continue,
                 GLANCE_DOWNLOAD => "needs auth.mode = \"keystone\"",
                 known if METHODS.contains(&known) => continue,
-                _ => "is no import method",
+                _ => "is not an import method",
             };
             let text = format!("{method:?} {wrong}");
             found.add("import.methods", text);
@@ -54,12 +54,12 @@ impl Config {
         let import = &self.import;
         let known = |plugin: &String| PLUGINS.contains(&plugin.as_str());
         for plugin in import.plugins.iter().filter(|plugin| !known(plugin)) {
-            let message = format!("{plugin:?} is none of {}", PLUGINS.join(", "));
+            let message = format!("{plugin:?} is not one of {}", PLUGINS.join(", "));
             found.add("import.plugins", message);
         }
         let format = &import.conversion.output_format;
         if !matches!(format.as_str(), "raw" | "qcow2" | "vmdk") {
-            let message = format!("{format:?} is none of raw, qcow2, vmdk");
+            let message = format!("{format:?} is not one of raw, qcow2, vmdk");
             found.add("import.conversion.output_format", message);
         }
         for pair in &import.inject.properties {

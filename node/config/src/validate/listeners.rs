@@ -21,8 +21,8 @@ impl Config {
             {
                 let mode = self.auth.mode.as_str();
                 let message = format!(
-                    "{mode:?} is refused while api.listen ({address}) is not a loopback \
-                         address, unless auth.allow_insecure = true"
+                    "{mode:?} requires a loopback address, but api.listen is {address}; change one of them, or set \
+                     auth.allow_insecure = true"
                 );
                 found.add("auth.mode", message);
             }
@@ -33,9 +33,9 @@ impl Config {
             (Some(cert), Some(key)) => {
                 found.require_ok("api.tls", glimpse_host::tls::check(cert, key))
             }
-            (Some(_), None) => found.add("api.tls.key", "must name the key of cert"),
+            (Some(_), None) => found.add("api.tls.key", "must be set together with api.tls.cert"),
             (None, Some(_)) => {
-                found.add("api.tls.cert", "must name the certificate of key");
+                found.add("api.tls.cert", "must be set together with api.tls.key");
             }
             (None, None) => {}
         }
@@ -43,7 +43,7 @@ impl Config {
             match self.admin.listen.parse::<SocketAddr>() {
                 Err(_) => found.add("admin.listen", form),
                 Ok(admin) if admin.port() != 0 && api.is_ok_and(|api| api == admin) => {
-                    found.add("admin.listen", "is the same as api.listen");
+                    found.add("admin.listen", "must not be the same as api.listen");
                 }
                 Ok(_) => {}
             }
@@ -61,13 +61,16 @@ impl Config {
             let plain =
                 |word: &String| !word.is_empty() && word.bytes().all(|b| b.is_ascii_graphic());
             if !words.iter().all(plain) {
-                found.add(key, "must be words of printable ASCII");
+                found.add(
+                    key,
+                    "each entry must be printable ASCII without spaces, and not empty",
+                );
             }
         }
         for network in &self.api.healthcheck_allowed_sources {
             if Network::parse(network).is_none() {
                 let message =
-                    format!("{network:?} is no network such as \"10.0.0.0/8\" or \"::1\"");
+                    format!("{network:?} is not a network such as \"10.0.0.0/8\" or \"::1\"");
                 found.add("api.healthcheck_allowed_sources", message);
             }
         }

@@ -25,7 +25,7 @@ impl Config {
                 |key, message: &str| found.add(format!("edge.nbd[{index}].{key}"), message);
             match (&nbd.socket, nbd.listen.parse::<SocketAddr>()) {
                 (Some(_), _) if nbd.listen.is_empty() => {}
-                (Some(_), _) => refuse("listen", "must be empty where socket is set"),
+                (Some(_), _) => refuse("listen", "must be empty if socket is set"),
                 (None, Err(_)) => refuse(
                     "listen",
                     "must be an IP address and a port, such as \"127.0.0.1:10809\", unless socket is set",
@@ -33,11 +33,11 @@ impl Config {
                 (None, Ok(address)) if address.ip().is_loopback() || nbd.allow_insecure => {}
                 (None, Ok(_)) => refuse(
                     "listen",
-                    "NBD has no authentication: it must be a loopback address, unless allow_insecure = true",
+                    "must be a loopback address unless allow_insecure = true, because NBD has no authentication",
                 ),
             }
             if !nbd.image.is_empty() && nbd.image.parse::<ImageId>().is_err() {
-                refuse("image", "must be the id of an image, or empty");
+                refuse("image", "must be an image ID, or empty");
             }
             if nbd.credentials.is_some() == nbd.cloud.is_empty() {
                 refuse("cloud", "must be set together with credentials");

@@ -15,16 +15,22 @@ impl Config {
             let store = self.stores.iter().find(|store| store.name == rule.store);
             match (store.map(|store| store.kind.as_str()), rule.copies) {
                 (None, 1) if rule.store.is_empty() && !rule.sites.is_empty() => {}
-                (None, _) => refuse("store", "must be the name of one of [[stores]]"),
-                (Some("http"), _) => refuse("store", "must be a store that takes data"),
+                (None, _) => refuse("store", "must be the name of a store in [[stores]]"),
+                (Some("http"), _) => refuse(
+                    "store",
+                    "must be a writable store; an http store is read-only",
+                ),
                 (_, 0) => refuse("copies", "must be at least 1"),
                 (Some("file"), _) | (_, 1) => {}
-                _ => refuse("copies", "must be 1: that store keeps its own copies"),
+                _ => refuse(
+                    "copies",
+                    "must be 1: a store of this type handles its own replication",
+                ),
             }
             if !rule.nodes.is_empty() && store.is_none_or(|store| store.kind != "file") {
-                refuse("nodes", "takes a store of files");
+                refuse("nodes", "can be set only for a store of type file");
             } else if (1..rule.copies).contains(&BTreeSet::from_iter(&rule.nodes).len()) {
-                refuse("nodes", "must be at least as many as copies");
+                refuse("nodes", "must list at least as many nodes as copies");
             }
             if !rule.visibility.is_empty() && Visibility::parse(&rule.visibility).is_none() {
                 refuse("visibility", "must be public, community, shared or private");

@@ -14,9 +14,9 @@ impl Config {
                 |key, message: &str| found.add(format!("sites[{index}].{key}"), message);
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
             if !(1..=64).contains(&site.name.len()) || !site.name.chars().all(is_plain) {
-                refuse("name", "must be 1 to 64 letters, digits, '-', '_' and '.'");
+                refuse("name", "must be 1 to 64 letters, digits, '-', '_' or '.'");
             } else if !names.insert(&site.name) {
-                refuse("name", "is that of another site");
+                refuse("name", "is already used by another site");
             }
             let may_be_empty = site.credentials.is_some() && site.endpoint.is_empty();
             if !may_be_empty && !is_url(&site.endpoint) {
@@ -33,11 +33,11 @@ impl Config {
             for name in &rule.sites {
                 if self.sites.iter().all(|site| site.name != *name) {
                     let key = format!("placement[{index}].sites");
-                    found.add(key, format!("there is no site {name:?}"));
+                    found.add(key, format!("there is no site {name:?} in [[sites]]"));
                 }
             }
         }
         let at_once = self.workers.site_replicator.at_once;
-        found.require_nonzero("workers.site_replicator.at_once", at_once);
+        found.require_nonzero("workers.site_replicator.concurrency", at_once);
     }
 }

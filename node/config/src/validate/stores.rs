@@ -15,12 +15,12 @@ fn check_directories<'a>(
 ) {
     let several = !store.directories.is_empty();
     if several && !store.path.as_os_str().is_empty() {
-        found.add(key("path"), "is set together with directories");
+        found.add(key("path"), "cannot be set together with directories");
     }
     let key = key(if several { "directories" } else { "path" });
     for (path, _) in store.places() {
         if path.as_os_str().is_empty() {
-            found.add(&key, "needs the `path` of each");
+            found.add(&key, "each directory needs a `path`");
         } else if !taken.insert(path) {
             let message = format!("{} is used twice", path.display());
             found.add(&key, message);
@@ -39,11 +39,17 @@ impl Config {
             if let Some(place) = remote_identity(store)
                 && !on_servers.insert(place)
             {
-                found.add(key(&store.kind), "names the place of another store");
+                found.add(
+                    key(&store.kind),
+                    "points to the same storage as another store",
+                );
             }
             let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
             if store.name.is_empty() || !store.name.chars().all(plain) {
-                found.add(key("name"), "must be letters, digits, '-', '_' and '.'");
+                found.add(
+                    key("name"),
+                    "must consist of letters, digits, '-', '_' or '.'",
+                );
             }
             // Glance reserves this prefix for its internal stores.
             if store.name.starts_with("os_glance_") {
@@ -60,12 +66,15 @@ impl Config {
                 found.require_nonzero(&key(name), count);
             }
             if store.kind != "file" && store.cache == StoreCache::Trust {
-                found.add(key("cache"), "\"trust\" is for stores of files");
+                found.add(
+                    key("cache"),
+                    "\"trust\" is supported only for stores of type file",
+                );
             }
             check_directories(store, &key, &mut paths, found);
         }
         if self.stores.is_empty() {
-            found.add("stores", "must name at least one store");
+            found.add("stores", "must contain at least one store");
         } else if self.stores.iter().filter(|store| store.default).count() != 1 {
             found.add("stores", "exactly one store must have default = true");
         }
@@ -80,7 +89,10 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut P
     let mut refuse = |name: &str, message: &str| found.add(key(name), message);
     let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
     match kind {
-        "http" if store.default => refuse("default", "a store of type http takes no uploads"),
+        "http" if store.default => refuse(
+            "default",
+            "a store of type http is read-only and cannot be the default",
+        ),
         "rbd" if !part.is_power_of_two() || !rbd::OBJECT_SIZES.contains(&part) => {
             refuse("part_size", "must be a power of two from 4KiB to 32MiB");
         }
@@ -89,7 +101,7 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut P
         "file" | "http" | "rbd" | "s3" | "swift" => {}
         other => refuse(
             "type",
-            &format!("{other:?} is no type of store: file, http, rbd, s3, swift"),
+            &format!("{other:?} is not a store type; use file, http, rbd, s3 or swift"),
         ),
     }
     for (table, is_set, problems) in [
@@ -110,13 +122,16 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut P
                 refuse(&format!("{table}.{name}"), message);
             }
         } else if is_set {
-            refuse(table, &format!("is set for a store of type {kind:?}"));
+            refuse(
+                table,
+                &format!("cannot be set for a store of type {kind:?}"),
+            );
         }
     }
     let proxy = store.proxy.reveal();
     if !proxy.is_empty() {
         if !matches!(kind, "s3" | "swift") {
-            refuse("proxy", "is for stores of type s3 and swift");
+            refuse("proxy", "is supported only for stores of type s3 and swift");
         } else if !super::is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
             refuse(
                 "proxy",

@@ -21,7 +21,8 @@ impl Config {
         for set in &self.workers.prefetcher.pinned_sets {
             let cause = match list_query::image_set_query(set, &self.limits) {
                 Ok(query) if matches_nothing(&query) => {
-                    "no active image can be in it: look at its status, ids and numbers".to_owned()
+                    "the query cannot match an active image; check its status, IDs and numbers"
+                        .to_owned()
                 }
                 Ok(_) => continue,
                 Err(error) => error.to_string(),
@@ -49,7 +50,7 @@ impl Config {
             let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));
             let format = formats.iter().find(|format| !is_known(format))?;
             Some(format!(
-                "{format:?} is none of the formats in [image_format]"
+                "{format:?} is not one of the formats in [image_format]"
             ))
         };
         if let Filter::Property(name, value) = filter {
@@ -57,10 +58,10 @@ impl Config {
                 nearest_name(NAMES.split(' '), name).filter(|suggestion| suggestion != name);
             return match suggestion {
                 Some(suggestion) => Some(format!(
-                    "{name:?} is taken for a property; did you mean {suggestion:?}?"
+                    "{name:?} is treated as a property; did you mean {suggestion:?}?"
                 )),
                 None if value.is_empty() || name.contains([' ', '?', '/']) => Some(format!(
-                    "{name:?} is taken for a property with the value {value:?}"
+                    "{name:?} is treated as a property with the value {value:?}"
                 )),
                 None => None,
             };
@@ -112,8 +113,12 @@ mod tests {
             ("owner=a&tags=golden", false, Some("mean \"tag\"")),
             ("os_ditsro=debian", false, Some("mean \"os_distro\"")),
             ("owner=a&golden", false, Some("with the value \"\"")),
-            ("/v2/images?tag=golden", false, Some("taken for a property")),
-            ("disk_format=qcow", false, Some("none of the formats")),
+            (
+                "/v2/images?tag=golden",
+                false,
+                Some("treated as a property"),
+            ),
+            ("disk_format=qcow", false, Some("not one of the formats")),
         ] {
             let mut config = Config::default();
             config.workers.prefetcher.pinned_sets = vec![set.to_owned()];

@@ -1,0 +1,206 @@
+//! Tests that the old name of a renamed key works wherever the new one does.
+
+use std::collections::BTreeSet;
+
+use toml::{Table, Value};
+
+use super::{assert_rejected, load, load_with};
+use crate::{
+    Config, changed_keys, is_live, renamed::RENAMED_KEYS, schema, serialize_with_old_names,
+};
+
+/// Returns the defaults of a section. For a list of tables, returns those of its first entry.
+fn defaults_of(section: &str) -> Table {
+    let mut value = Value::Table(schema::default_table());
+    for name in section.split('.') {
+        let below = &value[name];
+        value = below.as_array().map_or(below, |list| &list[0]).clone();
+    }
+    value.as_table().unwrap().clone()
+}
+
+/// Returns a valid value that is not the key's default, as TOML and as the text of a variable.
+fn other_value(section: &str, new: &str) -> (String, &'static str) {
+    match defaults_of(section)[new].as_str() {
+        None => ("7".to_owned(), "7"),
+        Some(size) if size.ends_with('B') => ("'7MiB'".to_owned(), "7MiB"),
+        Some(_) => ("'7s'".to_owned(), "7s"),
+    }
+}
+
+fn file(section: &str, names: &[&str], value: &str) -> String {
+    let mut text = match section {
+        "stores" => "[[stores]]\n".to_owned(),
+        _ => format!("[{section}]\n"),
+    };
+    for name in names {
+        text += &format!("{name} = {value}\n");
+    }
+    text
+}
+
+fn variable(key: &str) -> String {
+    format!("GLIMPSE_{}", key.replace('.', "__").to_ascii_uppercase())
+}
+
+/// Returns a variable that sets the whole section as an inline table.
+fn inline(section: &str, names: &[&str], value: &str) -> (String, String) {
+    let pairs = Vec::from_iter(names.iter().map(|name| format!("{name} = {value}"))).join(", ");
+    let text = match section {
+        "stores" => format!("[{{ {pairs} }}]"),
+        _ => format!("{{ {pairs} }}"),
+    };
+    (variable(section), text)
+}
+
+fn settings(config: &Config) -> Table {
+    Table::try_from(config).unwrap()
+}
+
+#[test]
+fn an_old_name_gives_the_same_configuration_as_the_new_one() {
+    let defaults = load("").unwrap();
+    for &(section, old, new) in RENAMED_KEYS {
+        let (value, plain) = other_value(section, new);
+        let expected = load(&file(section, &[new], &value)).unwrap();
+        let changed = match section {
+            "stores" => section.to_owned(),
+            _ => format!("{section}.{new}"),
+        };
+        assert_eq!(changed_keys(&defaults, &expected), [changed]);
+
+        let text = file(section, &[old], &value);
+        let (whole, table) = inline(section, &[old], &value);
+        let mut loaded = vec![
+            load(&text).unwrap(),
+            Config::from_table(text.parse().unwrap()).unwrap(),
+            load_with("", &[(&whole, &table)]).unwrap(),
+        ];
+        if section != "stores" {
+            let single = variable(&format!("{section}.{old}"));
+            loaded.push(load_with("", &[(&single, plain)]).unwrap());
+        }
+        for config in loaded {
+            assert_eq!(settings(&config), settings(&expected), "{section}.{old}");
+            assert_eq!(config.warnings(), expected.warnings(), "{section}.{old}");
+        }
+    }
+}
+
+#[test]
+fn serde_accepts_either_name_but_not_both() {
+    for &(section, old, new) in RENAMED_KEYS {
+        let (value, _) = other_value(section, new);
+        let parse = |names: &[&str]| toml::from_str::<Config>(&file(section, names, &value));
+        let (by_old, by_new) = (parse(&[old]).unwrap(), parse(&[new]).unwrap());
+        assert_eq!(settings(&by_old), settings(&by_new), "{section}.{old}");
+        assert!(parse(&[old, new]).is_err(), "{section}.{old}");
+    }
+}
+
+#[test]
+fn both_names_together_are_an_error_that_names_both() {
+    for &(section, old, new) in RENAMED_KEYS {
+        let (value, plain) = other_value(section, new);
+        let key = format!("{}.{new}", section.replace("stores", "stores[0]"));
+        let words = format!("is also set under its old name, {old};");
+        let text = file(section, &[old, new], &value);
+        assert_rejected(load(&text), &key, &words);
+        let problems = Config::from_table(text.parse().unwrap()).unwrap_err();
+        assert_eq!(problems[0].key, key);
+
+        let (whole, table) = inline(section, &[old, new], &value);
+        let loaded = load_with("", &[(&whole, &table)]);
+        assert_rejected(loaded, &whole, &format!("{key}: {words}"));
+        if section == "stores" {
+            continue;
+        }
+        let mut names = [old, new].map(|name| variable(&format!("{section}.{name}")));
+        names.sort();
+        let [first, second] = names;
+        let loaded = load_with("", &[(&first, plain), (&second, plain)]);
+        assert_rejected(loaded, &second, &format!("same key as {first}:"));
+
+        let (whole, table) = inline(section, &[old], &value);
+        let single = variable(&key);
+        let loaded = load_with("", &[(&whole, &table), (&single, plain)]);
+        assert_rejected(loaded, &single, &format!("{old} is the old name of {key}"));
+    }
+}
+
+#[test]
+fn a_variable_overrides_the_file_whichever_name_each_uses() {
+    let names = ["turn_timeout", "queue_timeout"];
+    for in_file in names {
+        for in_variable in names {
+            let name = variable(&format!("limits.{in_variable}"));
+            let config = load_with(&file("limits", &[in_file], "'1s'"), &[(&name, "7s")]).unwrap();
+            assert_eq!(config.limits.turn_timeout.as_secs(), 7);
+            assert_eq!(config.overrides[0].key, "limits.queue_timeout");
+            assert_eq!(config.overrides[0].variable, name);
+        }
+    }
+}
+
+#[test]
+fn an_invalid_value_is_reported_with_the_name_that_set_it() {
+    let (text, key) = ("[cache]\naccounts = 0", "cache.max_image_stats");
+    assert_rejected(load(text), key, "at least 1 (set as accounts)");
+    let loaded = load_with(text, &[("GLIMPSE_CACHE__ACCOUNTS", "0")]);
+    assert_rejected(loaded, key, "at least 1 (set by GLIMPSE_CACHE__ACCOUNTS)");
+    let loaded = load("[[stores]]\nretry_pause = 'soon'");
+    assert_rejected(loaded, "stores[0].retry_delay", "(set as retry_pause)");
+}
+
+#[test]
+fn an_old_name_is_valid_only_in_its_own_section() {
+    assert_rejected(load("[cache]\nslice = 1"), "cache.slice", "unknown key");
+    let name = "GLIMPSE_API__PATIENCE";
+    assert_rejected(load_with("", &[(name, "1s")]), name, "unknown key");
+}
+
+#[test]
+fn no_name_collides_with_another_key() {
+    let mut seen = BTreeSet::new();
+    for &(section, old, new) in RENAMED_KEYS {
+        assert!(seen.insert((section, old)), "{section}.{old}");
+        assert!(seen.insert((section, new)), "{section}.{new}");
+        let known = defaults_of(section);
+        assert!(known.contains_key(new), "{section}.{new}");
+        assert!(!known.contains_key(old), "{section}.{old}");
+    }
+}
+
+#[test]
+fn a_reloadable_key_is_reloadable_under_both_names() {
+    for name in [
+        "turn_timeout",
+        "queue_timeout",
+        "max_lateness",
+        "max_scheduling_delay",
+    ] {
+        assert!(is_live(&format!("limits.{name}")), "{name}");
+    }
+    assert!(!is_live("cache.accounts"));
+}
+
+#[test]
+fn json_output_has_both_names() {
+    let json = serialize_with_old_names(&Config::default(), serde_json::value::Serializer).unwrap();
+    for &(section, old, new) in RENAMED_KEYS {
+        let path = section.replace('.', "/").replace("stores", "stores/0");
+        let fields = json.pointer(&format!("/{path}")).unwrap();
+        assert!(!fields[new].is_null(), "{section}.{new}");
+        assert_eq!(fields[old], fields[new], "{section}.{old}");
+    }
+}
+
+#[test]
+fn the_manual_lists_every_renamed_key() {
+    let manual = include_str!("../../../../docs/configure.md");
+    for &(section, old, new) in RENAMED_KEYS {
+        let header = file(section, &[], "");
+        let row = format!("| `{}` | `{old}` | `{new}` |", header.trim_end());
+        assert!(manual.contains(&row), "docs/configure.md lacks {row}");
+    }
+}
