@@ -13,7 +13,7 @@ pub const EXIT_USAGE: u8 = 2;
 /// The `--config` argument.
 #[derive(Debug, Args)]
 pub struct ConfigFile {
-    /// The configuration file (TOML); without one the defaults hold
+    /// Configuration file of the node (TOML) [default: built-in settings]
     #[arg(short, long, value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
 }
@@ -35,7 +35,7 @@ impl ConfigFile {
 /// The `--output` argument.
 #[derive(Debug, Args)]
 pub struct OutputFormat {
-    /// How to write the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table, global = true)]
     pub output: Output,
 }

@@ -1,7 +1,7 @@
 //! Selects the Image API endpoint and credentials for client commands. They come from
 //! `clouds.yaml` and the `OS_*` environment variables.
 
-use std::{io, path::PathBuf};
+use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use glimpse_client::{Client, Login, StallPolicy};
@@ -9,32 +9,33 @@ use glimpse_config::cloud::{self, Cloud};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
+    admin::is_admin_listener,
     arguments::{ConfigFile, OutputFormat},
     output::{CommandError, CommandResult, Output, print_cloud_warnings},
 };
 
-/// Who is asked, and as whom.
+/// The options that select an Image API and the credentials for it.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub struct ServerOptions {
-    /// A cloud of clouds.yaml [default: OS_CLOUD; else that of the variables OS_AUTH_URL, OS_USERNAME …;
-    /// else the only one there is; else the node of this machine]
+    /// Name of a cloud in clouds.yaml [default: OS_CLOUD, then OS_AUTH_URL and the other OS_ variables,
+    /// then the only cloud in clouds.yaml, then the local node]
     #[arg(long, value_name = "NAME", global = true)]
     os_cloud: Option<String>,
     /// Region of the cloud
     #[arg(long, value_name = "NAME", global = true)]
     os_region_name: Option<String>,
-    /// Which endpoint of Keystone's catalog: public, internal or admin
+    /// Endpoint type in Keystone's catalog: public, internal or admin
     #[arg(long, value_name = "NAME", global = true)]
     os_interface: Option<String>,
-    /// Base URL of the Image API [default: from Keystone's catalog; without a cloud `api.listen` of the
+    /// Base URL of the Image API [default: from Keystone's catalog; without a cloud, `api.listen` of the
     /// configuration]
     #[arg(long, visible_alias = "os-endpoint", value_name = "URL", global = true)]
     endpoint: Option<String>,
-    /// Certificates to trust, PEM [default: those of the system]
+    /// CA certificates to trust (PEM) [default: the system's]
     #[arg(long, visible_aliases = ["cacert", "os-cacert"], value_name = "FILE", global = true)]
     cafile: Option<PathBuf>,
-    /// Take any certificate
+    /// Do not verify the server's TLS certificate
     #[arg(long, global = true)]
     insecure: bool,
     #[command(flatten)]
@@ -51,7 +52,25 @@ impl ServerOptions {
 
     /// Logs in and runs `work` with the client.
     pub fn with_client(&self, work: impl AsyncFnOnce(&Client) -> CommandResult) -> CommandResult {
-        block_on(async { work(&self.client_at(None).await?).await })
+        let result = block_on(async { work(&self.client_at(None).await?).await });
+        self.explain_wrong_listener(result)
+    }
+
+    /// Replaces a failure with a usage error if `--endpoint` turns out to be an admin listener.
+    pub fn explain_wrong_listener(&self, result: CommandResult) -> CommandResult {
+        let has_failed = match &result {
+            Ok(code) => *code != ExitCode::SUCCESS,
+            Err(error) => matches!(error, CommandError::Failed(_)),
+        };
+        match &self.endpoint {
+            Some(endpoint) if has_failed && is_admin_listener(endpoint) => {
+                Err(CommandError::Usage(format!(
+                    "{endpoint} is an admin listener. This command needs the Image API: the address in api.listen \
+                     (port 9292 by default)."
+                )))
+            }
+            Some(_) | None => result,
+        }
     }
 
     /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
@@ -114,7 +133,7 @@ pub fn runtime() -> io::Result<Runtime> {
 
 /// Runs a command on a single-threaded runtime.
 pub fn block_on<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, CommandError> {
-    let runtime = runtime().map_err(|cause| format!("cannot start: {cause}"))?;
+    let runtime = runtime().map_err(|cause| format!("cannot start the runtime: {cause}"))?;
     let done = runtime.block_on(work);
     // Do not wait for blocking tasks, because an abandoned read of standard input may never return.
     runtime.shutdown_background();

@@ -3,42 +3,42 @@
 use std::{collections::BTreeMap, sync::mpsc, time::Duration};
 
 use clap::Args;
-use glimpse_config::Config;
 use glimpse_host::{terminal::escape_inline, values::parse_duration};
 use serde_json::{Value, json};
 
 use crate::{
-    arguments::ConfigAndOutput,
+    admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     output::{CommandError, CommandResult},
-    progress, status,
+    progress,
     worker::{cell, findings},
 };
 
 /// The arguments of `glimpse doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorCommand {
-    /// Only these checks
+    /// Checks to run, such as node, copies or orphans [default: all]
     checks: Vec<String>,
-    /// A check that takes longer is broken off, and counts as failed
+    /// Time limit for each check; a check that exceeds it fails
     #[arg(long, default_value = "1h", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    common: ConfigAndOutput,
+    common: AdminOptions,
 }
 
 /// Runs `glimpse doctor`.
 pub fn run(command: &DoctorCommand) -> CommandResult {
-    let config = command.common.config.load()?;
-    let (_, names) = status::call(&config, "GET /doctor", status::ADMIN_TIMEOUT)?;
-    let mut checks: Vec<String> =
-        serde_json::from_value(names).map_err(|_| "that node names no checks".to_owned())?;
+    let admin = command.common.listener()?;
+    let (_, names) = admin.call("GET /doctor", ADMIN_TIMEOUT)?;
+    let mut checks: Vec<String> = serde_json::from_value(names).map_err(|_| {
+        format!("the node at {admin} returned no list of checks; see `glimpse status`")
+    })?;
     if let Some(unknown) = command.checks.iter().find(|name| !checks.contains(name)) {
         let known = checks.join(", ");
-        let message = format!("there is no check {unknown:?}; there are {known}");
+        let message = format!("there is no check {unknown:?}; the checks are {known}");
         return Err(CommandError::Usage(message));
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
-    let results = run_checks(&config, &checks, command.timeout);
+    let results = run_checks(&admin, &checks, command.timeout);
     let is_healthy = results.values().all(|result| result["well"] == true);
     let report = json!({"well": is_healthy, "checks": results});
     let sections = results.iter().map(|(name, it)| format_section(name, it));
@@ -49,7 +49,7 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are
 /// still running.
 fn run_checks<'a>(
-    config: &Config,
+    admin: &AdminListener,
     checks: &'a [String],
     timeout: Duration,
 ) -> BTreeMap<&'a str, Value> {
@@ -58,7 +58,7 @@ fn run_checks<'a>(
         let (sender, receiver) = mpsc::sync_channel(checks.len());
         for name in checks {
             let sender = sender.clone();
-            threads.spawn(move || sender.send((name.as_str(), run_check(config, name, timeout))));
+            threads.spawn(move || sender.send((name.as_str(), run_check(admin, name, timeout))));
         }
         drop(sender);
         bar.set_message(checks.join(", "));
@@ -73,8 +73,8 @@ fn run_checks<'a>(
     results
 }
 
-fn run_check(config: &Config, check: &str, timeout: Duration) -> Value {
-    let error = match status::call(config, &format!("POST /doctor/{check}"), timeout) {
+fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
+    let error = match admin.call(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
         Ok((_, refusal)) => cell(&refusal["error"]),
         Err(cause) => cause,
@@ -89,11 +89,12 @@ fn format_section(name: &str, result: &Value) -> String {
     };
     let found = result["found"].as_u64().unwrap_or_default();
     let kind = match result["well"] == true {
-        true if found == 0 => return format!("{name}: well\n"),
-        true => "worth knowing",
-        false => "WRONG",
+        true if found == 0 => return format!("{name}: OK\n"),
+        true => "warning",
+        false => "problem",
     };
-    let mut text = format!("{name}: {found} {kind}\n");
+    let plural = if found == 1 { "" } else { "s" };
+    let mut text = format!("{name}: {found} {kind}{plural}\n");
     for line in findings(shown).lines() {
         text += &format!("  {line}\n");
     }

@@ -1,6 +1,7 @@
 //! The `glimpse` commands that only call an API or read files. The commands that open a data directory are in the
 //! `glimpse-node` crate, which also has the command tree.
 
+pub mod admin;
 pub mod arguments;
 pub mod cache;
 pub mod client;

@@ -15,12 +15,12 @@ use serde_json::Value;
 
 use crate::arguments::EXIT_USAGE;
 
-/// How an answer is written.
+/// The format of a command's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
-    /// For people
+    /// Human-readable text
     Table,
-    /// For programs
+    /// One JSON document
     Json,
 }
 

@@ -3,23 +3,25 @@
 
 use std::process::ExitCode;
 
-use glimpse_config::{Config, ConfigError};
 use serde_json::{Value, json};
 
 use crate::{
+    admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     arguments::EXIT_USAGE,
     json::items,
     output::{Output, fail, print, print_json},
-    status,
 };
 
 /// Runs `glimpse reload`.
-pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
-    let (code, answer) = match loaded {
-        Ok(config) => request_reload(&config),
-        Err(error) => (EXIT_USAGE, json!({"error": error.to_string()})),
+pub fn run(options: &AdminOptions) -> ExitCode {
+    let (code, answer) = match options.listener() {
+        Ok(admin) => request_reload(&admin),
+        Err(error) => (error.code(), json!({"error": error.to_string()})),
     };
-    match (output, answer.get("error").and_then(Value::as_str)) {
+    match (
+        options.output(),
+        answer.get("error").and_then(Value::as_str),
+    ) {
         (Output::Json, _) => print_json(&answer, code),
         (Output::Table, Some(cause)) => fail(code, &cause),
         (Output::Table, None) => print(&table(&answer), code),
@@ -28,26 +30,26 @@ pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
 
 /// Requests the reload. Returns the exit code and the node's response, or an object with an `error` field if the
 /// request failed.
-fn request_reload(config: &Config) -> (u8, Value) {
-    if config.edge.is_on() {
-        let error = "an edge takes changed keys only by a restart";
+fn request_reload(admin: &AdminListener) -> (u8, Value) {
+    if admin.is_edge {
+        let error = "an edge cannot reload its configuration; restart it to apply changes";
         return (1, json!({"error": error}));
     }
-    let listen = &config.admin.listen;
-    let Ok(address) = listen.parse() else {
-        let error = "admin.listen is empty: there is nobody to ask (send SIGHUP instead)";
+    if admin.address.is_none() {
+        let error =
+            "admin.listen is empty, so this command cannot reach the node; send SIGHUP instead";
         return (1, json!({"error": error}));
-    };
-    match status::exchange(address, "POST /reload", status::ADMIN_TIMEOUT) {
+    }
+    match admin.call("POST /reload", ADMIN_TIMEOUT) {
         Ok((200, answer)) => (0, answer),
         // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
         // have changed since.
         Ok((400, answer)) => (EXIT_USAGE, answer),
-        Ok((status, _)) => (1, json!({"error": format!("{listen} answered {status}")})),
-        Err(cause) => {
-            let error = format!("no answer from {listen} (admin.listen): {cause}");
+        Ok((status, _)) => {
+            let error = format!("{admin} returned status {status}");
             (1, json!({"error": error}))
         }
+        Err(error) => (1, json!({"error": error})),
     }
 }
 

@@ -9,9 +9,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::{
-    arguments::ConfigAndOutput,
+    admin::{ADMIN_TIMEOUT, AdminOptions},
     output::{CommandError, CommandResult, columns_with_header, table},
-    status,
 };
 
 /// The arguments of `glimpse worker`.
@@ -20,31 +19,40 @@ pub struct WorkerCommand {
     #[command(subcommand)]
     action: Action,
     #[command(flatten)]
-    common: ConfigAndOutput,
+    common: AdminOptions,
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the workers of this node, and what each is at
+    /// List the node's workers and their progress
+    #[command(after_help = "Example:\n  glimpse worker list -c glimpse.toml")]
     List,
-    /// Show one of this node, with its passes and what it has found
+    /// Show a worker's status, passes and findings on this node
+    #[command(after_help = "Example:\n  glimpse worker show store-auditor -c glimpse.toml")]
     Show(WorkerName),
-    /// Have one of this node do now what it would do later; does not wait for it
+    /// Start a worker's pending work now on this node, without waiting for it to finish
+    #[command(after_help = "Example:\n  glimpse worker run store-auditor -c glimpse.toml")]
     Run(WorkerName),
-    /// Pause one on all nodes until it is resumed, whoever restarts meanwhile
+    /// Pause a worker on all nodes; the pause survives restarts
+    #[command(after_help = "Example:\n  glimpse worker pause reaper -c glimpse.toml")]
     Pause(WorkerName),
-    /// End its pause
+    /// Resume a paused worker on all nodes
+    #[command(after_help = "Example:\n  glimpse worker resume reaper -c glimpse.toml")]
     Resume(WorkerName),
-    /// Let this node's reaper remove what looks orphaned now, though it is suspiciously much
+    /// Allow this node's reaper to delete an unusually large number of orphans
     ///
-    /// First make sure that the store is the right one: `glimpse worker show reaper` names the objects.
+    /// First check that the store is the right one: `glimpse worker show reaper` lists the objects.
+    #[command(after_help = "Example:\n  glimpse worker confirm reaper -c glimpse.toml")]
     Confirm(WorkerName),
-    /// Change how one works on all nodes, whoever restarts meanwhile
+    /// Change a worker's limits on all nodes; the settings survive restarts
+    #[command(after_help = "Examples:
+  glimpse worker set store-auditor rate=64MiB window='* 0-5 * * *' -c glimpse.toml
+  glimpse worker set store-auditor rate= -c glimpse.toml")]
     Set {
         #[command(flatten)]
         name: WorkerName,
-        /// rate=64MiB, items_per_second=100 (of each node; 0: no bound), window='* 0-5 * * *' (cron, in UTC),
-        /// dry_run=true; KEY= goes back to the configuration
+        /// `rate=64MiB` or `items_per_second=100` (per node; 0 is unlimited), `window='* 0-5 * * *'` (cron, in UTC),
+        /// or `dry_run=true`. `KEY=` restores the configured value
         #[arg(required = true, value_name = "KEY=VALUE")]
         settings: Vec<String>,
     },
@@ -52,7 +60,7 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct WorkerName {
-    /// As `glimpse worker list` has it
+    /// Name of the worker, as shown by `glimpse worker list`
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
 }
@@ -78,9 +86,9 @@ impl Action {
 
 /// Runs `glimpse worker`.
 pub fn run(command: &WorkerCommand) -> CommandResult {
-    let config = command.common.config.load()?;
-    let timeout = status::ADMIN_TIMEOUT + config.registry.timeout;
-    let workers = match status::call(&config, &command.action.request(), timeout)? {
+    let admin = command.common.listener()?;
+    let timeout = ADMIN_TIMEOUT + admin.registry_timeout;
+    let workers = match admin.call(&command.action.request(), timeout)? {
         (200, Value::Array(workers)) => workers,
         (400 | 404, answer) => return Err(CommandError::Usage(cell(&answer["error"]))),
         (_, answer) => return Err(CommandError::Failed(cell(&answer["error"]))),
@@ -94,7 +102,7 @@ pub fn run(command: &WorkerCommand) -> CommandResult {
 
 /// Formats a table with one row per worker.
 fn list(workers: &[Value]) -> String {
-    let header = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND HEALED BACKLOG RATE LAST_ERROR";
+    let header = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND REPAIRED BACKLOG RATE LAST_ERROR";
     let row = |worker: &Value| {
         let report = &worker["report"];
         vec![
@@ -154,7 +162,7 @@ fn format_details(mut worker: Value) -> String {
 pub(crate) fn findings(all: &[Value]) -> String {
     let keys = ["subject", "wrong", "remedy"];
     let row = |finding: &Value| keys.map(|key| cell(&finding[key])).to_vec();
-    columns_with_header("SUBJECT WRONG REMEDY", all.iter().map(row))
+    columns_with_header("SUBJECT PROBLEM REMEDY", all.iter().map(row))
 }
 
 pub(crate) fn cell(value: &Value) -> String {

@@ -3,23 +3,22 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    process::ExitCode,
     time::Duration,
 };
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::{ConfigFile, OutputFormat},
+    admin::AdminListener,
+    arguments::{ConfigAndOutput, OutputFormat},
     client::runtime,
-    output::{CommandResult, Output, print, show},
-    status,
+    output::{CommandResult, Output, show},
 };
 use glimpse_config::Config;
 use glimpse_host::{clock::SystemClock, terminal::escape_inline, timestamp};
 use glimpse_http::outbound::redact_url;
 use glimpse_registry::{image::Timestamp, snapshot::RescueLosses};
 use glimpse_replication::Clock as _;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::backup::{self, BackupError};
 
@@ -28,86 +27,106 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Write all metadata to a file, while the node goes on
+    /// Save all metadata of a running node to a file
+    ///
+    /// Run it on the node's machine, as a user who can access the data directory.
+    #[command(after_help = "Examples:
+  glimpse cluster snapshot save glimpse.snapshot -c glimpse.toml
+  glimpse cluster snapshot save node-1.snapshot --salvage -c glimpse.toml")]
     Save {
-        /// Must not exist yet
+        /// The file to create; it must not exist
         file: PathBuf,
-        /// Read the data directory of this node, which does not run: for a cluster that has lost most of its nodes.
-        /// What only this node had may be in it, acknowledged or not
+        /// Read the data directory of a stopped node, after a permanent loss of quorum. The snapshot may include
+        /// writes that only this node had, acknowledged or not
         #[arg(long)]
         salvage: bool,
-        /// With --salvage, leave out the damaged rows of the tables and list them: for a single node without a backup
+        /// With --salvage, skip damaged table rows and list them; for a single node that has no backup
         #[arg(long, requires = "salvage")]
         skip_damaged: bool,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
-    /// Prove a file to its end, and show what is in it
+    /// Verify a snapshot file and summarize its content
+    #[command(after_help = "Example:\n  glimpse cluster snapshot inspect glimpse.snapshot")]
     Inspect {
-        /// Made by `save`
+        /// A file written by `snapshot save`
         file: PathBuf,
         #[command(flatten)]
         output: OutputFormat,
     },
-    /// Begin a new cluster, of this node alone, with the metadata of a file
+    /// Create a new single-node cluster from a snapshot
     ///
-    /// The node must have no data directory. The stores that it is configured with are taken from the cluster that the
-    /// file is of: nodes of that which still run cannot use them any more.
+    /// The node must have no data directory. The new cluster takes over the configured stores, so any nodes of the old
+    /// cluster that are still running can no longer use them.
+    #[command(after_help = "Example:
+  glimpse cluster snapshot restore glimpse.snapshot -c glimpse.toml")]
     Restore {
-        /// Made by `save`
+        /// A file written by `snapshot save`
         file: PathBuf,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
 }
 
 pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     let now = SystemClock::default().wall();
     match command {
-        SnapshotCommand::Inspect { file, output } => return inspect(file, output.output),
+        SnapshotCommand::Inspect { file, output } => inspect(file, output.output),
         SnapshotCommand::Save {
             file,
             salvage,
             skip_damaged,
-            config,
+            common,
         } => {
-            let config = config.load()?;
+            let config = common.config.load()?;
             if *skip_damaged {
-                return salvage_damaged(&config, file, now);
+                return salvage_damaged(&config, file, now, common.output());
             } else if *salvage {
                 backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
             } else {
                 save(&config, file)?;
             }
+            Ok(common.output().print(&saved_file(file), 0, String::new))
         }
-        SnapshotCommand::Restore { file, config } => {
-            let config = config.load()?;
+        SnapshotCommand::Restore { file, common } => {
+            let config = common.config.load()?;
             if config.registry.is_database() {
-                let message = "registry.type is a database: `glimpse registry restore` fills one";
+                let message = "registry.type is a database; use `glimpse registry restore` instead";
                 return Err(message.to_owned().into());
             }
             let runtime = runtime().map_err(|cause| cause.to_string())?;
-            runtime.block_on(restore(&config, None, file))?;
+            let (report, text) = runtime.block_on(restore(&config, None, file))?;
+            Ok(common.output().print(&report, 0, || text))
         }
     }
-    Ok(ExitCode::SUCCESS)
 }
 
-fn salvage_damaged(config: &Config, file: &Path, now: Duration) -> CommandResult {
+/// Describes a saved snapshot for `-o json`.
+fn saved_file(file: &Path) -> Value {
+    let bytes = file.metadata().ok().map(|metadata| metadata.len());
+    json!({"file": file.to_string_lossy(), "bytes": bytes})
+}
+
+fn salvage_damaged(config: &Config, file: &Path, now: Duration, output: Output) -> CommandResult {
     // redb may panic on a damaged page. The salvage continues without that page.
     std::panic::set_hook(Box::new(|panic| {
         let cause = panic.payload_as_str().unwrap_or_default();
         eprintln!("glimpse: a page of the tables cannot be read: {cause}");
     }));
-    let advice = "Nothing was saved. The stores still have the data of each image under its id";
+    let advice = "Nothing was saved. The stores still have the data of each image under its ID";
     let saved = backup::salvage_damaged(config, file, now);
     let left_out = saved.map_err(|error| format!("{error}. {advice}"))?;
-    Ok(print(&describe(&left_out), 0))
+    let images = Vec::from_iter(left_out.images.iter().map(ToString::to_string));
+    let tables = left_out.tables.iter();
+    let tables = Vec::from_iter(tables.map(|(name, rows)| json!({"table": name, "rows": rows})));
+    let mut report = saved_file(file);
+    report["left_out"] = json!({"images": images, "tables": tables});
+    Ok(output.print(&report, 0, || describe(&left_out)))
 }
 
 fn describe(left_out: &RescueLosses) -> String {
     let tables = left_out.tables.iter().map(|(name, rows)| match rows {
-        Some(rows) => format!("left out: {rows} of the rows of table {name}\n"),
+        Some(rows) => format!("left out: {rows} rows of table {name}\n"),
         None => format!("left out: all of table {name}\n"),
     });
     let images = left_out.images.iter();
@@ -117,7 +136,8 @@ fn describe(left_out: &RescueLosses) -> String {
         true => "no row was left out\n".to_owned(),
         false => {
             lines
-                + "This list lacks images whose id was lost too. After the restore, `glimpse doctor orphans` lists the data of all lost images.\n"
+                + "Images whose ID was also lost are not listed. After the restore, `glimpse doctor orphans` lists \
+                   the data of all lost images.\n"
         }
     }
 }
@@ -126,28 +146,31 @@ fn describe(left_out: &RescueLosses) -> String {
 /// moves the backup to `file`.
 fn save(config: &Config, file: &Path) -> Result<(), String> {
     if file.exists() {
-        return Err(format!("{} exists already", file.display()));
+        return Err(format!("{} already exists", file.display()));
     }
     let folder = file
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
     if let Some(folder) = folder.filter(|folder| !folder.is_dir()) {
-        return Err(format!("{} is no directory", folder.display()));
+        return Err(format!("{} is not a directory", folder.display()));
     }
-    let listen = &config.admin.listen;
-    let (code, answer) = status::call(config, "POST /snapshot", SNAPSHOT_TIMEOUT)?;
+    let admin = AdminListener::of(config);
+    let (code, answer) = admin.call("POST /snapshot", SNAPSHOT_TIMEOUT)?;
     if code != 200 {
         let cause = answer["error"].as_str();
-        return Err(cause.unwrap_or("the node has written nothing").to_owned());
+        return Err(cause
+            .unwrap_or("the node did not write a snapshot")
+            .to_owned());
     }
     let path = answer["path"].as_str();
-    let made = Path::new(path.ok_or("the node does not say where the snapshot is")?);
+    let made = Path::new(path.ok_or("the node did not return the snapshot's path")?);
     // Check the path, or any process listening on the admin address could make this command move an arbitrary file.
     let is_made = made.file_name().is_some_and(|name| name == backup::MADE)
         && made.with_file_name("FORMAT").is_file();
     if !is_made {
         return Err(format!(
-            "{} is no snapshot of a node: does it listen at {listen} (admin.listen)?",
+            "{} is not a snapshot in a data directory. Check that the node at {admin} runs on this machine and that \
+             you can access its data directory.",
             made.display()
         ));
     }
@@ -159,14 +182,21 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
         fs::File::open(file)?.sync_all()?;
         fs::remove_file(made)
     });
-    moved.map_err(|cause| format!("{} to {}: {cause}", made.display(), file.display()))
+    moved.map_err(|cause| {
+        format!(
+            "cannot move {} to {}: {cause}",
+            made.display(),
+            file.display()
+        )
+    })
 }
 
+/// Restores a backup, and returns the report as JSON and as text.
 pub(super) async fn restore(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
     file: &Path,
-) -> Result<(), String> {
+) -> Result<(Value, String), String> {
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
@@ -182,20 +212,28 @@ pub(super) async fn restore(
     let mut text = String::new();
     for store in &restored.unfenced {
         text += &format!(
-            "store {store:?} denies writes and is not fenced: the old cluster can still change it\n"
+            "store {store:?} denies writes, so it was not fenced: the old cluster can still modify it\n"
         );
     }
+    let (mut left_out, mut skipped_deletions) = (Vec::new(), Vec::new());
     for row in &restored.left_out {
         let (subject, wrong) = (escape_inline(&row.subject), escape_inline(&row.wrong));
         text += &format!("left out: {subject}: {wrong}\n");
+        left_out.push(json!({"subject": row.subject, "wrong": row.wrong}));
     }
     for pending in &restored.spared {
-        let url = escape_inline(&redact_url(&pending.location.url));
-        text += &format!("was to be deleted, and is left alone: {url}\n");
+        let url = redact_url(&pending.location.url);
+        text += &format!("pending deletion skipped: {}\n", escape_inline(&url));
+        skipped_deletions.push(url);
     }
-    text += &format!("a new cluster begins in {root}: now start the node\n");
-    print(&text, 0);
-    Ok(())
+    text += &format!("restored a new cluster in {root}: now start the node\n");
+    let report = json!({
+        "data_dir": root.to_string(),
+        "unfenced_stores": restored.unfenced,
+        "left_out": left_out,
+        "skipped_deletions": skipped_deletions,
+    });
+    Ok((report, text))
 }
 
 fn inspect(file: &Path, output: Output) -> CommandResult {

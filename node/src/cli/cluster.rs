@@ -1,149 +1,195 @@
 //! `glimpse cluster`: shows and changes cluster membership.
 
-use std::{process::ExitCode, time::Instant};
+use std::time::Instant;
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::{ConfigAndOutput, ConfigFile},
-    client::runtime,
-    output::{CommandResult, Output, columns_with_header, print},
+    arguments::ConfigAndOutput,
+    client::block_on,
+    output::{CommandResult, Output, columns_with_header, print, print_message},
 };
 use glimpse_cluster::{
     AdminRequest, ClusterStatus, join, request_drain_backlog, request_local_status,
 };
 use glimpse_config::Config;
+use glimpse_host::data_dir::DataDir;
 use indicatif::HumanBytes;
+use serde_json::{Value, json};
 
 use super::backup::{self, SnapshotCommand};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show every node: what it is, how far its log is, and when it was last heard
+    /// Show each node's role, replication lag and last contact; exit code 1 if there is no leader
     ///
-    /// `behind`: entries of the log that it lacks, as its leader knows; for a moment too many where that is new. `heard`:
-    /// by who answers, mostly the leader. `fsync`: the slowest one of its log lately. `slow`: the part of it that makes
-    /// others wait. Ends with 1 where nobody leads.
+    /// `behind` is the number of log entries that the node lacks; it can be too high just after an election.
+    /// `last_contact` is measured by the reporting node, usually the leader. `fsync` is the slowest recent sync of the
+    /// node's log. `slow` names what makes other nodes wait.
+    #[command(after_help = "Example:\n  glimpse cluster status -c glimpse.toml")]
     Status(ConfigAndOutput),
-    /// Make this node, which has no data yet, a member of a cluster that is there
+    /// Add this new, empty node to an existing cluster
     ///
-    /// Start it afterwards. It learns first, and votes once it has caught up, where that makes the number of
-    /// voters an odd one, of five at most.
+    /// Start the node afterwards. It joins as a learner. Once it has caught up, it becomes a voter if that leaves an
+    /// odd number of voters, at most five.
+    #[command(after_help = "Example:\n  glimpse cluster join node-1@10.0.0.1:9393 -c glimpse.toml")]
     Join {
-        /// Any member
+        /// Name and cluster address of any member
         #[arg(value_name = "NAME@HOST:PORT")]
         member: String,
-        /// In place of the node that has this name so far, whose disk is lost
+        /// Replace the member that has this node's name and has lost its disk
         #[arg(long)]
         replace: bool,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
-    /// Have a node give the copies on its own disks to the others, and wait until it has none
+    /// Move the copies on a node's local disks to other nodes, and wait until none is left
     ///
-    /// It goes on serving, and passes on what is uploaded to it: take it out of the load balancer before you remove it. That lasts until it is removed, whether or not this
-    /// command waits.
+    /// The node keeps serving requests and passes uploaded data on to other nodes, so take it out of the load balancer
+    /// before you remove it. The drain lasts until you remove the node or pass --cancel, even if this command exits.
+    #[command(after_help = "Examples:
+  glimpse cluster drain node-3 -c glimpse.toml
+  glimpse cluster drain node-3 --cancel -c glimpse.toml")]
     Drain {
-        /// Its node.name
+        /// Name of the node (node.name)
         node: String,
-        /// End that: it keeps its share of the copies again
+        /// Cancel the drain, so that the node stores copies again
         #[arg(long)]
         cancel: bool,
-        /// Say what is left now, and do not wait
+        /// Report what is left and exit without waiting
         #[arg(long, conflicts_with = "cancel")]
         no_wait: bool,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
-    /// End the membership of a node for good
+    /// Permanently remove a node from the cluster
     ///
-    /// Refused while it alone has the data of images.
+    /// Fails if the node has the only copy of an image. Drain the node first.
+    #[command(after_help = "Example:\n  glimpse cluster remove node-3 -c glimpse.toml")]
     Remove {
-        /// Its node.name
+        /// Name of the node (node.name)
         node: String,
-        /// Also where that makes images unreadable
+        /// Remove the node even if that makes images unreadable
         #[arg(long)]
         lose_data: bool,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
-    /// Have a node vote that learns, whatever number of voters that makes
+    /// Promote a learner to a voter, even if that leaves an even number of voters
+    #[command(after_help = "Example:\n  glimpse cluster promote node-2 -c glimpse.toml")]
     Promote {
-        /// Its node.name
+        /// Name of the node (node.name)
         node: String,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
-    /// Back all metadata up, and begin anew with it
+    /// Save, inspect and restore snapshots of all metadata
     #[command(subcommand)]
+    #[command(after_help = "Example:
+  glimpse cluster snapshot save glimpse.snapshot -c glimpse.toml")]
     Snapshot(SnapshotCommand),
-    /// Have another node lead; a leader that is told to stop does so by itself
+    /// Transfer leadership to another node
+    ///
+    /// A leader does this automatically when it shuts down.
+    #[command(after_help = "Example:\n  glimpse cluster transfer node-2 -c glimpse.toml")]
     Transfer {
-        /// Its node.name; without one, whoever is furthest
+        /// Name of the new leader (node.name) [default: the most up-to-date voter]
         node: Option<String>,
         #[command(flatten)]
-        config: ConfigFile,
+        common: ConfigAndOutput,
     },
 }
 
 pub(super) fn run(command: &ClusterCommand) -> CommandResult {
-    let (config, output) = match command {
-        ClusterCommand::Snapshot(command) => return backup::run(command),
-        ClusterCommand::Status(common) => (&common.config, common.output()),
-        ClusterCommand::Join { config, .. }
-        | ClusterCommand::Drain { config, .. }
-        | ClusterCommand::Remove { config, .. }
-        | ClusterCommand::Promote { config, .. }
-        | ClusterCommand::Transfer { config, .. } => (config, Output::Table),
-    };
-    let config = config.load()?;
-    let runtime = runtime().map_err(|cause| cause.to_string())?;
-    let Some(status) = runtime.block_on(send_command(&config, command))? else {
-        return Ok(ExitCode::SUCCESS);
-    };
-    let code = u8::from(status.leader.is_none());
-    Ok(output.print(&status, code, || table(&status)))
-}
-
-async fn send_command(
-    config: &Config,
-    command: &ClusterCommand,
-) -> Result<Option<ClusterStatus>, String> {
-    let request = match command {
+    match command {
+        ClusterCommand::Snapshot(command) => backup::run(command),
+        ClusterCommand::Status(common) => block_on(show_status(common)),
         ClusterCommand::Join {
-            member, replace, ..
-        } => {
-            print(&join(config, member, *replace).await?, 0);
-            return Ok(None);
-        }
+            member,
+            replace,
+            common,
+        } => block_on(join_cluster(common, member, *replace)),
         ClusterCommand::Drain {
             node,
             cancel,
             no_wait,
-            ..
-        } => {
-            request_local_status(config, AdminRequest::Drain(node.clone(), !cancel)).await?;
-            if !cancel {
-                follow_drain(config, node, !no_wait).await?;
-            }
-            return Ok(None);
-        }
-        ClusterCommand::Snapshot(_) => return Ok(None),
-        ClusterCommand::Status(_) => AdminRequest::Status,
+            common,
+        } => block_on(drain(common, node, *cancel, !no_wait)),
         ClusterCommand::Remove {
             node,
-            lose_data: false,
-            ..
-        } => AdminRequest::Remove(node.clone()),
-        ClusterCommand::Remove { node, .. } => AdminRequest::Abandon(node.clone()),
-        ClusterCommand::Promote { node, .. } => AdminRequest::Promote(node.clone()),
-        ClusterCommand::Transfer { node, .. } => AdminRequest::Transfer(node.clone()),
-    };
-    request_local_status(config, request).await
+            lose_data,
+            common,
+        } => {
+            let request = match *lose_data {
+                true => AdminRequest::Abandon(node.clone()),
+                false => AdminRequest::Remove(node.clone()),
+            };
+            block_on(change(common, request, Some(node.as_str()), "removed"))
+        }
+        ClusterCommand::Promote { node, common } => {
+            let request = AdminRequest::Promote(node.clone());
+            block_on(change(common, request, Some(node.as_str()), "promoted"))
+        }
+        ClusterCommand::Transfer { node, common } => {
+            let request = AdminRequest::Transfer(node.clone());
+            block_on(change(common, request, node.as_deref(), "transferred"))
+        }
+    }
 }
 
-/// Prints how much data a draining node still holds. If `waits` is set, polls until none is left and prints each
-/// change.
-async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), String> {
+async fn show_status(common: &ConfigAndOutput) -> CommandResult {
+    let config = common.config.load()?;
+    let status = request_local_status(&config, AdminRequest::Status).await?;
+    let status = status.ok_or_else(|| "the node returned no cluster status".to_owned())?;
+    let code = u8::from(status.leader.is_none());
+    Ok(common.output().print(&status, code, || table(&status)))
+}
+
+async fn join_cluster(common: &ConfigAndOutput, member: &str, replace: bool) -> CommandResult {
+    let config = common.config.load()?;
+    let message = join(&config, member, replace).await?;
+    let data_dir = DataDir::look(&config.node.data_dir).ok().flatten();
+    let cluster_id = data_dir.map(|(identity, _)| identity.cluster_id);
+    let report = json!({
+        "node": config.node.name,
+        "result": "joined",
+        "cluster_id": cluster_id,
+        "message": message.trim_end(),
+    });
+    Ok(common.output().print(&report, 0, || message))
+}
+
+/// Sends a request that changes the role of `node`. Only `-o json` prints anything on success.
+async fn change(
+    common: &ConfigAndOutput,
+    request: AdminRequest,
+    node: Option<&str>,
+    result: &str,
+) -> CommandResult {
+    let config = common.config.load()?;
+    request_local_status(&config, request).await?;
+    let report = json!({"node": node, "result": result});
+    Ok(common.output().print(&report, 0, String::new))
+}
+
+async fn drain(common: &ConfigAndOutput, node: &str, cancel: bool, waits: bool) -> CommandResult {
+    if cancel {
+        let request = AdminRequest::Drain(node.to_owned(), false);
+        return change(common, request, Some(node), "cancelled").await;
+    }
+    let (config, output) = (common.config.load()?, common.output());
+    request_local_status(&config, AdminRequest::Drain(node.to_owned(), true)).await?;
+    let report = follow_drain(&config, node, waits, output).await?;
+    Ok(output.print(&report, 0, String::new))
+}
+
+/// Prints how much data a draining node still holds, and returns the report for `-o json`. If `waits` is set, polls
+/// until none is left and prints each change. With `-o json`, these lines go to standard error.
+async fn follow_drain(
+    config: &Config,
+    node: &str,
+    waits: bool,
+    output: Output,
+) -> Result<Value, String> {
     let mut last_line = String::new();
     loop {
         let started = Instant::now();
@@ -151,14 +197,25 @@ async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), St
         let line = match (left.images, &left.obstacle) {
             (0, _) => format!("{node} holds no copies: it can be removed\n"),
             (images, None) => format!("{node} holds {images} images, {}\n", HumanBytes(left.bytes)),
-            (images, Some(why)) => format!("{node} holds {images} images, and waits: {why}\n"),
+            (images, Some(why)) => {
+                format!("{node} holds {images} images; the drain is waiting: {why}\n")
+            }
         };
         if line != last_line {
-            print(&line, 0);
+            if output == Output::Json {
+                print_message(&line);
+            } else {
+                print(&line, 0);
+            }
             last_line = line;
         }
         if left.images == 0 || !waits {
-            return Ok(());
+            let result = if left.images == 0 {
+                "drained"
+            } else {
+                "draining"
+            };
+            return Ok(json!({"node": node, "result": result, "left": left}));
         }
         // Each query scans all records, so poll less often when queries are slow.
         tokio::time::sleep(config.workers.replicator.poll + started.elapsed() * 10).await;
@@ -180,7 +237,7 @@ fn table(status: &ClusterStatus) -> String {
             node.sync_ms
                 .map_or("?".to_owned(), |took| format!("{took} ms")),
             match node.slow.as_slice() {
-                [] if node.sync_ms.is_none() => "no answer".to_owned(),
+                [] if node.sync_ms.is_none() => "no response".to_owned(),
                 [] => "no".to_owned(),
                 slow => Vec::from_iter(slow.iter().map(|part| part.as_str())).join(", "),
             },
@@ -192,8 +249,11 @@ fn table(status: &ClusterStatus) -> String {
     });
     let leader = status.leader.as_deref().unwrap_or("none");
     format!(
-        "{}\nleader {leader}, term {}, committed {}, as {} says\n",
-        columns_with_header("name role address behind heard fsync slow version", rows),
+        "{}\nleader {leader}, term {}, committed {}, reported by {}\n",
+        columns_with_header(
+            "name role address behind last_contact fsync slow version",
+            rows
+        ),
         status.term,
         status.committed,
         status.told_by

@@ -82,7 +82,7 @@ fn check_directory(path: &Path, makes_parents: bool) -> Option<String> {
                 Ok(_) => cannot_write(parent),
                 Err(cause) => {
                     let parent = parent.display();
-                    Some(format!("{shown} cannot be made: {parent}: {cause}"))
+                    Some(format!("{shown} cannot be created: {parent}: {cause}"))
                 }
             }
         }
@@ -114,7 +114,7 @@ pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
     // Some file systems report a size of zero.
     (whole != 0 && pool > whole).then(|| {
         format!(
-            "{} is more than the whole file system of {} holds, which is {}",
+            "{} is more than the total size of the file system at {} ({})",
             format_size(pool),
             existing.display(),
             format_size(whole)
@@ -132,7 +132,7 @@ pub(crate) fn check_memory(cache: u64) -> Option<String> {
     let total = total.saturating_mul(1024);
     (cache > total).then(|| {
         let (cache, total) = (format_size(cache), format_size(total));
-        format!("{cache} is more than the memory of this machine, which is {total}")
+        format!("{cache} is more than the memory of this machine ({total})")
     })
 }
 

@@ -17,20 +17,17 @@ type Section = (&'static str, &'static [(&'static str, &'static str)]);
 const EXIT_STATUS: Section = (
     "EXIT STATUS",
     &[
-        (
-            "0",
-            "All is well; for serve: it was told to stop, and did in order.",
-        ),
+        ("0", "Success. For serve: the node shut down cleanly."),
         (
             "1",
-            "It failed at run time: it could not start or stop in order; for status: the node is \
-             not ready or does not answer; for store check: a step failed; for doctor: \
-             something is wrong, or was not checked.",
+            "Runtime failure. For serve: the node could not start or shut down cleanly. For status: the node is \
+             not ready or does not respond. For store check: a step failed. For doctor: a check found a problem \
+             or could not run.",
         ),
-        ("2", "The configuration or the command is wrong."),
+        ("2", "The configuration or the command line is invalid."),
         (
             "3",
-            "config from-glance: something is not carried that changes what the node does.",
+            "For config from-glance: an option that affects the node's behaviour could not be converted.",
         ),
     ],
 );
@@ -39,10 +36,9 @@ const ENVIRONMENT: Section = (
     "ENVIRONMENT",
     &[(
         "GLIMPSE_SECTION__KEY",
-        "Stands in place of a key of the configuration: GLIMPSE_API__LISTEN in place of listen \
-             in [api]. A list is written \"a,b\" or as a TOML list, a table as a TOML inline table. \
-             A variable of this prefix that is no key's is refused. check and serve say which keys \
-             are overridden.",
+        "Overrides a configuration key: GLIMPSE_API__LISTEN overrides listen in [api]. Write a list as \"a,b\" or \
+         as a TOML array, and a table as a TOML inline table. A variable with this prefix that matches no key is \
+         an error. check and serve report the overridden keys.",
     )],
 );
 
@@ -51,13 +47,13 @@ const FILES: Section = (
     &[
         (
             "FILE",
-            "The configuration, in TOML. No file is read unless it is named. Every key with its \
-             default and its meaning is in glimpse.example.toml, which comes with the program.",
+            "The configuration file, in TOML, as given by --config. glimpse.example.toml, which comes with Glimpse, \
+             describes every key and its default.",
         ),
         (
             "./glimpse-data",
-            "Registry, cache and the images of the default store, unless node.data_dir or \
-             stores.path say otherwise. One process at a time has it.",
+            "The registry, the cache and the default file store, unless node.data_dir or stores.path names another \
+             directory. Only one process can use it at a time.",
         ),
     ],
 );
@@ -67,17 +63,17 @@ const CLOUD: Section = (
     &[
         (
             "clouds.yaml, secure.yaml",
-            "Clouds by name, and their secrets: in the current directory, in openstack below \
-             $XDG_CONFIG_HOME, ~/.config and /etc/xdg, or in /etc/openstack; the first one that is \
-             found. OS_CLIENT_CONFIG_FILE and OS_CLIENT_SECURE_FILE name others.",
+            "Named clouds and their secrets. Glimpse uses the first file that it finds in the current directory, \
+             in the openstack directory under $XDG_CONFIG_HOME, ~/.config or /etc/xdg, or in /etc/openstack. \
+             OS_CLIENT_CONFIG_FILE and OS_CLIENT_SECURE_FILE select other files.",
         ),
         (
             "OS_CLOUD, OS_REGION_NAME",
-            "The cloud and its region, where --os-cloud and --os-region-name do not say them.",
+            "The defaults for --os-cloud and --os-region-name.",
         ),
         (
             "OS_AUTH_URL, OS_USERNAME, OS_PASSWORD, OS_PROJECT_NAME, ...",
-            "A cloud of its own, or the settings that a named cloud leaves out. OS_AUTH_TYPE is password, \
+            "Define a cloud, or supply the settings that a named cloud omits. OS_AUTH_TYPE is password, \
              v3applicationcredential, token or none (with OS_ENDPOINT).",
         ),
     ],
@@ -88,23 +84,23 @@ const SIGNALS: Section = (
     &[
         (
             "SIGTERM, SIGINT",
-            "Stop: no new connections, and running transfers may end within limits.drain_timeout. \
-             Told again, it ends at once, with exit status 1; what was acknowledged is kept.",
+            "Shut down gracefully: accept no new connections, and give running transfers limits.drain_timeout to \
+             finish. A second signal exits immediately with status 1. Acknowledged writes are kept.",
         ),
         (
             "SIGHUP",
-            "Read the configuration again: what can change does, and the log names what needs a \
-             restart. A wrong one changes nothing. `glimpse reload` does the same and says so.",
+            "Reload the configuration. The log lists the changed keys that need a restart. An invalid \
+             configuration changes nothing. `glimpse reload` does the same and prints the result.",
         ),
         (
             "SIGKILL",
-            "Loses nothing that was acknowledged; what was not is cleaned up after the next start.",
+            "Loses no acknowledged write. Unfinished writes are cleaned up after the next start.",
         ),
     ],
 );
 
-/// Writes a page for every command into a directory.
-pub(super) fn write(directory: &Path) -> io::Result<()> {
+/// Writes a page for every command into a directory, and returns the file names.
+pub(super) fn write(directory: &Path) -> io::Result<Vec<String>> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
     let mut all: Vec<&Command> = vec![&command];
@@ -113,17 +109,21 @@ pub(super) fn write(directory: &Path) -> io::Result<()> {
         all.extend(command.get_subcommands());
         at += 1;
     }
+    let mut pages = Vec::new();
     for command in all {
         let name = command.get_display_name().unwrap_or(command.get_name());
-        let mut file = File::create(directory.join(format!("{name}.1")))?;
-        page(command, &mut file)?;
+        let name = format!("{name}.1");
+        page(command, &mut File::create(directory.join(&name))?)?;
+        pages.push(name);
     }
-    Ok(())
+    Ok(pages)
 }
 
 fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
     let usage = synopsis(command);
-    Man::new(command.clone().override_usage(usage))
+    // clap_mangen would reflow the examples into one paragraph, so they get their own section below.
+    let without_examples = command.clone().after_help(None::<&'static str>);
+    Man::new(without_examples.override_usage(usage))
         .source(concat!("glimpse ", env!("CARGO_PKG_VERSION")))
         .manual("Glimpse")
         .render(out)?;
@@ -148,6 +148,12 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         _ => &[EXIT_STATUS],
     };
     let mut text = Roff::new();
+    text.control("SH", ["EXAMPLES"]);
+    text.control("nf", []);
+    for line in examples(command) {
+        text.text([roman(line)]);
+    }
+    text.control("fi", []);
     for (name, entries) in sections {
         text.control("SH", [*name]);
         for (term, meaning) in *entries {
@@ -157,6 +163,17 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         }
     }
     text.to_writer(out)
+}
+
+/// Returns the lines of the examples at the end of a command's help, without their heading and indentation.
+pub(super) fn examples(command: &Command) -> Vec<String> {
+    let help = command.get_after_help().map(ToString::to_string);
+    let help = help.unwrap_or_default();
+    let lines = help.lines().map(str::trim);
+    lines
+        .filter(|line| !matches!(*line, "" | "Example:" | "Examples:"))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Builds the synopsis line of a command, with its options and their value names.
@@ -182,7 +199,7 @@ fn synopsis(command: &Command) -> String {
 
 /// Returns an argument's value placeholder with a leading space, such as ` FILE`, or an empty string if it takes no
 /// value.
-fn value_placeholder(argument: &Arg) -> String {
+pub(super) fn value_placeholder(argument: &Arg) -> String {
     match argument.get_action().takes_values() {
         true => argument
             .get_value_names()

@@ -17,21 +17,27 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
-    arguments::{ConfigAndOutput, ConfigFile},
+    admin::AdminOptions,
+    arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
     cache, doctor, from_glance, image, metadefs,
     output::{CommandResult, fail, print},
     policy, reload, replicate, status, task, worker,
 };
+use serde_json::json;
 
 use self::serve::serve;
 
-/// Glimpse: an OpenStack Image API v2 node.
+/// Glimpse: an OpenStack Image API v2 service
 ///
-/// Without a command it serves with the defaults: at 127.0.0.1:9292, without authentication, with
-/// its data under ./glimpse-data. Every key of the configuration can be overridden by an
-/// environment variable: api.listen by GLIMPSE_API__LISTEN.
+/// Without a command, runs a node with the default settings: on 127.0.0.1:9292, without
+/// authentication, and with its data in ./glimpse-data. An environment variable can override any
+/// configuration key: GLIMPSE_API__LISTEN overrides api.listen.
 #[derive(Debug, Parser)]
 #[command(name = "glimpse", version, max_term_width = 100)]
+#[command(after_help = "Examples:
+  glimpse serve -c glimpse.toml
+  glimpse status -c glimpse.toml
+  glimpse image upload disk.qcow2 --endpoint http://127.0.0.1:9292")]
 pub struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -39,67 +45,110 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the node until it is told to stop (SIGTERM or SIGINT; a second one ends it at once)
+    /// Run a node or an edge
+    ///
+    /// SIGTERM or SIGINT starts a graceful shutdown. A second signal exits immediately.
+    #[command(after_help = "Example:\n  glimpse serve -c glimpse.toml")]
     Serve(ConfigFile),
-    /// Say what is wrong with a configuration, by the names of the keys; exit code 2 if anything is
+    /// Validate a configuration; exit code 2 if it has errors
+    #[command(after_help = "Example:\n  glimpse check -c glimpse.toml")]
     Check(ConfigAndOutput),
-    /// Ask a running node, through its admin listener, how it is; exit code 1 if it is not ready
-    Status(ConfigAndOutput),
-    /// Have a running node read its configuration again, and say which changed keys hold now and which
-    /// need a restart; exit code 2 if the configuration is wrong, and nothing has changed then
-    Reload(ConfigAndOutput),
-    /// Show the nodes of a cluster, and say who is to be one
+    /// Show the status of a running node; exit code 1 if it is not ready
+    #[command(after_help = "Examples:
+  glimpse status -c glimpse.toml
+  glimpse status --endpoint http://127.0.0.1:9295 -o json")]
+    Status(AdminOptions),
+    /// Reload the configuration of a running node
+    ///
+    /// Lists the changed keys that were applied and those that need a restart. If the configuration is invalid,
+    /// nothing changes and the exit code is 2.
+    #[command(after_help = "Example:\n  glimpse reload -c glimpse.toml")]
+    Reload(AdminOptions),
+    /// Manage cluster membership and snapshots
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  glimpse cluster status -c glimpse.toml
+  glimpse cluster snapshot save glimpse.snapshot -c glimpse.toml")]
     Cluster(cluster::ClusterCommand),
-    /// The metadata as a whole: check, back up, compare, and move it between a database and the replicated registry
+    /// Check, back up and compare metadata, or move it between a database and the replicated registry
+    #[command(after_help = "Example:\n  glimpse registry check -c glimpse.toml")]
     Registry(registry::RegistryCommand),
-    /// Set up an edge before another Image API, show how it is, and have it fetch images ahead
+    /// Set up and manage an edge, a caching proxy in front of an Image API
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  glimpse edge up --upstream https://images.example.org:9292
+  glimpse edge status")]
     Edge(edge::EdgeCommand),
-    /// List the policy's rules, check a policy, or explain what a rule decides and why
+    /// List, validate and explain policy rules
     #[command(subcommand)]
+    #[command(after_help = "Example:\n  glimpse policy list -c glimpse.toml")]
     Policy(policy::PolicyCommand),
-    /// List, make, fill, fetch, import and delete images, of this node or any other Image API
+    /// Manage images on Glimpse or any other Image API
+    #[command(after_help = "Examples:
+  glimpse image upload disk.qcow2
+  glimpse image list --os-cloud production")]
     Image(image::ImageCommand),
-    /// Show what a node's cache has, have it fetch images or drop them
+    /// Inspect the cache, and prefetch, pin or evict images
+    #[command(after_help = "Examples:
+  glimpse cache list
+  glimpse cache fetch debian-13")]
     Cache(cache::CacheCommand),
-    /// List the stores of a configuration, prove that they work, or look at a location; no node has to run
+    /// List, test and read the configured stores; needs no running node
+    #[command(after_help = "Example:\n  glimpse store check -c glimpse.toml")]
     Store(store::StoreCommand),
-    /// Show the background work of a running node, have it done now, pause it, or set its pace
+    /// Show and control the background workers of a running node
+    #[command(after_help = "Example:\n  glimpse worker list -c glimpse.toml")]
     Worker(worker::WorkerCommand),
-    /// Have a running node do all its checks at once, and say what is wrong and what would be done; changes
-    /// nothing; exit code 1 if anything is wrong
+    /// Run health checks on a running node; exit code 1 if there are problems
+    ///
+    /// Reports each problem with its remedy, and changes nothing. Run it on the node's own machine.
+    #[command(after_help = "Examples:
+  glimpse doctor -c glimpse.toml
+  glimpse doctor copies orphans --endpoint http://127.0.0.1:9295")]
     Doctor(doctor::DoctorCommand),
-    /// Compare or copy images between two Image APIs, or through a directory
+    /// Compare or copy images between two Image APIs, directly or through a directory
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  glimpse replicate compare east west
+  glimpse replicate livecopy east west --members")]
     Replicate(replicate::ReplicateCommand),
     /// List, show and cancel tasks
+    #[command(after_help = "Example:\n  glimpse task list")]
     Task(task::TaskCommand),
-    /// Load metadata definitions from files into a running node, or write them to files
+    /// Load or export metadata definitions
     #[command(subcommand)]
+    #[command(after_help = "Example:\n  glimpse metadefs load /etc/glance/metadefs")]
     Metadefs(metadefs::MetadefsCommand),
-    /// Make a configuration of others'
+    /// Convert a Glance configuration
     #[command(subcommand)]
+    #[command(after_help = "Example:
+  glimpse config from-glance /etc/glance/glance-api.conf > glimpse.toml")]
     Config(ConfigCommand),
-    /// Write the completions of a shell to standard output
+    /// Print a shell completion script
+    #[command(after_help = "Example:\n  glimpse completions bash > /etc/bash_completion.d/glimpse")]
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
     /// Write the manual pages into a directory
+    #[command(after_help = "Example:\n  glimpse man /usr/local/share/man/man1")]
     Man {
-        /// The directory; it must exist
+        /// An existing directory
         directory: PathBuf,
+        #[command(flatten)]
+        output: OutputFormat,
     },
 }
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Write the configuration that the files of Glance come to, to standard output
+    /// Convert Glance's configuration files and print the Glimpse configuration
     ///
-    /// Standard error says what is not in it and why: "lost" changes what the node does (exit code
-    /// 3), "dropped" does not, "note" is worth knowing. No value is said there. Variables
-    /// `OS_<GROUP>__<NAME>` of the environment stand in place of options, as for Glance.
+    /// The report lists each option that was not converted, and why. "lost" means that the node will behave
+    /// differently (exit code 3), "dropped" means that it will not, and "note" is for information. The report shows
+    /// no option values. As in Glance, `OS_<GROUP>__<NAME>` environment variables override options.
+    #[command(after_help = "Example:
+  glimpse config from-glance /etc/glance/glance-api.conf > glimpse.toml")]
     FromGlance(from_glance::Arguments),
 }
 
@@ -114,8 +163,8 @@ fn dispatch(command: &Command) -> CommandResult {
     match command {
         Command::Serve(file) => Ok(serve(file.load()?)),
         Command::Check(common) => Ok(check::run(common.config.load(), common.output())),
-        Command::Status(common) => status::run(common.config.load(), common.output()),
-        Command::Reload(common) => Ok(reload::run(common.config.load(), common.output())),
+        Command::Status(common) => status::run(common),
+        Command::Reload(common) => Ok(reload::run(common)),
         Command::Cluster(command) => cluster::run(command),
         Command::Registry(command) => registry::run(command),
         Command::Edge(command) => edge::run(command),
@@ -134,9 +183,12 @@ fn dispatch(command: &Command) -> CommandResult {
             clap_complete::generate(*shell, &mut Cli::command(), "glimpse", &mut text);
             Ok(print(&String::from_utf8_lossy(&text), 0))
         }
-        Command::Man { directory } => match man::write(directory) {
-            Ok(()) => Ok(ExitCode::SUCCESS),
-            Err(cause) => Err(format!("{}: {cause}", directory.display()).into()),
+        Command::Man { directory, output } => match man::write(directory) {
+            Ok(pages) => {
+                let report = json!({"directory": directory.to_string_lossy(), "pages": pages});
+                Ok(output.output.print(&report, 0, String::new))
+            }
+            Err(cause) => Err(format!("cannot write to {}: {cause}", directory.display()).into()),
         },
     }
 }

@@ -1,5 +1,8 @@
 //! Tests of argument parsing and command output.
 
+mod conventions;
+mod reference;
+
 use clap::{CommandFactory as _, Parser as _};
 use glimpse_cli::output::{Output, table};
 use serde_json::json;
@@ -63,7 +66,7 @@ fn manual_pages_are_written_for_every_command() {
         let text = std::fs::read_to_string(dir.path().join(page)).unwrap();
         assert!(text.contains(".TH"), "{page}");
         assert!(text.contains(".SH \"EXIT STATUS\""), "{page}: {text}");
-        let mut wanted = Vec::new();
+        let mut wanted = vec![".SH EXAMPLES\n.nf\n"];
         if matches!(
             page,
             "glimpse-serve.1" | "glimpse-check.1" | "glimpse-status.1" | "glimpse-store-check.1"

@@ -36,7 +36,7 @@ pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> 
         return match !cert_file.exists() || read(&cert_file)? == read(&files.ca)? {
             true => Ok(()),
             false => Err(format!(
-                "{} is of another authority than {}; remove it to have a new one",
+                "{} was issued by a CA other than {}; remove it to get a new certificate",
                 files.cert.display(),
                 cert_file.display()
             )),
@@ -47,7 +47,7 @@ pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> 
     }
     let authority = read(&cert_file)?;
     let mut params = CertificateParams::default();
-    let cause = "no certificate in PEM form whose subject can be taken";
+    let cause = "the file contains no PEM certificate with a supported subject";
     params.distinguished_name = subject(&authority).ok_or_else(|| path_error(&cert_file, cause))?;
     let issuer = Issuer::new(params, read_key(&key_file)?);
     let (cert, key) = issue(name, &issuer).map_err(|cause| path_error(&key_file, cause))?;
@@ -60,7 +60,7 @@ pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> 
         written.map_err(|cause| path_error(path, cause.error))?;
     }
     if let Some(warning) = peer_tls::certificate_warning(files, name) {
-        let cause = format!("{CERT} and {KEY} are no authority: {warning}");
+        let cause = format!("{CERT} and {KEY} are not a valid CA: {warning}");
         return Err(path_error(dir, cause));
     }
     print_message(&format!("issued {}", files.cert.display()));
@@ -82,7 +82,8 @@ fn create_ca(dir: &Path) -> Result<(), String> {
     let cert = cert.map_err(|cause| path_error(dir, cause))?;
     write_new(&dir.join(CERT), &cert.pem(), PUBLIC_FILE_MODE)?;
     print_message(&format!(
-        "made the site's authority in {}: its other edges need this directory once, and whoever has it can join",
+        "created the site CA in {}. The site's other edges need this directory once, during setup. Keep it private: \
+         anyone who has it can join the site.",
         dir.display()
     ));
     Ok(())
@@ -128,7 +129,7 @@ fn subject(pem: &str) -> Option<DistinguishedName> {
 
 fn read_key(path: &Path) -> Result<KeyPair, String> {
     KeyPair::from_pem(&read(path)?)
-        .map_err(|_| path_error(path, "no private key (PKCS #8, PEM) in it"))
+        .map_err(|_| path_error(path, "the file contains no private key (PKCS #8, PEM)"))
 }
 
 fn read(path: &Path) -> Result<String, String> {

@@ -6,7 +6,7 @@ use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Du
 use clap::{ArgGroup, Args};
 use glimpse_cache::Mappings;
 use glimpse_cli::{
-    client::ServerOptions,
+    client::{ServerOptions, block_on},
     image::{find, id},
     output::{CommandError, CommandResult},
 };
@@ -24,18 +24,18 @@ use tokio::{
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("place").required(true).args(["socket", "listen"])))]
 pub(in crate::cli) struct Export {
-    /// Its name or id
+    /// Name or ID of the image
     image: String,
-    /// The Unix socket to listen at; only this user may connect
+    /// Unix socket to listen on; only the current user can connect
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// The IP address and port to listen at
+    /// IP address and port to listen on
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<SocketAddr>,
-    /// That address need not be one of loopback, although NBD has no authentication
+    /// Allow a non-loopback address for --listen, although NBD has no authentication
     #[arg(long)]
     allow_insecure: bool,
-    /// A read that the server fails is tried again for so many seconds
+    /// How long to retry a failed read
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     retry_for: u64,
     #[command(flatten)]
@@ -43,9 +43,14 @@ pub(in crate::cli) struct Export {
 }
 
 impl Export {
-    pub(super) async fn serve(&self) -> CommandResult {
+    pub(super) fn run(&self) -> CommandResult {
+        self.server.explain_wrong_listener(block_on(self.serve()))
+    }
+
+    async fn serve(&self) -> CommandResult {
         let client = self.server.client_at(None).await?;
-        let listens = |kind| signal(kind).map_err(|cause| format!("signals: {cause}"));
+        let listens =
+            |kind| signal(kind).map_err(|cause| format!("cannot handle signals: {cause}"));
         let (listener, uri) = self.bind().await?;
         let image = find(&client, &self.image).await?;
         let id: Option<ImageId> = id(&image).parse().ok();
@@ -93,7 +98,7 @@ impl Export {
                 Ok((Listener::Tcp(listener), uri))
             }
             (None, _) => Err(CommandError::Usage(
-                "NBD has no authentication: --listen takes a loopback address, unless --allow-insecure".to_owned(),
+                "NBD has no authentication: give --listen a loopback address, or pass --allow-insecure".to_owned(),
             )),
         }
     }

@@ -6,8 +6,7 @@ mod up;
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::ConfigAndOutput,
-    client::block_on,
+    admin::AdminOptions,
     edge::{
         boot_sets,
         prefetch::{Prefetch, PrefetchScope},
@@ -18,16 +17,28 @@ use glimpse_cli::{
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EdgeCommand {
-    /// Write the configuration of an edge, check its upstream and this machine, and serve
+    /// Write an edge's configuration, check the upstream and this machine, and start the edge
+    #[command(after_help = "Examples:
+  glimpse edge up --upstream https://images.example.org:9292 --cache-size 100GiB
+  glimpse edge up --os-cloud production --no-start")]
     Up(Box<up::Up>),
-    /// Have edges fetch images now or later, once or as they come; exit code 1 if any failed
+    /// Prefetch images into edges, once or continuously; exit code 1 if any prefetch fails
+    #[command(after_help = "Examples:
+  glimpse edge prefetch debian-13 --endpoint http://127.0.0.1:9292
+  glimpse edge prefetch --all --at 03:00 --rate 10MiB --edge http://edge-1:9292")]
     Prefetch(Box<Prefetch>),
-    /// Show, learn and pin what the first minutes of images read
+    /// Show, learn and pin boot sets, the chunks of an image that are read during boot
     #[command(subcommand)]
+    #[command(after_help = "Example:\n  glimpse edge bootset show")]
     Bootset(boot_sets::BootSetCommand),
-    /// Ask a running edge, through its admin listener, how its link and its cache are; exit code 1 if it is not ready
-    Status(ConfigAndOutput),
-    /// Offer an image as a read-only block device, by NBD, until told to stop; prints the URI for QEMU
+    /// Show the link and cache status of a running edge; exit code 1 if it is not ready
+    #[command(after_help = "Examples:
+  glimpse edge status
+  glimpse edge status --endpoint http://127.0.0.1:9295 -o json")]
+    Status(AdminOptions),
+    /// Serve an image as a read-only NBD block device until stopped, and print its URI for QEMU
+    #[command(after_help = "Example:
+  glimpse edge export debian-13 --socket disk.sock --endpoint http://127.0.0.1:9292")]
     Export(Box<export::Export>),
 }
 
@@ -36,9 +47,7 @@ pub(super) fn run(command: &EdgeCommand) -> CommandResult {
         EdgeCommand::Up(up) => up::run(up),
         EdgeCommand::Prefetch(prefetch) => prefetch.run(PrefetchScope::Whole),
         EdgeCommand::Bootset(command) => boot_sets::run(command),
-        EdgeCommand::Status(common) => {
-            status::run_for_edge(common.config.load_edge(), common.output())
-        }
-        EdgeCommand::Export(export) => block_on(export.serve()),
+        EdgeCommand::Status(common) => status::run_for_edge(common),
+        EdgeCommand::Export(export) => export.run(),
     }
 }

@@ -4,11 +4,11 @@ use std::{
     io::ErrorKind,
     net::SocketAddr,
     path::{Path, PathBuf, absolute},
-    process::ExitCode,
 };
 
 use clap::Args;
 use glimpse_cli::{
+    arguments::OutputFormat,
     client::block_on,
     json::{items, text},
     output::{CommandError, CommandResult, print_cloud_warnings, print_message},
@@ -29,7 +29,7 @@ const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.e
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Up {
-    /// The Image API to stand before, with its path prefix if it has one
+    /// URL of the upstream Image API, including any path prefix
     #[arg(
         long,
         value_name = "URL",
@@ -37,58 +37,63 @@ pub(in crate::cli) struct Up {
         conflicts_with = "os_cloud"
     )]
     upstream: Option<String>,
-    /// Take it from Keystone's catalog of this cloud of clouds.yaml; the edge keeps nothing of the login
+    /// Look up the upstream in the Keystone catalog of this cloud in clouds.yaml; the edge stores no credentials
     #[arg(long, value_name = "NAME")]
     os_cloud: Option<String>,
     /// Region of the cloud
     #[arg(long, value_name = "NAME", conflicts_with = "upstream")]
     os_region_name: Option<String>,
-    /// Which endpoint of the catalog: public, internal or admin
+    /// Endpoint type in Keystone's catalog: public, internal or admin
     #[arg(long, value_name = "NAME", conflicts_with = "upstream")]
     os_interface: Option<String>,
-    /// Certificates to trust at the upstream, PEM [default: those of the cloud, or of the system]
+    /// CA certificates for the upstream (PEM) [default: the cloud's or the system's]
     #[arg(long, value_name = "FILE")]
     cafile: Option<PathBuf>,
-    /// Where to serve the Image API
+    /// Listen address of the Image API
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9292")]
     listen: SocketAddr,
-    /// Where to serve status and metrics
+    /// Address of the admin listener, which serves status and metrics
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9295")]
     admin_listen: SocketAddr,
-    /// Where the cache lies
+    /// Data directory, which holds the cache
     #[arg(long, value_name = "DIR", default_value = "glimpse-edge")]
     data_dir: PathBuf,
-    /// How large it is, such as 100GiB
+    /// Size of the disk cache, such as 100GiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     cache_size: Option<u64>,
-    /// Where the other edges of the site reach this one
+    /// Listen address for the other edges of the site
     #[arg(long, value_name = "ADDRESS", requires = "site_ca")]
     site_listen: Option<SocketAddr>,
-    /// An edge of the site, or a DNS name for several; may be repeated, and may be this one
+    /// An edge of the site, or a DNS name for several; can be repeated and can include this edge
     #[arg(long = "peer", value_name = "HOST:PORT", requires = "site_listen")]
     peers: Vec<String>,
-    /// The site's authority (ca.pem, ca.key), made here if there is none. This edge's certificate is written beside
-    /// the configuration
+    /// Directory of the site CA (ca.pem, ca.key), which is created if missing. The edge's certificate is written next
+    /// to the configuration file
     #[arg(long, value_name = "DIR", requires = "site_listen")]
     site_ca: Option<PathBuf>,
-    /// The configuration to write; one that says something else is never replaced
+    /// Configuration file to write; an existing file with different settings is never replaced
     #[arg(short, long, value_name = "FILE", default_value = glimpse_cli::arguments::CONFIG_FILE)]
     config: PathBuf,
-    /// Only write and check; `glimpse serve --config FILE` starts it
+    /// Only write and check the configuration; start the edge later with `glimpse serve --config FILE`
     #[arg(long)]
     no_start: bool,
+    #[command(flatten)]
+    output: OutputFormat,
 }
 
 pub(super) fn run(up: &Up) -> CommandResult {
-    block_on(up.prepare())?;
+    let report = block_on(up.prepare())?;
+    // The edge starts even if standard output is closed.
+    let code = up.output.output.print(&report, 0, String::new);
     if up.no_start {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(code);
     }
     Ok(serve(Config::load(Some(&up.config), std::env::vars_os())?))
 }
 
 impl Up {
-    async fn prepare(&self) -> Result<(), CommandError> {
+    /// Checks and writes the configuration, and returns the report for `-o json`.
+    async fn prepare(&self) -> Result<Value, CommandError> {
         let (upstream, ca_file) = self.upstream().await?;
         let file = absolute_path(&self.config)?;
         let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
@@ -123,7 +128,13 @@ impl Up {
             kept.map_err(|cause| path_error(&file, cause.error))?;
             print_message(&format!("wrote {}", file.display()));
         }
-        Ok(())
+        Ok(json!({
+            "config": file.to_string_lossy(),
+            "written": !is_known,
+            "upstream": upstream.base(),
+            "listen": config.api.listen,
+            "admin_listen": config.admin.listen,
+        }))
     }
 
     /// Returns an unauthenticated client for the upstream, and the path of the CA file used to verify it, if any.
@@ -155,8 +166,7 @@ impl Up {
         };
         // Validate the URL before it is printed, because it might contain credentials.
         if !(url.starts_with("http://") || url.starts_with("https://")) || url.contains('@') {
-            let cause =
-                "the upstream must be a URL such as https://images.example.org, without a user";
+            let cause = "the upstream must be a URL such as https://images.example.org, without credentials";
             return Err(CommandError::Usage(cause.to_owned()));
         }
         // Connect the way the edge will, using none of the cloud's settings except its CA file.
@@ -208,7 +218,7 @@ fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, CommandError>
         Ok(text) if text.parse().is_ok_and(|had: toml::Table| had == *settings) => Ok(true),
         Ok(_) => Err(CommandError::Usage(path_error(
             file,
-            "it says something else, and was left as it is; start that with `glimpse serve --config`, or remove it",
+            "the file has different settings and was not changed; use it with `glimpse serve --config`, or remove it",
         ))),
     }
 }
@@ -221,20 +231,23 @@ async fn check_upstream(upstream: &Client) -> Result<&'static str, String> {
     if !items(&document["versions"]).any(is_image_api) {
         let status = versions.status;
         return Err(format!(
-            "{NO_IMAGE_API}: /versions is {status}, and offers no version 2"
+            "{NO_IMAGE_API}: /versions returned {status} and lists no version 2"
         ));
     }
     // Under a wrong path prefix, every path returns the version list, so check a real endpoint too.
     let status = get("/v2/images?limit=1").await?.status;
     if !matches!(status.as_u16(), 200 | 401 | 403) {
         return Err(format!(
-            "{NO_IMAGE_API}: /v2/images is {status}; is the path right?"
+            "{NO_IMAGE_API}: /v2/images returned {status}; check the path of the URL"
         ));
     }
     Ok(match offers_chunks(upstream).await {
-        true => "a Glimpse: each chunk is verified alone, and changes to images are told at once",
+        true => {
+            "a Glimpse service: each chunk is verified separately, and image changes apply immediately"
+        }
         false => {
-            "an Image API without chunks: images are verified whole, and changes hold after edge.right_ttl"
+            "an Image API without chunks: images are verified as a whole, and changes apply after \
+             edge.authorization_ttl"
         }
     })
 }
@@ -271,5 +284,5 @@ fn absolute_path(path: &Path) -> Result<PathBuf, String> {
 
 fn absolute_path_string(path: &Path) -> Result<String, String> {
     let text = absolute_path(path)?.into_os_string().into_string();
-    text.map_err(|_| path_error(path, "a configuration can only name paths in UTF-8"))
+    text.map_err(|_| path_error(path, "paths in a configuration must be valid UTF-8"))
 }

@@ -70,7 +70,7 @@ pub(super) async fn stats(context: &CommandContext) -> Result<CommandOutput> {
 
 pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<CommandOutput> {
     if file.exists() {
-        return Err(Error::Refused(format!("{} exists already", file.display())));
+        return Err(Error::Refused(format!("{} already exists", file.display())));
     }
     let (node, scratch) = (&context.config.node, ScratchDir::new(&context.config)?);
     let (cluster_id, copy) = match context.configured_database()? {
@@ -83,7 +83,7 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
     if let Some(why) = copy.view().note(CLOSED)? {
         // Fail, so that a forgotten scheduled job does not keep writing useless backups.
         return Err(Error::Refused(format!(
-            "it is closed, so a backup would not have all: {}",
+            "the registry is closed, so a backup would be incomplete: {}",
             escape_inline(&why)
         )));
     }

@@ -16,16 +16,16 @@ use crate::migration::{
 
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
-    /// As Glance's `[database] connection`
+    /// URL of the database, as in Glance's `[database] connection`
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Then close the database for good, to nodes and to Glance, and let this node begin
+    /// After copying, permanently close the database to nodes and Glance, and activate this node
     #[arg(long)]
     cut_over: bool,
-    /// Cut over though rows break the rules
-    #[arg(long)]
-    accept_flaws: bool,
-    /// Only read the database, and say what would be carried
+    /// Cut over even if some rows are invalid
+    #[arg(long, visible_alias = "accept-flaws")]
+    accept_problems: bool,
+    /// Only read the database and report what would be copied
     #[arg(long, conflicts_with = "cut_over")]
     dry_run: bool,
     #[command(flatten)]
@@ -34,13 +34,13 @@ pub(super) struct ImportArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct ExportArgs {
-    /// As Glance's `[database] connection`
+    /// URL of the database, as in Glance's `[database] connection`
     #[arg(long, value_name = "URL")]
     to: String,
-    /// Then close the replicated registry for good, and open the database
+    /// After copying, permanently close the replicated registry and open the database
     #[arg(long)]
     cut_over: bool,
-    /// Only say whether the database can be used, and what there is; records that it does not take show in a real run
+    /// Only check the database and count the records; only a real run finds records that the database rejects
     #[arg(long, conflicts_with = "cut_over")]
     dry_run: bool,
     #[command(flatten)]
@@ -71,20 +71,22 @@ pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Resul
         ));
     }
     if !context.config.cluster.bootstrap.is_empty() {
-        let why = "cluster.bootstrap must be empty: this node begins alone, and the others join it";
+        let why = "cluster.bootstrap must be empty: this node starts alone, and the others join it";
         return Err(Error::Refused(why.to_owned()));
     }
     let options = ImportOptions {
         cut_over: args.cut_over,
-        accept_flaws: args.accept_flaws,
+        accept_flaws: args.accept_problems,
     };
     let done = import::run(&context.config, &from, options).await?;
     let next = match done.is_cut_over {
         true => {
-            "the database is closed and this node has the registry: start it unless it was waiting, and have the others join it"
+            "the database is closed and this node has the registry. Start this node if it is not already running, then \
+             join the other nodes to it"
         }
         false => {
-            "all is copied and compared. Start this node, which waits; STOP GLANCE NOW, but no node; then run this with --cut-over"
+            "all records are copied and verified. Start this node, which waits for the cut-over. STOP GLANCE NOW, but \
+             keep the nodes running. Then run this command with --cut-over"
         }
     };
     Ok(CommandOutput::Record(json!({
@@ -103,11 +105,13 @@ pub(super) async fn export(context: &CommandContext, args: &ExportArgs) -> Resul
     let done = export::run(context.connect_node()?, &to, &scratch, until).await?;
     let next = match (done.is_cut_over, args.dry_run) {
         (true, _) => {
-            "the database has the registry: START GLANCE NOW if it is wanted, and start each node again on that database"
+            "the database has the registry. START GLANCE NOW if you need it, and restart each node with that database \
+             as its registry"
         }
         (false, true) => "nothing was changed; run this without --dry-run",
         (false, false) => {
-            "all but what left_out names is copied and compared. Start a node on the database, which is not ready yet; then run this with --cut-over"
+            "all records except those in left_out are copied and verified. Start a node on the database; it stays not \
+             ready until the cut-over. Then run this command with --cut-over"
         }
     };
     Ok(CommandOutput::Record(json!({
@@ -126,7 +130,7 @@ pub(super) async fn reopen(context: &CommandContext) -> Result<CommandOutput> {
                 .await?;
         }
     }
-    Ok(CommandOutput::Record(
-        json!({"open": true, "next": "no node of the home that it had moved to may run: both would take writes, and delete each other's data"}),
-    ))
+    let next = "keep all nodes of the other metadata backend stopped: otherwise both backends accept writes and \
+                delete each other's data";
+    Ok(CommandOutput::Record(json!({"open": true, "next": next})))
 }

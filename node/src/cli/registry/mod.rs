@@ -25,84 +25,105 @@ use crate::migration::{Error, Result, socket::Client};
 pub(super) struct RegistryCommand {
     #[command(subcommand)]
     action: Action,
-    /// How long one statement may take, or one answer of the node
+    /// Timeout for each SQL statement and each response from the node
     #[arg(long, global = true, default_value = "2m", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     common: ConfigAndOutput,
 }
 
-/// What a database that is named by its URL needs besides.
+/// The secrets of a database that is given by URL.
 #[derive(Debug, Args)]
 struct Secrets {
-    /// Holds the password, which others could read in the URL
+    /// File with the database password; other users could see a password in the URL
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Holds Glance's metadata_encryption_key [default: registry.encryption_key_file]
+    /// File with Glance's metadata_encryption_key [default: registry.encryption_key_file]
     #[arg(long, value_name = "FILE")]
     encryption_key_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Add the tables glimpse_* and their triggers to Glance's database, or make all tables in an empty one
+    /// Prepare a database for Glimpse
     ///
-    /// Glance may go on meanwhile, and none of its rows is changed. It can be broken off and run again.
+    /// Adds the `glimpse_*` tables and their triggers to Glance's database, or creates all tables in an empty one.
+    /// Glance can keep running, and its rows are not changed. You can interrupt the command and run it again.
+    #[command(after_help = "Example:\n  glimpse registry migrate -c glimpse.toml")]
     Migrate {
-        /// Have the nodes look at all rows once more: after changes that went past the triggers
+        /// Make the nodes read all rows again, after changes that bypassed the triggers
         #[arg(long)]
         again: bool,
     },
-    /// Drop those tables and triggers, with all that only nodes know: manifests, queued deletes, running uploads
+    /// Drop Glimpse's tables and triggers from the database
     ///
-    /// Stop the nodes first. Glance's tables stay as they are.
+    /// Stop the nodes first. Manifests, queued deletions and uploads in progress are lost. Glance's tables are not
+    /// changed.
+    #[command(after_help = "Example:\n  glimpse registry unmigrate --yes -c glimpse.toml")]
     Unmigrate {
-        /// It is meant
+        /// Confirm the operation
         #[arg(long, required = true)]
         yes: bool,
     },
-    /// Move from a database to a replicated registry that begins with this node, while Glance and nodes go on
+    /// Move the metadata from a database to a new replicated registry on this node
     ///
-    /// It migrates the database, copies all into this node's data directory, compares it with every row, and says when to stop
-    /// Glance. Each run goes on from the one before. A node that is started meanwhile waits for the cut-over.
+    /// Prepares the database, copies all metadata into this node's data directory, verifies the copy against every row,
+    /// and tells you when to stop Glance. Glance and the nodes keep running until then. Each run resumes from the
+    /// previous one. If you start this node in the meantime, it waits for the cut-over.
+    #[command(after_help = "Examples:
+  glimpse registry import --from mysql://glance@db/glance --password-file pw -c glimpse.toml
+  glimpse registry import --from mysql://glance@db/glance --cut-over -c glimpse.toml")]
     Import(migrate::ImportArgs),
-    /// Move from the replicated registry of this running node to an empty database, or to the one that it came from
+    /// Move the metadata from this running node's replicated registry to a database
     ///
-    /// The database is closed to nodes and to Glance until the cut-over. Each run writes only what differs.
+    /// The database must be empty, or be the one that the registry was imported from. It stays closed to nodes and
+    /// Glance until the cut-over. Each run writes only the differences.
+    #[command(after_help = "Examples:
+  glimpse registry export --to mysql://glance@db/glance --password-file pw -c glimpse.toml
+  glimpse registry export --to mysql://glance@db/glance --cut-over -c glimpse.toml")]
     Export(migrate::ExportArgs),
-    /// Open the registry of this configuration again, from which an import or an export has moved it away
+    /// Reopen the configured registry after an import or export has closed it
     ///
-    /// It is as it was then: what was written to the other home since is not in it. Stop all that use the other home first, since
-    /// both have the same stores. To keep those writes, move back instead.
+    /// The registry returns to its state at the cut-over, without the later writes to the other metadata backend. To
+    /// keep those writes, import or export in the opposite direction instead. First stop everything that uses the other
+    /// backend, because both use the same stores.
+    #[command(after_help = "Example:\n  glimpse registry reopen --yes -c glimpse.toml")]
     Reopen {
-        /// It is meant
+        /// Confirm the operation
         #[arg(long, required = true)]
         yes: bool,
     },
-    /// Show in what two registries differ, each at one moment; exit code 1 if they do
+    /// Compare consistent views of two registries; exit code 1 if they differ
+    #[command(after_help = "Example:
+  glimpse registry compare this mysql://glance@db/glance -c glimpse.toml")]
     Compare {
-        /// The URL of a database, the file of a backup, or `this`: the registry of this configuration
+        /// First registry: a database URL, a backup file, or `this` for the configured registry
         a: String,
-        /// The same
+        /// Second registry, in the same form
         b: String,
         #[command(flatten)]
         secrets: Secrets,
     },
-    /// Write all metadata to a file, while it is in use; refused where the registry has moved away
+    /// Save all metadata to a file while the registry is in use; fails if a cut-over has closed it
+    #[command(after_help = "Example:\n  glimpse registry backup glimpse.snapshot -c glimpse.toml")]
     Backup {
-        /// Must not exist yet
+        /// The file to create; it must not exist
         file: PathBuf,
     },
-    /// Begin a new cluster with the metadata of a backup of either home: replicated, or in an empty database
+    /// Create a new cluster from a backup, with a replicated registry or in an empty database
     ///
-    /// The node must have no data directory. The stores that it is configured with are taken from the cluster that the file is of.
+    /// The backup can come from either metadata backend. The node must have no data directory. The new cluster takes
+    /// over the configured stores from the old one.
+    #[command(after_help = "Example:\n  glimpse registry restore glimpse.snapshot -c glimpse.toml")]
     Restore {
-        /// Made by `backup`
+        /// A file written by `registry backup`
         file: PathBuf,
     },
-    /// Find what is not as it should be; changes nothing; exit code 1 if there is anything
+    /// Check the registry for inconsistencies without changing it; exit code 1 if there are any
+    #[command(after_help = "Example:\n  glimpse registry check -c glimpse.toml")]
     Check,
-    /// Count what it has
+    /// Count the records in the registry
+    #[command(after_help = "Example:\n  glimpse registry stats -c glimpse.toml")]
     Stats,
 }
 
@@ -118,7 +139,8 @@ enum CommandOutput {
     Record(Value),
     /// A list of findings, and the plural noun to print for them.
     Findings(Vec<Finding>, &'static str),
-    Nothing,
+    /// A report as JSON and as text.
+    Report(Value, String),
 }
 
 impl CommandContext {
@@ -160,10 +182,10 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
     let config = command.common.config.load()?;
     let mismatch = match (&command.action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
-            "\"replicated\", which has no database"
+            "\"replicated\", but this command needs a database"
         }
         (Action::Import(_) | Action::Export(_), true) => {
-            "a database, and this needs the configuration of a replicated node"
+            "a database, but this command needs the configuration of a replicated node"
         }
         _ => "",
     };
@@ -184,13 +206,13 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
     let message = match result {
         Ok(CommandOutput::Record(record)) => return Ok(show(&record, output)),
         Ok(CommandOutput::Findings(all, noun)) => return Ok(print_findings(&all, noun, output)),
-        Ok(CommandOutput::Nothing) => return Ok(ExitCode::SUCCESS),
+        Ok(CommandOutput::Report(report, text)) => return Ok(output.print(&report, 0, || text)),
         Err(Error::Findings(findings, advice)) => {
             print_findings(&findings, "findings", output);
             advice.to_owned()
         }
         Err(Error::Database(cause)) if cause.lacks_password() => {
-            format!("{cause}; see --password-file, and registry.password_file")
+            format!("{cause}; pass --password-file or set registry.password_file")
         }
         Err(Error::Database(cause)) => match (&command.action, context.configured_database()) {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
@@ -207,12 +229,16 @@ async fn run_action(action: &Action, context: &CommandContext) -> Result<Command
     let database = || {
         context
             .configured_database()?
-            .ok_or_else(|| Error::Refused("there is no database".to_owned()))
+            .ok_or_else(|| Error::Refused("no database is configured".to_owned()))
     };
     match action {
         Action::Migrate { again } => {
             let done = glimpse_sql::migrate(&database()?, *again).await?;
-            let done = json!({"made_glance_schema": done.made_schema, "triggers_made": done.triggers, "to_take_over": done.to_adopt.unwrap_or(0)});
+            let done = json!({
+                "made_glance_schema": done.made_schema,
+                "triggers_made": done.triggers,
+                "to_take_over": done.to_adopt.unwrap_or(0),
+            });
             Ok(CommandOutput::Record(done))
         }
         Action::Unmigrate { .. } => {
@@ -227,8 +253,8 @@ async fn run_action(action: &Action, context: &CommandContext) -> Result<Command
         Action::Restore { file } => {
             let database = context.configured_database()?;
             let restored = backup::restore(&context.config, database.as_ref(), file).await;
-            restored.map_err(Error::Refused)?;
-            Ok(CommandOutput::Nothing)
+            let (report, text) = restored.map_err(Error::Refused)?;
+            Ok(CommandOutput::Report(report, text))
         }
         Action::Check => inspection::check(context).await,
         Action::Stats => inspection::stats(context).await,

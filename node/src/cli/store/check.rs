@@ -55,7 +55,7 @@ pub(super) async fn run(places: &[OpenedStore], output: Output) -> ExitCode {
         // Install the signal handlers before anything is written.
         biased;
         signalled = wait_for_second_signal(&stop) => return match signalled {
-            Ok(()) => fail(1, &"broken off: objects with \"-check-\" in their names may be left"),
+            Ok(()) => fail(1, &"interrupted: test objects with \"-check-\" in their names may remain"),
             Err(cause) => fail(1, &cause),
         },
         checks = join_all(places.iter().map(|place| StoreCheck::new(place, &stop))) => checks,
@@ -79,7 +79,9 @@ async fn wait_for_second_signal(stop: &CancellationToken) -> io::Result<()> {
             return Ok(());
         }
         stop.cancel();
-        print_message("stopping after this step, to clean up; told again, at once");
+        print_message(
+            "stopping after this step to clean up; send the signal again to exit immediately",
+        );
     }
 }
 
@@ -187,7 +189,7 @@ impl<'a> StoreCheck<'a> {
         if self.steps.is_empty() {
             line(
                 "note",
-                "read-only: `glimpse store stat URL` tries a location",
+                "read-only: use `glimpse store stat URL` to test a location",
             );
         }
         for outcome in &self.steps {
@@ -196,13 +198,13 @@ impl<'a> StoreCheck<'a> {
                 Some(error) => line("failed", &format!("{}: {error}", outcome.step)),
             }
             if let Some(needs) = &outcome.needs {
-                line("", &format!("it needs {needs}"));
+                line("", &format!("this step needs {needs}"));
             }
         }
         for LeftoverObject { key, error } in &self.left {
             line(
                 "left",
-                &format!("{key}, or parts of it, may still be there: {error}"),
+                &format!("{key}, or parts of it, may still be in the store: {error}"),
             );
         }
         text

@@ -33,23 +33,31 @@ pub(super) struct StoreCommand {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the stores, the heaviest first: what each can do, where it is, and whether it answers
+    /// List the stores by priority, with their capabilities, address and reachability
+    #[command(after_help = "Example:\n  glimpse store list -c glimpse.toml")]
     List,
-    /// Prove that stores do all that the node asks of them; exit code 1 if one does not
+    /// Test every operation that the node needs from its stores; exit code 1 if one fails
     ///
-    /// Objects are written, read, listed and deleted, under keys that no image can have. A step that is
-    /// denied names the permission that it needs, and what could not be removed is named too. Run it as
-    /// the user of the node, in its working directory.
+    /// Writes, reads, lists and deletes test objects, under keys that no image can have. The report names the
+    /// permission that a denied step needs, and any test object that could not be removed. Run it as the node's user,
+    /// in the node's working directory.
+    #[command(after_help = "Examples:
+  glimpse store check -c glimpse.toml
+  glimpse store check ceph -c glimpse.toml")]
     Check {
-        /// Only the store of this name
+        /// Name of the store to test [default: all stores]
         name: Option<String>,
     },
-    /// Say which store a location belongs to, the size of its object, and whether that has clones
+    /// Show the store of a location, the object's size, and whether it has clones
+    #[command(after_help = "Example:
+  glimpse store stat file:///var/lib/glimpse/images/IMAGE_ID -c glimpse.toml")]
     Stat {
-        /// The location, as an image has it
+        /// The object's location
         url: String,
     },
     /// Copy an object into a new file, for example one that `glimpse doctor` lists as quarantined
+    #[command(after_help = "Example:
+  glimpse store get file:///var/lib/glimpse/images/IMAGE_ID disk.img -c glimpse.toml")]
     Get {
         /// The object's location
         url: String,
@@ -66,7 +74,7 @@ pub(super) fn run(command: &StoreCommand) -> CommandResult {
         let all = Vec::from_iter(stores.iter().map(|store| &*store.name)).join(", ");
         stores.retain(|store| store.name == *name);
         if stores.is_empty() {
-            let message = format!("there is no store {name:?}, only {all}");
+            let message = format!("there is no store {name:?}; the configured stores are {all}");
             return Err(CommandError::Usage(message));
         }
     }
@@ -99,7 +107,8 @@ async fn run_action(
             places.push(OpenedStore::staging(config));
             let (_, store, size, _) = find(&places, url).await?;
             get::run(store, url, size, file).await?;
-            Ok(ExitCode::SUCCESS)
+            let report = json!({"file": file.to_string_lossy(), "bytes": size});
+            Ok(output.print(&report, 0, String::new))
         }
     }
 }
@@ -168,7 +177,7 @@ fn capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
 
 async fn list(places: &[OpenedStore], output: Output) -> ExitCode {
     let listed = join_all(places.iter().map(StoreRow::new)).await;
-    let header = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE ANSWERS";
+    let header = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE REACHABLE";
     let rows = listed.iter().map(StoreRow::row);
     output.print(&listed, 0, || columns_with_header(header, rows))
 }
@@ -185,7 +194,7 @@ async fn find<'a>(
     for place in places {
         let name = &place.config.name;
         match &place.store {
-            Err(error) => skipped += &format!("\nstore {name:?} was not asked: {error}"),
+            Err(error) => skipped += &format!("\nstore {name:?} was skipped: {error}"),
             Ok(store) => match stat(store.as_ref()).await {
                 Ok((size, clones)) => return Ok((place, store.as_ref(), size, clones)),
                 Err(StoreError::BadLocation) => {}
@@ -195,7 +204,9 @@ async fn find<'a>(
         }
     }
     match failed.is_empty() {
-        true => Err(format!("no store takes this location{skipped}")),
+        true => Err(format!(
+            "this location belongs to no configured store{skipped}"
+        )),
         false => Err(failed.join("\n")),
     }
 }

@@ -46,11 +46,11 @@ impl OpenedStore {
             "rbd" => on_server(format!("pool {} of {}", rbd.pool, rbd.ceph_conf)),
             "s3" => on_server(format!("bucket {} at {}", s3.bucket, s3.endpoint)),
             "swift" if swift.multi_tenant => on_server(format!(
-                "containers {}_* of each project by {}",
+                "containers {}_* of each project via {}",
                 swift.container, swift.auth_url
             )),
             "swift" => on_server(format!(
-                "container {} by {}",
+                "container {} via {}",
                 swift.container, swift.auth_url
             )),
             "http" => vec![place(
@@ -69,7 +69,7 @@ impl OpenedStore {
         let path = &config.import.staging_dir;
         let store = match path.is_dir() {
             true => FileStore::open(file::Config::new(path)).map(|files| Arc::new(files) as _),
-            false => Err(StoreError::unavailable("its directory is not there")),
+            false => Err(StoreError::unavailable("its directory does not exist")),
         };
         Self {
             config: StoreConfig {
@@ -111,7 +111,7 @@ fn directory(
         return Err(StoreError::Unavailable(problem));
     }
     if !path.is_dir() {
-        let why = "its directory is not there yet: the node makes it at its first start";
+        let why = "its directory does not exist yet; the node creates it when it first starts";
         return Err(StoreError::Unavailable(why.to_owned()));
     }
     let settings = stores::file_config(config, store, path, &roots.unwrap_or_default(), data_dir);

@@ -64,13 +64,15 @@ impl<'a> ProbeObject<'a> {
 
     pub(super) async fn stat(&self) -> Result<()> {
         if self.store.stat(&self.url).await?.size != self.size() {
-            return Err(mismatch_error("it has another size than was written"));
+            return Err(mismatch_error(
+                "the object's size differs from the size written",
+            ));
         }
         self.store.has_clones(&self.url).await.map(drop)
     }
 
     pub(super) async fn read(&self, range: Range<u64>) -> Result<()> {
-        let differs = || mismatch_error("other bytes are read than were written");
+        let differs = || mismatch_error("the data read differs from the data written");
         let mut rest = &self.data[range.start as usize..range.end as usize];
         let mut pieces = self.store.get(&self.url, range).await?;
         while let Some(piece) = pieces.try_next().await? {
@@ -103,7 +105,7 @@ impl<'a> ProbeObject<'a> {
     pub(super) async fn delete(&mut self) -> Result<()> {
         self.store.delete(&self.url).await?;
         if self.exists_at(&self.url).await? {
-            return Err(mismatch_error("it is still there after it was deleted"));
+            return Err(mismatch_error("the object still exists after its deletion"));
         }
         self.may_exist = false;
         Ok(())
@@ -136,7 +138,7 @@ async fn until_listed(timeout: Duration, is_listed: impl AsyncFn() -> Result<boo
     while !is_listed().await? {
         if since.elapsed() >= timeout {
             return Err(StoreError::Unavailable(format!(
-                "it does not list what was written {timeout:?} ago"
+                "the test object is still not listed after {timeout:?}"
             )));
         }
         sleep(POLL_INTERVAL).await;

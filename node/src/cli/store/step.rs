@@ -71,7 +71,7 @@ impl Step {
             // Without the permission to list, S3 does not reveal that an object is missing.
             Reach => "s3:GetObject and s3:ListBucket",
             Write if store.s3.create_bucket => {
-                "s3:PutObject, s3:GetObject and at first s3:CreateBucket"
+                "s3:PutObject, s3:GetObject and, for the first upload, s3:CreateBucket"
             }
             // An upload ends by querying the stored object.
             Write | WriteParts => "s3:PutObject and s3:GetObject",

@@ -1,0 +1,206 @@
+//! Selects the admin listener of a running node or edge, and sends requests to it.
+
+use std::{
+    fmt,
+    io::{self, ErrorKind, Read as _, Write as _},
+    net::{SocketAddr, TcpStream},
+    time::Duration,
+};
+
+use clap::Args;
+use glimpse_config::{Config, ConfigError};
+use reqwest::Url;
+use serde_json::Value;
+
+use crate::{
+    arguments::{ConfigFile, OutputFormat},
+    edge::status::is_edge_status,
+    output::{CommandError, Output},
+};
+
+/// The timeout for each step of an admin request: connecting, writing and, by default, reading.
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout of the request that only improves an error message.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The `registry.timeout` that is assumed for a node whose configuration is not available.
+const ASSUMED_REGISTRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The maximum size of a response, in bytes.
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+
+/// The options of the commands that use the admin listener.
+#[derive(Debug, Args)]
+pub struct AdminOptions {
+    #[command(flatten)]
+    config: ConfigFile,
+    /// URL of the admin listener [default: `admin.listen` of the configuration]
+    #[arg(long, value_name = "URL", global = true)]
+    endpoint: Option<String>,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+impl AdminOptions {
+    /// Returns the selected output format.
+    pub fn output(&self) -> Output {
+        self.output.output
+    }
+
+    /// Returns the listener that `--endpoint` or else the configuration names.
+    pub(crate) fn listener(&self) -> Result<AdminListener, CommandError> {
+        self.select(ConfigFile::load)
+    }
+
+    /// Like [`Self::listener`], but defaults to the configuration file that `glimpse edge up` wrote.
+    pub(crate) fn edge_listener(&self) -> Result<AdminListener, CommandError> {
+        self.select(ConfigFile::load_edge)
+    }
+
+    fn select(
+        &self,
+        load: fn(&ConfigFile) -> Result<Config, ConfigError>,
+    ) -> Result<AdminListener, CommandError> {
+        match &self.endpoint {
+            Some(endpoint) => AdminListener::at(endpoint),
+            None => Ok(AdminListener::of(&load(&self.config)?)),
+        }
+    }
+}
+
+/// The admin listener of a node or an edge.
+pub struct AdminListener {
+    /// `None` if `admin.listen` is empty.
+    pub(crate) address: Option<SocketAddr>,
+    /// How messages refer to the listener.
+    name: String,
+    pub(crate) is_edge: bool,
+    /// How long the node may wait for its registry before it responds.
+    pub(crate) registry_timeout: Duration,
+}
+
+impl AdminListener {
+    /// Returns the listener of the node that `config` configures.
+    pub fn of(config: &Config) -> Self {
+        let listen = &config.admin.listen;
+        Self {
+            address: listen.parse().ok(),
+            name: format!("{listen} (admin.listen)"),
+            is_edge: config.edge.is_on(),
+            registry_timeout: config.registry.timeout,
+        }
+    }
+
+    /// Returns the listener at a URL. Reads its status first, so that no command is sent to another kind of server.
+    fn at(endpoint: &str) -> Result<Self, CommandError> {
+        // The error omits the URL, which may contain credentials.
+        let url = listener_url(endpoint).ok_or_else(|| {
+            let message = "--endpoint must be the URL of an admin listener, such as http://127.0.0.1:9295: \
+                           plain HTTP, without a path or credentials";
+            CommandError::Usage(message.to_owned())
+        })?;
+        let name = url.origin().ascii_serialization();
+        let (address, stream) =
+            connect(&url, ADMIN_TIMEOUT).map_err(|cause| no_response(&name, &cause))?;
+        match send(stream, "GET /status", ADMIN_TIMEOUT).and_then(parse_body) {
+            Ok((200, status)) if status["not_ready"].is_array() => Ok(Self {
+                address: Some(address),
+                name,
+                is_edge: is_edge_status(&status),
+                registry_timeout: ASSUMED_REGISTRY_TIMEOUT,
+            }),
+            Err(cause) if matches!(cause.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => {
+                Err(no_response(&name, &cause).into())
+            }
+            Ok(_) | Err(_) => Err(CommandError::Usage(format!(
+                "{name} did not respond like an admin listener. This command needs the address in admin.listen \
+                 (port 9295 by default), not the Image API."
+            ))),
+        }
+    }
+
+    /// Sends a request using [`exchange`].
+    pub fn call(&self, request: &str, timeout: Duration) -> Result<(u16, Value), String> {
+        let is_for_edge = request.contains("/status") || request.contains("/boot-sets");
+        if self.is_edge && !is_for_edge {
+            let message =
+                "this is an edge, which has no registry and no workers; see `glimpse edge --help`";
+            return Err(message.to_owned());
+        }
+        let address = self
+            .address
+            .ok_or("admin.listen is empty, but this command needs the node's admin listener")?;
+        exchange(address, request, timeout).map_err(|cause| no_response(&self.name, &cause))
+    }
+}
+
+impl fmt::Display for AdminListener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+fn no_response(name: &str, cause: &io::Error) -> String {
+    format!("no response from {name}: {cause}. Check that the node is running at this address.")
+}
+
+/// Parses `endpoint`, or returns `None` if an admin listener cannot have such a URL.
+fn listener_url(endpoint: &str) -> Option<Url> {
+    Url::parse(endpoint).ok().filter(|url| {
+        let is_bare = url.username().is_empty() && url.password().is_none();
+        url.scheme() == "http" && is_bare && url.path() == "/" && url.query().is_none()
+    })
+}
+
+/// Returns true if the Image API URL `endpoint` leads to an admin listener instead.
+pub(crate) fn is_admin_listener(endpoint: &str) -> bool {
+    let base = endpoint.trim_end_matches('/').trim_end_matches("/v2");
+    listener_url(base).is_some_and(|url| {
+        connect(&url, PROBE_TIMEOUT)
+            .and_then(|(_, stream)| send(stream, "GET /live", PROBE_TIMEOUT))
+            .is_ok_and(|(status, body)| status == 200 && body == "alive\n")
+    })
+}
+
+/// Connects to the first address of the URL's host that accepts the connection.
+fn connect(url: &Url, timeout: Duration) -> io::Result<(SocketAddr, TcpStream)> {
+    let mut last_error = io::Error::other("the host has no address");
+    for address in url.socket_addrs(|| None)? {
+        match TcpStream::connect_timeout(&address, timeout) {
+            Ok(stream) => return Ok((address, stream)),
+            Err(cause) => last_error = cause,
+        }
+    }
+    Err(last_error)
+}
+
+/// Sends one request (method and path), and returns the status code and the JSON body. `timeout` is the read timeout.
+pub fn exchange(address: SocketAddr, request: &str, timeout: Duration) -> io::Result<(u16, Value)> {
+    let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
+    send(stream, request, timeout).and_then(parse_body)
+}
+
+/// Sends one request, and returns the status code and the body.
+///
+/// It uses HTTP/1.0, where the response ends with the connection, so no HTTP client library is needed.
+fn send(mut stream: TcpStream, request: &str, timeout: Duration) -> io::Result<(u16, String)> {
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(ADMIN_TIMEOUT))?;
+    stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes())?;
+    let mut response = String::new();
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
+    let first = head.lines().next().unwrap_or_default();
+    let status = first.split(' ').nth(1).and_then(|text| text.parse().ok());
+    let status =
+        status.ok_or_else(|| io::Error::other(format!("invalid status line {first:?}")))?;
+    Ok((status, body.to_owned()))
+}
+
+fn parse_body((status, body): (u16, String)) -> io::Result<(u16, Value)> {
+    let value = serde_json::from_str(if body.is_empty() { "null" } else { &body });
+    Ok((status, value.map_err(io::Error::other)?))
+}

@@ -1,0 +1,109 @@
+//! Tests of the rules that every command follows.
+
+use clap::{Command, CommandFactory as _, Parser as _, error::ErrorKind};
+
+use crate::cli::{Cli, man::examples};
+
+/// Returns `command` and all commands below it in depth-first order, each with its full name.
+pub(super) fn walk<'a>(name: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
+    let mut all = vec![(name.to_owned(), command)];
+    for child in command.get_subcommands() {
+        all.extend(walk(&format!("{name} {}", child.get_name()), child));
+    }
+    all
+}
+
+/// Returns the command tree, with each global option copied to the commands that inherit it.
+fn built() -> Command {
+    let mut root = Cli::command().disable_help_subcommand(true);
+    root.build();
+    root
+}
+
+/// Splits a line into words as a shell does, up to the first pipe, redirection or comment.
+fn shell_words(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote: Option<char> = None;
+    for character in line.chars() {
+        match (quote, character) {
+            (Some(open), _) if open == character => quote = None,
+            (None, '\'' | '"') => quote = Some(character),
+            (None, '|' | '>' | '<' | '#') => break,
+            (None, ' ') => words.extend(word.take()),
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+    assert_eq!(quote, None, "unclosed quote: {line}");
+    words.extend(word);
+    words
+}
+
+#[test]
+fn every_help_page_has_an_example_that_parses() {
+    let mut wrong = Vec::new();
+    for (name, command) in walk("glimpse", &built()) {
+        let short_help = command.clone().render_help().to_string();
+        let lines = examples(command);
+        if !short_help.contains("\nExample") || !lines.iter().any(|line| line.contains(&name)) {
+            wrong.push(format!("{name} has no example"));
+        }
+        for line in lines.iter().filter(|line| line.starts_with("glimpse ")) {
+            if let Err(error) = Cli::try_parse_from(shell_words(line))
+                && error.kind() != ErrorKind::DisplayHelp
+            {
+                wrong.push(format!("{line}: {error}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn every_command_takes_json_output_and_names_a_node_in_the_same_way() {
+    // docs/cli.md lists the same exceptions.
+    let without_result = ["serve", "completions"];
+    let without_node = [
+        "cluster snapshot inspect",
+        "completions",
+        "config",
+        "man",
+        "replicate",
+    ];
+    let needs_files = [
+        "check", "cluster", "edge up", "policy", "registry", "serve", "store",
+    ];
+    for (name, command) in walk("glimpse", &built()) {
+        if command.has_subcommands() {
+            continue;
+        }
+        let is_in = |list: &[&str]| {
+            list.iter()
+                .any(|start| name.starts_with(&format!("glimpse {start}")))
+        };
+        let takes = |long: &str, short: Option<char>| {
+            command
+                .get_arguments()
+                .any(|option| option.get_long() == Some(long) && option.get_short() == short)
+        };
+        let has_node = !is_in(&without_node);
+        assert_eq!(
+            takes("output", Some('o')),
+            !is_in(&without_result),
+            "{name}"
+        );
+        assert_eq!(takes("config", Some('c')), has_node, "{name}");
+        assert_eq!(
+            takes("endpoint", None),
+            has_node && !is_in(&needs_files),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn the_released_name_of_a_renamed_flag_still_parses() {
+    for flag in ["--accept-flaws", "--accept-problems"] {
+        Cli::try_parse_from(["glimpse", "registry", "import", "--from", "url", flag]).unwrap();
+    }
+}
