@@ -10,7 +10,7 @@ HIDDEN_FLAGS = [("metadefs load", "--prefer_new", "--merge")]
 
 def parse_help(text):
     """Returns the flags with their aliases and values, and the names of the subcommands."""
-    facts, subcommands, section, flag = set(), [], "", ""
+    facts, subcommands, section, flag, takes_value = set(), [], "", "", None
     for line in text.splitlines():
         if re.match(r"\S.*:$", line):
             section, flag = line, ""
@@ -25,6 +25,9 @@ def parse_help(text):
         if listed := flag and re.search(r"\[(alias(?:es)?|possible values): ([^\]]*)", line):
             relation = "=" if listed[1] == "possible values" else "also"
             facts |= {f"{flag} {relation} {item}" for item in listed[2].split(", ") if item}
+            if relation == "also":
+                # A renamed flag keeps its released name as an alias.
+                facts |= {f"{name} VALUE" if takes_value else name for name in listed[2].split(", ") if name}
         elif value := flag and re.match(r" {8,}- ([\w-]+)(:|$)", line):
             facts.add(f"{flag} = {value[1]}")
     return facts, subcommands

@@ -407,7 +407,7 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
     keystone.restart().await;
     let new = with_token(&node, &keystone.token("demo", "demo").await);
     new.create(json!({"name": "x"})).await.expect(201);
-    node.wait_for_log("the identity service answers again")
+    node.wait_for_log("the identity service is available again")
         .await;
 }
 
@@ -726,5 +726,5 @@ async fn an_image_is_fetched_from_the_region_that_the_catalog_names_as_who_asks(
     other.import(&id, import).await.expect(202);
     let task = other.wait_for_task(&id).await;
     assert_eq!(task["status"], "failure");
-    assert_eq!(task["message"], "The source answered with status 404.");
+    assert_eq!(task["message"], "The source responded with status 404.");
 }

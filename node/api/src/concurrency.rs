@@ -25,7 +25,7 @@ impl RetryLocks {
     }
 }
 
-/// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
+/// Waits for a lock or permit, or fails with 503 after `limits.queue_timeout`.
 pub(crate) async fn acquire_with_timeout<T>(
     app: &ApiState,
     waiting: impl Future<Output = T>,

@@ -278,7 +278,7 @@ fn a_database_needs_a_url_of_its_type() {
     for (keys, key, words) in [
         ("type = \"oracle\"", "registry.type", "not a registry type"),
         ("url = \"sqlite:///x\"", "registry.type", "takes no URL"),
-        ("type = \"sqlite\"", "registry.url", "no URL"),
+        ("type = \"sqlite\"", "registry.url", "not a valid URL"),
         (
             "type = \"mysql\"\nurl = \"sqlite:///x\"",
             "registry.url",
@@ -530,7 +530,7 @@ fn nonsense_is_refused_by_name() {
         (
             "[log]\nlevel = \"loud\"".to_owned(),
             "log.level",
-            "no level",
+            "is not a log level",
         ),
     ] {
         assert_rejected(load(&text), key, words);

@@ -19,7 +19,7 @@ pub struct Services {
     pub policy: Arc<Policy>,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
-    /// Detects overload from scheduling delay (`limits.max_lateness`).
+    /// Detects overload from scheduling delay (`limits.max_scheduling_delay`).
     pub overload: OverloadDetector,
 }
 

@@ -17,7 +17,7 @@ pub(crate) enum EdgeError {
     /// A connection to the upstream failed.
     #[error("the upstream is unreachable: {0}")]
     Unreachable(String),
-    /// The upstream did not respond within `edge.answer_timeout`.
+    /// The upstream did not respond within `edge.response_timeout`.
     #[error("the request to the upstream timed out")]
     Timeout,
     /// The upstream responded with an unsuccessful status.

@@ -139,7 +139,7 @@ impl OverloadDetector {
 }
 
 /// Runs probes until `stopping` is cancelled, after which nothing is rejected. `now` returns the current
-/// `limits.max_lateness` and the number of running transfers.
+/// `limits.max_scheduling_delay` and the number of running transfers.
 pub async fn watch(
     overload: &OverloadDetector,
     now: impl Fn() -> (Duration, usize),

@@ -19,6 +19,7 @@ struct CheckReport<'a> {
     /// Keys that are set by environment variables.
     overrides: &'a [Override],
     /// The effective configuration, with secrets redacted. `None` if there are errors.
+    #[serde(serialize_with = "glimpse_config::serialize_with_old_names")]
     config: Option<&'a Config>,
 }
 

@@ -53,7 +53,7 @@ async fn a_node_starts_answers_and_stops_and_starts_again() {
                 .contains("\nhttp_accepted_connections_total 1\n")
         );
         let ask =
-            move || glimpse_cli::status::exchange(admin, "GET /status", Duration::from_secs(5));
+            move || glimpse_cli::admin::exchange(admin, "GET /status", Duration::from_secs(5));
         let (code, status) = tokio::task::spawn_blocking(ask).await.unwrap().unwrap();
         assert_eq!(code, 200);
         assert_eq!(status["name"], "node-1");

@@ -1,7 +1,7 @@
 //! Cleans and prunes this node's cache on a schedule.
 //!
 //! Each pass does what `POST /v2/cache/clean` does, and evicts the images that have not been read for
-//! `workers.cleaner.max_unread`. The cache enforces its size limit without this worker.
+//! `workers.cleaner.max_idle`. The cache enforces its size limit without this worker.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1027,7 +1027,7 @@ async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
         (told.code == Some(0)).then_some(told.stdout)
     })
     .await;
-    assert!(how.contains("all 3 chunks were at hand"), "{how}");
+    assert!(how.contains("all 3 chunks were cache hits"), "{how}");
     assert!(how.contains("1       zero\n2-3     memory"), "{how}");
 }
 
@@ -1061,7 +1061,7 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
     }
     let cold = node.command(&["cache", "explain", "req-cold"]).await;
     assert!(
-        cold.stdout.contains("chunks at hand: 0, not at hand: 1"),
+        cold.stdout.contains("chunk hits: 0, misses: 1"),
         "{}",
         cold.stdout
     );
@@ -1069,9 +1069,9 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
         let told = node.command(&["cache", "explain", name]).await;
         assert_eq!(told.code, Some(1), "{}", told.stdout);
         for part in [
-            "No download is remembered",
-            "refused",
-            "never seen",
+            "No download trace exists",
+            "rejected",
+            "never received",
             "the last 1 ",
         ] {
             assert!(told.stderr.contains(part), "{}", told.stderr);
@@ -1149,7 +1149,8 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
     assert!(missed.await.starts_with("node-2: "));
     let told = nodes[0].command(&["cache", "list"]).await;
     assert!(
-        told.stderr.contains("not done by node-2"),
+        told.stderr
+            .contains("did not carry out the request: node-2"),
         "{}",
         told.stderr
     );
@@ -1161,7 +1162,7 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
 async fn a_trusted_store_is_read_straight_and_a_cut_file_breaks_the_transfer() {
     let node = Setup::new().store("cache", "trust").start().await;
     eventually("the log names it", async || {
-        node.log().contains("go out unverified").then_some(())
+        node.log().contains("without verification").then_some(())
     })
     .await;
     let client = node.client();
@@ -1177,7 +1178,7 @@ async fn a_trusted_store_is_read_straight_and_a_cut_file_breaks_the_transfer() {
         (told.code == Some(0)).then_some(told.stdout)
     })
     .await;
-    assert!(told.contains("past the cache"), "{told}");
+    assert!(told.contains("bypassed the cache"), "{told}");
     assert!(told.contains("0-1     trusted  store local"), "{told}");
     assert_eq!(node.metric("cache_used_memory_slots").await, 0.0);
     let stored = &node.stored_files()[0];

@@ -207,7 +207,12 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
     ] {
         begin_resumable_upload(&client, &id, &first[..7]).await;
         let refusal = send_final_delta(&client, &id, range, &wrong, entries(&holder)).await;
-        assert!(refusal.expect(400).text().contains("not the hashes"));
+        assert!(
+            refusal
+                .expect(400)
+                .text()
+                .contains("does not match the supplied hashes")
+        );
         client.wait_for_status(&id, "queued").await;
     }
 
@@ -259,7 +264,12 @@ async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
     }
     let hashes = format!("md5={}", md5_hex(b"abc"));
     let refusal = send_final_delta(&client, &id, (1, 3), &hashes, bare(b"bc")).await;
-    assert!(refusal.expect(400).text().contains("not the hashes"));
+    assert!(
+        refusal
+            .expect(400)
+            .text()
+            .contains("does not match the supplied hashes")
+    );
     client.wait_for_status(&id, "queued").await;
 }
 

@@ -173,7 +173,7 @@ async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
     nodes[lost].restart_until(503).await;
     let kept = &nodes[(lost + 1) % 3];
     eventually("a word about it", async || {
-        let told = "a node is not let in";
+        let told = "rejected a connection from a node";
         kept.log().contains(told).then_some(())
     })
     .await;

@@ -45,7 +45,7 @@ async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
     let told = node.command(&["doctor", "workers", "cache"]).await;
     assert_eq!(told.code, Some(1));
     for words in [
-        "workers: 2 WRONG",
+        "workers: 2 problems",
         "glimpse worker resume importer",
         "glimpse worker set cleaner dry_run=",
         &format!("image {id}  was not fetched"),
@@ -94,7 +94,7 @@ async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
     eventually("both are told", async || {
         let told = node.command(&["doctor", "node", "workers"]).await;
         let words = [
-            "node: 1 WRONG",
+            "node: 1 problem",
             "store \"bucket\"",
             "worker prefetcher",
             "times in a row",

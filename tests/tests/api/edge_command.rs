@@ -113,7 +113,7 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
         (
             &["--upstream", &format!("{ours}/wrong")],
             1,
-            "as an Image API",
+            "like an Image API",
         ),
         (
             &["--upstream", &ours, "--data-dir", "no/such"],
@@ -137,7 +137,7 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
     assert_exit(
         host.write(&["--upstream", &url(&plain)]).await,
         2,
-        "says something else",
+        "has different settings",
     );
     let other = ["--upstream", &url(&plain), "--config", "other.toml"];
     assert_exit(host.write(&other).await, 0, "without chunks");
@@ -243,12 +243,12 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     ];
     put("ca.pem", &cert);
     put("ca.key", &other.serialize_pem());
-    assert_exit(host.write(&words).await, 1, "are no authority");
+    assert_exit(host.write(&words).await, 1, "are not a valid CA");
     put("ca.key", &key.serialize_pem());
     assert_exit(host.write(&words).await, 0, "issued");
     assert_eq!(host.file("glimpse-edge.ca.pem"), Some(cert));
     put("ca.pem", &params.self_signed(&other).unwrap().pem());
-    assert_exit(host.write(&words).await, 1, "another authority");
+    assert_exit(host.write(&words).await, 1, "issued by a CA other than");
 }
 
 #[tokio::test]
@@ -265,11 +265,15 @@ async fn status_tells_of_hits_and_of_a_cut_link() {
     }
     assert_eq!(status(&edge).await["hit_ratio"], 0.75);
     assert_exit(edge.command(&["status"]).await, 0, "75.0 % of bytes");
-    assert_exit(upstream.command(&["edge", "status"]).await, 1, "is no edge");
+    assert_exit(
+        upstream.command(&["edge", "status"]).await,
+        1,
+        "is not an edge",
+    );
     assert_exit(
         upstream.command(&["edge", "bootset", "show"]).await,
         1,
-        "is no edge",
+        "is not an edge",
     );
     upstream.kill();
     eventually("it is offline", async || {
@@ -352,7 +356,7 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
     assert_exit(
         edges.0.command(&["edge", "prefetch", &ids[2]]).await,
         0,
-        "held",
+        "cached",
     );
     assert_exit(edges.0.command(&["edge", "prefetch"]).await, 2, "required");
 }
@@ -398,7 +402,7 @@ async fn a_new_image_that_matches_arrives_by_itself() {
     assert_eq!(
         std::fs::read_to_string(&report)
             .unwrap()
-            .matches("held")
+            .matches("cached")
             .count(),
         2
     );
@@ -444,7 +448,7 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
         0,
         "no boot set",
     );
-    assert_exit(pinned, 0, "3.00 MiB  held");
+    assert_exit(pinned, 0, "3.00 MiB  cached");
     eventually("it is pinned", async || {
         let sets = json_of(
             cold.command(&["edge", "bootset", "show", "-o", "json"])
@@ -475,10 +479,10 @@ async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
         "--rate",
         "1MiB",
     ];
-    let told = assert_exit(edge.command(&words).await, 0, "held");
+    let told = assert_exit(edge.command(&words).await, 0, "cached");
     assert!(
         jiff::Timestamp::now() >= at + jiff::SignedDuration::from_secs(2)
-            && told.stderr.contains("begins at"),
+            && told.stderr.contains("waiting until"),
         "{told:?}"
     );
 }

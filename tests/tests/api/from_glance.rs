@@ -106,6 +106,31 @@ async fn what_changes_behaviour_ends_with_3_and_no_secret_is_told() {
 }
 
 #[tokio::test]
+async fn json_output_has_the_configuration_and_the_report() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!("{SMALL}[DEFAULT]\nca_file = /ca.pem\nworkers = 8\n");
+    let environment = [("OS_DEFAULT__BIND_PORT", "8888")];
+    let plain = convert(folder.path(), &[("glance-api.conf", &text)], &environment).await;
+    let words = ["config", "from-glance", "glance-api.conf", "-o", "json"];
+    let output = glimpse(folder.path(), &words, &environment).await;
+    assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
+    let document: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+    assert_eq!(document["configuration"], plain.stdout);
+    for (label, source) in [
+        ("lost", "[DEFAULT] ca_file"),
+        ("dropped", "[DEFAULT] workers"),
+        ("note", "[DEFAULT] bind_port"),
+    ] {
+        let entries = document[label].as_array().unwrap();
+        assert_eq!(entries.len(), 1, "{document}");
+        assert_eq!(entries[0]["source"], source);
+        let message = entries[0]["message"].as_str().unwrap();
+        let line = format!("glimpse: {label:<8} {source}: {message}\n");
+        assert!(plain.stderr.contains(&line), "{}", plain.stderr);
+    }
+}
+
+#[tokio::test]
 async fn what_cannot_be_read_ends_with_2() {
     let folder = tempfile::tempdir().unwrap();
     let output = convert(folder.path(), &[("glance-api.conf", "hunter2\n")], &[]).await;

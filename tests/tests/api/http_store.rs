@@ -453,7 +453,8 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
     origin.put("open", "");
     assert!(part.await.unwrap() == new[..10]);
     assert!(client.download(&id).await.expect(200).body == new);
-    node.wait_for_log("read again in one stream").await;
+    node.wait_for_log("reading the data again as one stream")
+        .await;
 }
 
 #[tokio::test]

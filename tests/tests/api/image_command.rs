@@ -136,7 +136,7 @@ async fn a_file_becomes_an_image_and_a_file_again() {
             .run(&["image", "download", id, "/dev/null", "--force"])
             .await,
         2,
-        "no file",
+        "not a regular file",
     );
     desk.json_output(&["image", "download", id, "copy", "--force"])
         .await;

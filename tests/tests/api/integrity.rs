@@ -256,7 +256,7 @@ async fn a_byte_flipped_in_what_lies_only_on_the_disk_is_found_though_nobody_rea
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
     node.restart().await;
-    node.wait_for_log("the audit found a damaged chunk").await;
+    node.wait_for_log("found a damaged chunk on disk").await;
 }
 
 #[tokio::test]

@@ -242,7 +242,7 @@ async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
     let text = node.admin().get("/metrics").await.expect(200).text();
     assert!(text.contains("download_refused_total{reason=\"overload\"}"));
     assert!(!text.contains("download_refused_total{reason=\"overload\"} 0"));
-    node.wait_for_log("limits.max_lateness").await;
+    node.wait_for_log("limits.max_scheduling_delay").await;
 }
 
 #[tokio::test]

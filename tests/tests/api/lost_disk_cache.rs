@@ -105,7 +105,7 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
         .filter(|line| line.contains(r#""ERROR""#))
         .collect();
     assert!(
-        errors.len() == 1 && errors[0].contains("no pool"),
+        errors.len() == 1 && errors[0].contains("disk cache is disabled"),
         "{errors:?}"
     );
     assert_eq!(node.stop().await.code(), Some(0));
@@ -120,5 +120,5 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     lock.lock().unwrap();
     node.spawn();
     assert_ne!(node.wait_for_exit().await.code(), Some(0));
-    node.wait_for_log("the pool is in use").await;
+    node.wait_for_log("the disk cache is already in use").await;
 }

@@ -121,7 +121,7 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
     eventually("it hears that it was removed", async || {
         first
             .log()
-            .contains("does not let this one in")
+            .contains("the peer rejected this node")
             .then_some(())
     })
     .await;
@@ -141,7 +141,11 @@ async fn a_dead_node_is_replaced_under_its_name() {
     assert_name_rejected(&another, &member).await;
     let replace = ["cluster", "join", &member, "--replace"];
     let refused = another.command(&replace).await;
-    assert!(refused.stderr.contains("works"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("is still running"),
+        "{}",
+        refused.stderr
+    );
     drop(another);
     nodes[lost].kill();
     let left = &nodes[(lost + 1) % 3];
@@ -221,7 +225,7 @@ async fn a_node_that_began_alone_moves_to_another_machine() {
     eventually("a refusal, since it is the last one", async || {
         let refused = first.command(&["cluster", "remove", "one"]).await;
         assert_eq!(refused.code, Some(1));
-        refused.stderr.contains("no other node").then_some(())
+        refused.stderr.contains("the last node").then_some(())
     })
     .await;
     let (second, _) = named_setup(setup(shared.path()), "two");
@@ -324,7 +328,7 @@ async fn an_older_state_of_a_disk_is_not_let_in() {
     nodes[restored].restart_until(503).await;
     let kept = &nodes[(restored + 1) % 3];
     eventually("a word about it", async || {
-        kept.log().contains("is older than it was").then_some(())
+        kept.log().contains("was rolled back").then_some(())
     })
     .await;
     kept.client().create_queued(json!({})).await;
@@ -357,7 +361,7 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
         std::fs::remove_dir_all(lost).unwrap();
     }
     third.spawn();
-    not_ready(&third, "look for this one").await;
+    not_ready(&third, "are trying to reach it").await;
     // It refuses requests, because any write it accepted would be lost when it rejoins.
     third.client().get("/v2/images").await.expect(503);
 }
@@ -382,7 +386,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
     let first = first.start().await;
     let id = first.client().create_active(json!({}), "data").await;
     for (name, signed_by, for_name, told) in [
-        ("two", &authority, "other", "not for its name"),
+        ("two", &authority, "other", "does not match its node.name"),
         ("two", &TestAuthority::generate(), "two", "one"),
     ] {
         let (stranger, _) = certified(name, signed_by, for_name);
@@ -447,7 +451,9 @@ async fn who_asks_another_port_than_that_between_nodes_is_told_so() {
     let refused = another.command(&["cluster", "join", &member]).await;
     assert_eq!(refused.code, Some(1));
     assert!(
-        refused.stderr.contains("is that its cluster.listen"),
+        refused
+            .stderr
+            .contains("check that the address is its cluster.listen"),
         "{}",
         refused.stderr
     );

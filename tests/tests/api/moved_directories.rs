@@ -144,7 +144,9 @@ async fn a_store_under_another_name_is_told_and_loses_nothing() {
     assert_eq!(node.stored_files().len(), kept.len());
     let told = eventually("a line of the new name", async || {
         let log = node.log();
-        let told = |line: &&str| line.contains("another name") && line.contains("renamed");
+        let told = |line: &&str| {
+            line.contains("a store was renamed") && line.matches("renamed").count() > 1
+        };
         log.lines().find(told).map(str::to_owned)
     })
     .await;

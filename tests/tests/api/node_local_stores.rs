@@ -86,7 +86,7 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
     let refused = client.download(&ids[1]).await.expect(503);
     assert!(refused.header("retry-after").is_some());
     assert!(
-        refused.text().contains("cannot be reached now"),
+        refused.text().contains("is currently unreachable"),
         "{}",
         refused.text()
     );

@@ -41,7 +41,8 @@ async fn a_changed_policy_holds_without_a_restart_and_a_broken_one_changes_nothi
     write("policy.d/20.yaml", "get_images: rule:nowhere\n");
     eventually("the log says so", async || {
         let log = node.log();
-        (log.contains("20.yaml:1") && log.contains("the rules of before hold")).then_some(())
+        (log.contains("20.yaml:1") && log.contains("the previous rules stay in effect"))
+            .then_some(())
     })
     .await;
     eventually("a gauge that says so", async || {
@@ -190,7 +191,7 @@ async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
         (
             "get_images: project_id:%(ownr)s\n",
             1,
-            "no image has an attribute `ownr`",
+            "`ownr` is not an image attribute",
         ),
         (
             "get_images: role:x role:y\n",

@@ -181,7 +181,8 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
     }
     let open = node.client_of(&Persona::admin());
     open.remove(&ids[0]).await.expect(404);
-    node.wait_for_log("gave no answer: refused").await;
+    node.wait_for_log("remote policy check failed; denying access")
+        .await;
 }
 
 #[tokio::test]

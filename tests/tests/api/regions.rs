@@ -200,7 +200,7 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     node.restart().await;
     let client = with_token(&node);
     let told = wait_for_failure(&client, &id).await;
-    assert!(told.contains("keeps no token"), "{told}");
+    assert!(told.contains("tokens are not kept"), "{told}");
 }
 
 /// Returns whether any file under `folder` contains `bytes`. Skips the disk cache, which holds only image data.

@@ -50,8 +50,9 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
         restart
             .iter()
             .all(|key| {
-                log.lines()
-                    .any(|line| line.contains(key) && line.contains("needs a restart"))
+                log.lines().any(|line| {
+                    line.contains(key) && line.contains("takes effect only after a restart")
+                })
             })
             .then_some(())
     })
@@ -105,7 +106,7 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
         node.signal(Signal::HUP);
         eventually("the log says so", async || {
             let log = node.log();
-            let told = log.matches("the configuration is not reloaded").count();
+            let told = log.matches("cannot reload the configuration").count();
             (told >= 2).then_some(())
         })
         .await;
@@ -119,7 +120,7 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
     assert!(node.stop().await.success());
     let output = glimpse(node.folder(), &["reload", "-c", "glimpse.toml"], &[]).await;
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains("no answer"), "{output:?}");
+    assert!(output.stderr.contains("no response from"), "{output:?}");
 }
 
 #[tokio::test]
@@ -167,7 +168,7 @@ async fn a_reload_beyond_the_limit_leaves_the_policy_as_it_was() {
     std::fs::write(&policy, "get_images: '!'\n").unwrap();
     node.configure("auth.policy_file", policy.to_string_lossy().into_owned());
     let output = reload(&node).await;
-    assert!(output.stdout.contains("too often"), "{output:?}");
+    assert!(output.stdout.contains("too many times"), "{output:?}");
     let member = node.client_of(&Persona::member("alpha"));
     member.list("").await.expect(200);
 }

@@ -221,10 +221,10 @@ async fn a_spooled_image_stays_while_no_copy_is_found_sound_and_while_it_has_chu
     corrupt_file(&file, 0);
     corrupt_file(&spooled, MIB);
     node.restart().await;
-    node.wait_for_log("is not found sound").await;
+    node.wait_for_log("failed verification").await;
 
     run_command(&node, "worker resume store-auditor").await;
-    node.wait_for_log("no copy and no cache gives the chunk at byte 0")
+    node.wait_for_log("no copy or cache has the chunk at byte 0")
         .await;
     corrupt_file(&spooled, MIB);
     wait_for_content(&file, &data).await;
@@ -296,7 +296,7 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
     node.worker("replicator", |status| status["report"]["quarantined"] == 1)
         .await;
     let seen = owner.show(&id).await.expect(200).json();
-    let why = "No sound copy of the data is left: corrupt in store local";
+    let why = "No intact copy of the data is left: corrupt in store local";
     assert_eq!(
         (&seen["status"], &seen["os_glance_data_error"]),
         (&json!("active"), &json!(why))
@@ -408,7 +408,7 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
     let node = setup.start().await;
     let refused = node.command(&["worker", "confirm", "reaper"]).await;
     assert!(
-        refused.stderr.contains("waits for no confirmation"),
+        refused.stderr.contains("is not waiting for a confirmation"),
         "{}",
         refused.stderr
     );
@@ -429,7 +429,7 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
     }
     searches_twice().await;
     assert_eq!(node.stored_files().len(), 4);
-    node.wait_for_log("too much looks orphaned").await;
+    node.wait_for_log("too many objects look orphaned").await;
     let doctor = node.command(&["doctor", "orphans"]).await;
     assert!(
         doctor.code == Some(1) && doctor.stdout.contains("3 of 4 objects"),
@@ -479,12 +479,12 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
     fs::write(node.data().join("staging").join(&lost), "forgotten").unwrap();
     let told = node.command(&["doctor", "orphans", "objects"]).await;
     for words in [
-        "orphans: 4 WRONG",
+        "orphans: 4 problems",
         &format!("object {stranger}"),
         "overdue for removal",
         &format!("such as {stranger}"),
         &format!("staged file {lost}"),
-        "objects: 1 WRONG",
+        "objects: 1 problem",
     ] {
         assert!(told.stdout.contains(words), "{words}: {}", told.stdout);
     }
@@ -500,7 +500,8 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
     })
     .await;
     run_command(&node, "worker resume reaper").await;
-    node.wait_for_log("has waited too long").await;
+    node.wait_for_log("the removal of deleted data is overdue")
+        .await;
     node.wait_for_file_count(1).await;
 }
 

@@ -195,7 +195,7 @@ async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
     wait_for_copies(&nodes, &images, 2).await;
     assert_eq!(images_stored_on(&nodes[2]).len(), images.len());
     let told = nodes[0].command(&["doctor", "copies"]).await.stdout;
-    assert!(told.contains(r#""nod-3" is no member"#), "{told}");
+    assert!(told.contains(r#""nod-3" is not a member"#), "{told}");
     eventually("the last of a rack is not drained", async || {
         let drain = ["cluster", "drain", "node-2", "--no-wait"];
         let told = nodes[0].command(&drain).await;
@@ -274,7 +274,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
     fs::write(spool.join(".glimpse-store"), "").unwrap();
     fs::write(spool.join(id), data).unwrap();
     nodes[1].restart().await;
-    wait_for_drain_obstacle(&nodes[0], "in its spool").await;
+    wait_for_drain_obstacle(&nodes[0], "in the node's spool").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

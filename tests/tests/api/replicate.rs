@@ -167,12 +167,15 @@ async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() 
 
     let report = replicate(&["livecopy", &from, &to, "--retry-for", "0"], 1).await;
     for (id, begins) in [
-        (other, "conflict: the target has other data"),
+        (
+            other,
+            "conflict: the target has an image with this ID and different data",
+        ),
         (
             squatted,
-            "conflict: the target has an image of this id that another project owns",
+            "conflict: the target has an image with this ID that another project owns",
         ),
-        (deleted, "failed: the id is taken"),
+        (deleted, "failed: the ID is in use"),
         (saving, "failed: the image is saving"),
         (sound, "copied"),
     ] {
@@ -195,7 +198,7 @@ async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
     let flips = FaultProxy::start(a.address(), Fault::Flip, MIB as u64, 1).await;
     let report = replicate(&["livecopy", &flips.url(), &url(&b), "--retry-for", "0"], 1).await;
     assert!(
-        report_entry(&report, &id).contains("not what its name says"),
+        report_entry(&report, &id).contains("does not match its digest"),
         "{report}"
     );
     b.client().wait_for_status(&id, "queued").await;
@@ -284,7 +287,7 @@ async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_
     let told = glimpse(a.folder(), &words, &[]).await;
     assert_eq!(told.code, Some(0), "{told:?}");
     let why = format!(
-        "image {id}: 400 Bad Request: the data has not the hashes that were told; trying again"
+        "image {id}: 400 Bad Request: the data does not match the supplied hashes; retrying"
     );
     assert!(told.stderr.contains(&why), "{told:?}");
     assert!(b.client().download(&id).await.body == data);
@@ -317,12 +320,16 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
         (
             &["size", &format!("{site}/other")],
             1,
-            "does not answer as an Image API",
+            "does not respond like an Image API",
         ),
         (&["compare", &site, &url(&closed)], 1, "401"),
         (&["size", &address], 2, "a URL begins with http://"),
-        (&["load", "empty", &site], 1, "empty: it is no dump"),
-        (&["load", ".", &site], 1, "it is no dump"),
+        (
+            &["load", "empty", &site],
+            1,
+            "empty: the directory is not a dump",
+        ),
+        (&["load", ".", &site], 1, "the directory is not a dump"),
     ] {
         // With such a long retry period, the command ends only if it treats the error as permanent.
         let words = [&["replicate"], words, &["--retry-for", "86400"]].concat();
@@ -370,7 +377,7 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     let report = replicate(&["load", folder, &to], 1).await;
     assert_eq!(
         report_entry(&report, &large),
-        "failed: its dump was broken off"
+        "failed: the dump of this image is incomplete; run the dump again"
     );
 
     let (left, words) = (
@@ -390,7 +397,7 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     .await;
     assert_eq!(report["counts"], json!({"copied": 9, "failed": 1}));
     assert!(
-        report_entry(&report, &rotten).contains("its sha512 is"),
+        report_entry(&report, &rotten).contains("the sha512 of the data is"),
         "{report}"
     );
     b.client().wait_for_status(&rotten, "queued").await;
@@ -401,7 +408,7 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     let report = replicate(&words, 0).await;
     assert_eq!(
         report_entry(&report, &rotten),
-        "copied: its data in the dump was lost or damaged"
+        "copied: its data in the dump was missing or corrupt"
     );
     assert_eq!(report["bytes_moved"], data.len());
     assert!(fs::read(file(&rotten, "data")).unwrap() == data);

@@ -306,13 +306,13 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
     let forbidden = manager.add_secret(Some((403, b"secret words".to_vec())));
     let text = manager.add_secret(Some((200, b"secret words".to_vec())));
     for (properties, why) in [
-        (expired, "period of validity"),
+        (expired, "expired or is not valid yet"),
         (other, "ECC_SECP384R1"),
         (
             overridden_properties(&Uuid::new_v4().to_string(), &[]),
             "no such secret",
         ),
-        (overridden_properties(&forbidden, &[]), "refuses the caller"),
+        (overridden_properties(&forbidden, &[]), "denied the caller"),
         (
             overridden_properties(&text, &[]),
             "not an X.509 certificate",
@@ -325,7 +325,7 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
     // The node forwards the caller's own token, so a caller without one is rejected.
     let certificate = manager.certificate(&vectors["good"][4]);
     let refused = refusal(node.client(), overridden_properties(&certificate, &[])).await;
-    assert!(refused.contains("refuses the caller"), "{refused}");
+    assert!(refused.contains("denied the caller"), "{refused}");
     assert!(!node.log().contains("secret words"));
 
     let alone = Node::start().await;
@@ -551,7 +551,8 @@ async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project()
             assert_eq!(node.metric("purger_left_keys_total").await, 2.0);
         } else {
             let is_over = |it: &Value| {
-                it["report"]["healed"] == 1 && it["report"].to_string().contains("refuses")
+                it["report"]["healed"] == 1
+                    && it["report"].to_string().contains("denied the caller")
             };
             node.worker("purger", is_over).await;
         }
@@ -649,7 +650,7 @@ async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_toke
 
     node.kill();
     node.restart().await;
-    let is_refused = |status: &Value| status["report"].to_string().contains("refuses");
+    let is_refused = |status: &Value| status["report"].to_string().contains("denied the caller");
     let status = node.worker("purger", is_refused).await;
     assert_eq!(counts(&status), json!([0, 1]));
     assert!(status["report"].to_string().contains(&keys[1]), "{status}");

@@ -137,7 +137,7 @@ async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
     );
     assert!(given.iter().sum::<f64>() >= 4.0 * MIB as f64, "{given:?}");
     for node in &nodes {
-        assert!(!node.log().contains("a node does not answer"));
+        assert!(!node.log().contains("a peer is not responding"));
     }
 }
 
@@ -160,7 +160,7 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
     .await;
     download_whole(&nodes[..2], &id, &data, 2).await;
     download_whole(&nodes[..2], &another, &data, 2).await;
-    wait_for_log_on_any(&nodes[..2], "a node does not answer").await;
+    wait_for_log_on_any(&nodes[..2], "a peer is not responding").await;
     nodes[2].signal(Signal::CONT);
     nodes[2].kill();
     clear_caches(&nodes[..2]).await;
@@ -185,7 +185,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     let before = origin.bytes_sent();
     download_whole(&nodes[..2], &id, &data, 8).await;
     // The other nodes waited for the slow node, whose own read has not failed yet.
-    wait_for_log_on_any(&nodes[..2], "a node is slow").await;
+    wait_for_log_on_any(&nodes[..2], "a peer is slow").await;
     assert!(!nodes[2].log().contains("reading a chunk failed"));
     let sent = origin.bytes_sent() - before;
     assert!(sent <= data.len() / 4 * 5, "{sent}");
@@ -205,7 +205,7 @@ async fn what_cannot_be_read_is_held_against_no_node() {
         origin.put("image", random_bytes(2 * MIB, 6));
     }
     for node in &nodes {
-        assert!(!node.log().contains("a node does not answer"));
+        assert!(!node.log().contains("a peer is not responding"));
     }
 }
 
@@ -235,7 +235,7 @@ async fn damaged_bytes_of_another_node_are_refused_and_read_from_the_store() {
     assert!(nodes[2].metric("cache_corrupt_sources_total").await > 0.0);
     eventually("a word of it", async || {
         let log = nodes[2].log();
-        log.contains("another node gave damaged data").then_some(())
+        log.contains("a peer returned damaged data").then_some(())
     })
     .await;
 }

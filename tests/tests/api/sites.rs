@@ -81,7 +81,7 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
     }
     let findings = wait_for_backlog(&node, 1).await["findings"].to_string();
     assert!(
-        findings.contains(&other) && findings.contains("other data"),
+        findings.contains(&other) && findings.contains("different data"),
         "{findings}"
     );
     assert_eq!(there.show(&theirs).await.field("name"), "theirs");

@@ -181,8 +181,11 @@ async fn stat_says_why_it_finds_nothing_and_repeats_no_credentials() {
             "swift://p%3Au:hunter2@127.0.0.1:1/v3/glance/x",
             "\"container\"",
         ),
-        ("s3://a:hunter2@elsewhere/b/x", "no store takes"),
-        ("file:///etc/passwd", "no store takes"),
+        (
+            "s3://a:hunter2@elsewhere/b/x",
+            "belongs to no configured store",
+        ),
+        ("file:///etc/passwd", "belongs to no configured store"),
     ] {
         let told = store(&folder, &["stat", url], 1).await.stderr;
         assert!(told.contains(words), "{url}: {told}");

@@ -151,7 +151,7 @@ async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
     let node = with_tls(Setup::new(), &certificate).start().await;
     std::fs::write(node.folder().join("cert.pem"), "nonsense").unwrap();
     eventually("a line about it", async || {
-        let told = node.log().contains("the new certificate is not taken");
+        let told = node.log().contains("cannot load the new certificate");
         told.then_some(())
     })
     .await;
@@ -204,7 +204,7 @@ async fn a_node_stops_at_once_though_a_handshake_stands_still() {
     })
     .await;
     assert!(node.stop().await.success());
-    assert!(!node.log().contains("connections were cut"));
+    assert!(!node.log().contains("closed active connections"));
 }
 
 #[tokio::test]
@@ -223,7 +223,7 @@ async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
                 key: one.cert.clone(),
                 ..one.clone()
             },
-            "no private key in PEM form",
+            "no private key in PEM format",
         ),
     ] {
         let refusal = with_tls(Setup::new(), &certificate)

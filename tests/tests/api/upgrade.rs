@@ -127,7 +127,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
         assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
     } else {
         // The pause is refused, because the old nodes could not read that command in the log.
-        assert!(paused.stderr.contains("updated"), "{}", paused.stderr);
+        assert!(paused.stderr.contains("upgraded"), "{}", paused.stderr);
     }
     assert_eq!(nodes[0].audit().await, json!({}));
     run_workload(&nodes, &mut known).await;

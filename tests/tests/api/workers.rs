@@ -223,7 +223,11 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
     let stores = Value::from_iter(reapers.map(|one| one["store"].clone()));
     assert_eq!(stores, json!(["second", null]));
     for (words, code, why) in [
-        (["worker", "show", "a b/c"], 2, "there are reaper, policy"),
+        (
+            ["worker", "show", "a b/c"],
+            2,
+            "the workers are reaper, policy",
+        ),
         (["worker", "pause", "nobody"], 2, "no such worker"),
         (["worker", "pause", "policy"], 1, "cannot be paused"),
     ] {
@@ -250,11 +254,14 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
         (told.code, told.stderr)
     };
     for (words, why) in [
-        ([AUDITOR, "rate=fast"], "is no size"),
+        ([AUDITOR, "rate=fast"], "is not a valid size"),
         ([AUDITOR, "rate"], "is not key=value"),
-        ([AUDITOR, "window=at night"], "no cron expression"),
-        (["cache-auditor", "dry_run=true"], "heeds only"),
-        (["importer", "dry_run=true"], "the orders of clients"),
+        ([AUDITOR, "window=at night"], "not a valid cron expression"),
+        (["cache-auditor", "dry_run=true"], "supports only"),
+        (
+            ["importer", "dry_run=true"],
+            "requests that clients are waiting for",
+        ),
         (["policy", "window=* * * * *"], "has no settings"),
     ] {
         let (code, cause) = set(&node, &words).await;

@@ -182,14 +182,14 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
     write.expect(503);
     assert_eq!(
         read.expect(503).field("message"),
-        "The database cannot be used now; try again later"
+        "The database is unavailable; try again later"
     );
     let lenient = client.with_header("cache-control", "max-stale=60");
     assert_eq!(lenient.download(&id).await.expect(200).text(), "data");
     assert!(
         readiness(&node, 503)
             .await
-            .contains("the database does not answer")
+            .contains("the database is unreachable")
     );
 
     line.set_down(false);
@@ -219,7 +219,7 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
     };
 
     let whole = fail_over(&lagging).await;
-    node.wait_for_log("the database lacks what it had committed")
+    node.wait_for_log("the database is missing committed changes")
         .await;
     client.show(&id).await.expect(503);
     let unaware = Setup::new().with_database(&database).start().await;
@@ -274,7 +274,7 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
     readiness(&node, 503).await;
     line.set_down(false);
 
-    node.wait_for_log("the database lacks what it had committed")
+    node.wait_for_log("the database is missing committed changes")
         .await;
     client.show(&early).await.expect(503);
     client.create(json!({})).await.expect(503);
@@ -471,7 +471,7 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
     line.cut_every(70);
     let second = setup.start().await;
 
-    assert!(line.was_cut() && !second.log().contains("made anew"));
+    assert!(line.was_cut() && !second.log().contains("rebuilding the local mirror"));
     assert_eq!(
         second.client().list_all("").await,
         first.client().list_all("").await

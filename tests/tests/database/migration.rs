@@ -161,7 +161,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     assert_command_fails(
         &sharing_store_of(&old).prepare(),
         &["import", "--from", &url],
-        "not by this import",
+        "closed by a different operation",
     )
     .await;
 
@@ -184,7 +184,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     );
     assert_ne!(rows(), untouched);
     assert_closed(&old, "has not ended").await;
-    assert_command_fails(&old, &["reopen", "--yes"], "only a part").await;
+    assert_command_fails(&old, &["reopen", "--yes"], "only part of the registry").await;
     assert_fenced(&database);
     client.tag(&second, "late").await.expect(204);
     let before = readable_state(&client).await;
@@ -215,7 +215,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     old.stop().await;
     database.sql(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
     registry(&new, &["reopen", "--yes"]).await;
-    assert_command_fails(&new, &["export", "--to", &url], "it is in use").await;
+    assert_command_fails(&new, &["export", "--to", &url], "the database is in use").await;
     let empty = if database.kind() == "mysql" {
         Database::mysql()
     } else {
@@ -244,12 +244,15 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     )
     .await;
     assert!(
-        foreseen["flaws"].to_string().contains("none of its files"),
+        foreseen["flaws"]
+            .to_string()
+            .contains("none of the store's files"),
         "{foreseen}"
     );
-    let elsewhere = assert_command_fails(&Setup::new().prepare(), &import, "--accept-flaws").await;
+    let elsewhere =
+        assert_command_fails(&Setup::new().prepare(), &import, "--accept-problems").await;
     assert!(
-        elsewhere.stdout.contains("none of its files"),
+        elsewhere.stdout.contains("none of the store's files"),
         "{elsewhere:?}"
     );
     let mut new = sharing_store_of(&old).prepare();
@@ -258,7 +261,7 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     assert_command_fails(
         &new,
         &["import", "--from", &database.url()],
-        "replicated registry already",
+        "an existing replicated registry",
     )
     .await;
     // The node must not abandon its replicated log for a database that is closed.
@@ -304,11 +307,11 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
     );
     let file = file.to_str().unwrap();
     assert_eq!(registry(&first, &["backup", file]).await["images"], 2);
-    assert_command_fails(&first, &["backup", file], "exists already").await;
+    assert_command_fails(&first, &["backup", file], "already exists").await;
     assert_eq!(registry(&first, &["stats"]).await["tasks"], 1);
     assert_equal(&first, "this", file).await;
     first.stop().await;
-    assert_command_fails(&first, &["check"], "no node runs").await;
+    assert_command_fails(&first, &["check"], "no node is running").await;
 
     let mut second = sharing_store_of(&first).with_database(&database).prepare();
     registry(&second, &["restore", file]).await;
@@ -316,7 +319,7 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
     assert_command_fails(
         &Setup::new().with_database(&database).prepare(),
         &["restore", file],
-        "it is in use",
+        "the database is in use",
     )
     .await;
     second.restart().await;
@@ -449,7 +452,7 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
     node.restart().await;
     assert_eq!(registry(&node, &["stats"]).await["images"], 2);
     let compared = node.command(&["registry", "compare", "this", &url]).await;
-    assert!(compared.stdout.contains("breaks the rules"), "{compared:?}");
+    assert!(compared.stdout.contains("is invalid: "), "{compared:?}");
     assert_consistent(&node).await;
 }
 
@@ -463,7 +466,7 @@ async fn an_export_touches_no_database_that_has_another_registry(database: Datab
     assert_command_fails(&node, &export, "another cluster").await;
     other.stop().await;
     registry(&other, &["unmigrate", "--yes"]).await;
-    assert_command_fails(&node, &export, "has not come from there").await;
+    assert_command_fails(&node, &export, "was not imported from it").await;
 
     assert_eq!(database.sql("SELECT id FROM images"), theirs);
     database.sql_error("SELECT * FROM glimpse_head");
@@ -482,7 +485,7 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
     let twins = client.create_queued(json!({"key": "a", "KEY": "b"})).await;
     client.create_queued(json!({})).await;
 
-    let output = assert_command_fails(&node, &export, "does not take these").await;
+    let output = assert_command_fails(&node, &export, "rejected these records").await;
 
     registry(&node, &["backup", "twins"]).await;
     let (file, other) = (node.folder().join("twins"), Database::mysql());
@@ -490,13 +493,13 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
     assert_command_fails(
         &Setup::new().with_database(&other).prepare(),
         &restore,
-        "made anew",
+        "must be recreated",
     )
     .await;
     assert_command_fails(
         &node,
         &["export", "--to", &other.url()],
-        "restore has not ended",
+        "unfinished export or restore",
     )
     .await;
     assert!(
@@ -547,7 +550,7 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     ];
     let mut new = sharing_store_of(&old).set("registry.page", 1).prepare();
     assert_command_fails(&new, &import[..3], "--password-file").await;
-    assert_command_fails(&new, &import[..5], "another key").await;
+    assert_command_fails(&new, &import[..5], "a different key").await;
     let mut messages = line.messages();
     let mut more_messages = || line.messages() - std::mem::replace(&mut messages, line.messages());
 
@@ -560,7 +563,7 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
         .await
         .unwrap()
         .expect("progress")
-        .ends_with(" images taken over")
+        .ends_with(" images loaded")
     {}
     killed.kill().await.unwrap();
     let taken_over =
@@ -631,7 +634,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     let namesake = Setup::new()
         .set("node.name", "node-0")
         .set("cluster.listen", &*member);
-    assert_command_fails(&namesake.prepare(), &import, "another node.name").await;
+    assert_command_fails(&namesake.prepare(), &import, "a different node.name").await;
     let mut new = Setup::new()
         .set("node.name", "new")
         .set("cluster.listen", &*member)

@@ -82,7 +82,7 @@ async fn run_with_kills(
         if tokio::time::timeout(patience, child.wait()).await.is_ok() {
             let output = child.wait_with_output().await.unwrap();
             // The node may still be handling a request from the command that was killed.
-            if String::from_utf8_lossy(&output.stderr).contains("another export is under way") {
+            if String::from_utf8_lossy(&output.stderr).contains("another export is in progress") {
                 continue;
             }
             assert!(output.status.success(), "{words:?}: {output:?}");

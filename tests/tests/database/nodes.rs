@@ -103,7 +103,7 @@ async fn a_replicated_node_cannot_join_them_and_is_told_what_to_do() {
     let refused = member("stranger", &own).prepare().command(&join).await;
 
     assert!(
-        refused.code == Some(1) && refused.stderr.contains("is in a database"),
+        refused.code == Some(1) && refused.stderr.contains("keeps its registry in a database"),
         "{refused:?}"
     );
     let status = node.command(&["cluster", "status"]).await.stdout;

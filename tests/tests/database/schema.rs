@@ -45,7 +45,7 @@ async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(databa
         (
             "ALTER TABLE tasks RENAME COLUMN user_id TO other",
             "ALTER TABLE tasks RENAME COLUMN other TO user_id",
-            "the table tasks is not as its revision says",
+            "the table tasks does not match the schema revision",
         ),
         (
             "UPDATE glimpse_head SET revision = 9",
@@ -70,7 +70,7 @@ async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(databa
             "DROP TRIGGER glimpse_image_tags_delete",
             "no trigger glimpse_image_tags_delete",
         ),
-        ("UPDATE glimpse_head SET revision = 0", "has not ended"),
+        ("UPDATE glimpse_head SET revision = 0", "has not finished"),
         (
             "UPDATE glimpse_head SET revision = 0; DROP TABLE alembic_version; DROP TABLE metadef_tags",
             "revisions []",

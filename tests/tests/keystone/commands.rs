@@ -128,7 +128,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
     let wrong = [&variables[..], &[("OS_PASSWORD", "guessed")]].concat();
     assert_fails(
         &shown(&[], &wrong).await,
-        "refuses the login: 401 Unauthorized: The request you have made",
+        "failed: 401 Unauthorized: The request you have made",
     );
 
     // Other commands log in through the same client.

@@ -86,5 +86,6 @@ async fn a_store_without_its_bucket_or_container_is_not_up() {
     let node = setup([&s3, &swift]).start().await;
     wait_for_store_state(&node, "s3", false).await;
     wait_for_store_state(&node, "swift", false).await;
-    node.wait_for_log("is not there").await;
+    node.wait_for_log("the bucket or container does not exist")
+        .await;
 }

@@ -134,7 +134,7 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
             old.command(&["status"])
                 .await
                 .stdout
-                .contains("a restore has given it to another cluster")
+                .contains("a restore has assigned the store to another cluster")
         );
         old = new;
     }

@@ -225,7 +225,8 @@ async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
     let id = uploading_to(&node.client(), "s3")
         .create_active(json!({}), small())
         .await;
-    node.wait_for_log("is in the way").await;
+    node.wait_for_log("already exists under the image's key")
+        .await;
     assert_eq!(node.client().show(&id).await.field("stores"), "s3");
 }
 

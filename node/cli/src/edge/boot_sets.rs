@@ -1,16 +1,14 @@
 //! `glimpse edge bootset`: shows, learns and pins boot sets, the chunks of an image that are read during boot.
 
 use clap::Subcommand;
-use glimpse_config::Config;
 use glimpse_registry::image::ImageId;
 use serde_json::Value;
 
 use super::prefetch::{Prefetch, PrefetchScope};
 use crate::{
-    arguments::ConfigAndOutput,
+    admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     json::{count, items, text},
     output::{CommandResult, columns_with_header},
-    status::{ADMIN_TIMEOUT, call},
 };
 
 /// The subcommands of `glimpse edge bootset`.
@@ -26,11 +24,11 @@ pub enum BootSetCommand {
         image: Option<ImageId>,
         /// The configuration file and the output format.
         #[command(flatten)]
-        common: ConfigAndOutput,
+        common: AdminOptions,
     },
     /// End the boot recordings of a running edge now, then list the updated boot sets
     #[command(after_help = "Example:\n  glimpse edge bootset learn --config glimpse-edge.toml")]
-    Learn(ConfigAndOutput),
+    Learn(AdminOptions),
     /// Fetch boot sets into edges and pin them within cache.pinned_size. Exit code 1 if any fetch fails
     #[command(after_help = "Example:\n  glimpse edge bootset pin --all --edge http://edge-1:9292")]
     Pin(Box<Prefetch>),
@@ -43,11 +41,11 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
         BootSetCommand::Show { image, common } => (*image, common),
         BootSetCommand::Learn(common) => (None, common),
     };
-    let config = common.config.load_edge()?;
+    let admin = common.edge_listener()?;
     if matches!(command, BootSetCommand::Learn(_)) {
-        query_edge(&config, "POST /boot-sets/learn")?;
+        query_edge(&admin, "POST /boot-sets/learn")?;
     }
-    let answer = query_edge(&config, "GET /boot-sets")?;
+    let answer = query_edge(&admin, "GET /boot-sets")?;
     let mut sets: Vec<&Value> = items(&answer["boot_sets"]).collect();
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());
@@ -59,12 +57,11 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     Ok(common.output().print(&sets, 0, table))
 }
 
-fn query_edge(config: &Config, request: &str) -> Result<Value, String> {
-    let listen = &config.admin.listen;
-    match call(config, request, 6 * ADMIN_TIMEOUT)? {
+fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, String> {
+    match admin.call(request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
-        (404, _) => Err(format!("the server at {listen} is not an edge")),
-        (other, _) => Err(format!("{listen} returned HTTP {other}")),
+        (404, _) => Err(format!("the server at {admin} is not an edge")),
+        (other, _) => Err(format!("{admin} returned HTTP {other}")),
     }
 }
 

@@ -108,7 +108,7 @@ impl Prefetch {
         if edges.is_empty() {
             edges.push(None);
         }
-        block_on(async {
+        let result = block_on(async {
             // Log in first, so that bad credentials fail immediately instead of at the start time or in every round.
             if self.at.is_some() || self.follow.is_some() {
                 let first = self.edges.first().map(String::as_str);
@@ -124,7 +124,8 @@ impl Prefetch {
             let outcomes: Result<Vec<_>, _> = join_all(each).await.into_iter().collect();
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
             Ok(report(&outcomes, self.server.output()))
-        })
+        });
+        self.server.explain_wrong_listener(result)
     }
 
     /// Runs the prefetch at one edge. With `--follow`, it prints its own results after each round, so that a slow edge

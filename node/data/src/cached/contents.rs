@@ -2,8 +2,8 @@
 //!
 //! An image counts as cached if all of its chunks are, or if it is stored complete on a local disk, which is as fast to
 //! read as the cache. All-zero chunks are never stored and count as cached. Only images that were recently requested
-//! from this node (`cache.accounts`) are considered, even if another image shares their chunks. Nothing is verified
-//! here; the next read detects corruption.
+//! from this node (`cache.max_image_stats`) are considered, even if another image shares their chunks. Nothing is
+//! verified here; the next read detects corruption.
 
 use std::{collections::HashSet, sync::Arc};
 

@@ -12,7 +12,7 @@ pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
     saved.unwrap_or_else(|died| Err(died.to_string()))
 }
 
-/// Saves the state every `cache.accounts_interval`. The future is safe to cancel at any point.
+/// Saves the state every `cache.stats_save_interval`. The future is safe to cancel at any point.
 pub async fn save_periodically(plane: Arc<DataPlane>) {
     loop {
         tokio::time::sleep(plane.config.cache.accounts_interval).await;

@@ -38,7 +38,7 @@ impl ChunkStream {
         }
     }
 
-    /// Returns the next chunk. If the link fails, retries for up to `edge.link.patience`.
+    /// Returns the next chunk. If the link fails, retries for up to `edge.link.retry_timeout`.
     pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
         self.next_within(self.reader.plane.config.edge.link.patience)
             .await

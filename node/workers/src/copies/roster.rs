@@ -23,7 +23,7 @@ use crate::{
     Progress, Report, StepError, Worker, copies::storage_context::StorageContext, framework::notes,
 };
 
-/// The number of heartbeats that a node writes per `workers.absence`.
+/// The number of heartbeats that a node writes per `workers.node_down_timeout`.
 const HEARTBEATS_PER_TIMEOUT: u32 = 4;
 
 /// The number of shares into which the images are divided for distribution among the nodes.

@@ -251,7 +251,7 @@ async fn a_download_outlasts_a_link_that_flaps() {
     let (client, flaps) = (owner(&edge), async {
         for flap in 0..4 {
             super::eventually("the next cut", || async {
-                (edge.log().matches("cut off from").count() > flap).then_some(())
+                (edge.log().matches("serving only from the cache").count() > flap).then_some(())
             })
             .await;
             centre.link.fail_after(Fault::Cut, 3 * MIB as u64);
@@ -273,7 +273,7 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
         edge_setup("http://127.0.0.1:1").set("node.data_dir", node.data().display().to_string());
     let refusal = setup.start_expecting_failure().await;
     assert!(
-        refusal.output.contains("has a registry"),
+        refusal.output.contains("belongs to a node with a registry"),
         "{}",
         refusal.output
     );

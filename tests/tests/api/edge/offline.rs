@@ -279,7 +279,10 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         edge.client().get("/v2/schemas/image").await,
     ] {
         let refused = refused.expect(503);
-        assert!(refused.header("retry-after").is_some() && refused.text().contains("cut off"));
+        assert!(
+            refused.header("retry-after").is_some()
+                && refused.text().contains("upstream is unreachable")
+        );
     }
     edge.admin().get("/ready").await.expect(200);
     centre.restore_link(&edge).await;
