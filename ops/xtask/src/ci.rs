@@ -97,8 +97,12 @@ fn order_stages(
     candidates
 }
 
+/// A Markdown file counts only for a stage that names it in full.
 fn covers(stage: &Stage, file: &str) -> bool {
-    !file.ends_with(".md") && stage.paths.iter().any(|path| file.starts_with(path))
+    if file.ends_with(".md") {
+        return stage.paths.contains(&file);
+    }
+    stage.paths.iter().any(|path| file.starts_with(path))
 }
 
 impl Candidate {
@@ -162,11 +166,18 @@ mod tests {
         let changed = ["node/edge/src/run.rs", "cache/EVICTION.md"].map(str::to_owned);
         let order = order_stages(record, |_| changed.to_vec(), 0);
         assert!(order.is_sorted_by_key(|it| it.priority));
-        assert_eq!(names(&order, Priority::Required), ["lint-code", "released"]);
+        let required = names(&order, Priority::Required);
+        assert_eq!(required, ["lint-code", "lint-links", "released"]);
         assert_eq!(names(&order, Priority::FailedLastTime), ["soak"]);
         let changed = names(&order, Priority::Changed);
         assert_eq!(changed, ["site", "lint-docs", "edge", "boot"]);
         assert_eq!(names(&order, Priority::Rotation)[..2], ["fuzz", "chaos"]);
+    }
+
+    #[test]
+    fn a_changed_page_gives_priority_to_the_stage_that_runs_it() {
+        let order = order_stages(|_| passed_at(1), |_| vec!["docs/backup.md".to_owned()], 0);
+        assert_eq!(names(&order, Priority::Changed), ["manual"]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod history;
 mod install;
 mod leaks;
 mod lint;
+mod manual;
 mod openapi;
 mod released;
 mod runner;
@@ -112,8 +113,8 @@ struct Test {
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
     #[arg(long)]
     full: bool,
-    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, boot, database, consumers or history
-    /// (can be repeated)
+    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, manual, boot, database, consumers or
+    /// history (can be repeated)
     #[arg(long, value_name = "NAME")]
     allow_gap: Vec<String>,
     /// Print the stages and stop

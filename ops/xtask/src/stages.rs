@@ -1,8 +1,8 @@
 //! The list of test stages: what each one runs, when it runs, and which paths it covers.
 
 use crate::{
-    clients, consumers, database, differential, edge, install, lint, openapi, released, rust_tests,
-    servers, simulation,
+    clients, consumers, database, differential, edge, install, lint, manual, openapi, released,
+    rust_tests, servers, simulation,
     stage::{Kind, Stage},
     stores, tempest, upgrade,
 };
@@ -35,6 +35,15 @@ pub(crate) const STAGES: &[Stage] = &[
         setup_seconds: 180,
         paths: &[],
         run: lint::code,
+    },
+    Stage {
+        name: "lint-links",
+        description: "links, anchors and paths in the Markdown files",
+        kind: Kind::Required,
+        seconds: 2,
+        setup_seconds: 0,
+        paths: &[],
+        run: manual::links,
     },
     Stage {
         name: "released",
@@ -341,6 +350,29 @@ pub(crate) const STAGES: &[Stage] = &[
         setup_seconds: 0,
         paths: &["node/edge/src/", "bench/src/rows/edge/"],
         run: servers::site,
+    },
+    Stage {
+        name: "manual",
+        description: "the shell blocks of the README and of the cluster, backup, upgrade and edge pages",
+        kind: Kind::Servers,
+        seconds: 90,
+        setup_seconds: 90,
+        paths: &[
+            "README.md",
+            "docs/install.md",
+            "docs/cluster.md",
+            "docs/backup.md",
+            "docs/upgrade.md",
+            "docs/edge.md",
+            "node/cli/src/",
+            "node/src/cli/",
+            "node/src/backup",
+            "ops/glimpse.example.toml",
+            "ops/glimpse.service",
+            "tests/manual/",
+            "ops/xtask/src/manual.rs",
+        ],
+        run: manual::run,
     },
     Stage {
         name: "keystone",

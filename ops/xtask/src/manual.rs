@@ -1,0 +1,51 @@
+//! Stages `manual` and `lint-links`: check the documentation with the scripts in `tests/manual`.
+
+use std::process::Command;
+
+use crate::{
+    command,
+    stage::{Budget, Outcome},
+    tools,
+    workspace::Workspace,
+};
+
+/// The programs that the test machines and the shell blocks need, each with its Debian package.
+const PROGRAMS: [(&str, &str); 6] = [
+    ("curl", "curl"),
+    ("ip", "iproute2"),
+    ("openssl", "openssl"),
+    ("qemu-img", "qemu-utils"),
+    ("strip", "binutils"),
+    ("xxd", "xxd"),
+];
+
+/// Runs the shell blocks of the README and of the operator's pages, on machines made of namespaces.
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(Outcome::gap("manual", "its namespaces need root"));
+    }
+    for (program, package) in PROGRAMS {
+        tools::ensure_program(program, package)?;
+    }
+    workspace.build()?;
+    let mut scenarios = script(workspace, "run.py")?;
+    scenarios.arg("--binary").arg(workspace.binary());
+    scenarios.arg("--clients").arg(tools::clients(workspace)?);
+    scenarios.arg("--faketime").arg(tools::faketime()?);
+    scenarios.arg("--dir").arg(workspace.folder("manual")?);
+    command::run_capturing_stderr(&mut scenarios)?;
+    Ok(Outcome::Passed)
+}
+
+/// Checks the relative links and anchors of all Markdown files.
+pub(crate) fn links(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    command::run_capturing_stderr(&mut script(workspace, "links.py")?)?;
+    Ok(Outcome::Passed)
+}
+
+fn script(workspace: &Workspace, name: &str) -> Result<Command, String> {
+    tools::ensure_program("python3", "python3")?;
+    let mut python = Command::new("python3");
+    python.arg(workspace.path("tests/manual").join(name));
+    Ok(python)
+}

@@ -1,0 +1,84 @@
+"""Stage `lint-links`: checks the relative links and anchors of every Markdown file, without using the network.
+
+Targets are looked up in git's list of files, so a link to an ignored file fails here as it would in a fresh clone.
+"""
+
+import posixpath
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from pathlib import PurePosixPath
+from urllib.parse import unquote, urlsplit
+
+from markdown import ROOT, Page, read_page
+
+# In these pages, code spans that begin with a top-level directory must also exist.
+PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md")
+
+CODE_SPAN = re.compile(r"(?<!`)(`+)(?!`)((?:[^\n]|\n(?!\n))+?)(?<!`)\1(?!`)")
+# An inline link or image, a link definition, or an HTML attribute.
+LINK = re.compile(r"""(?:\]\(\s*<?|^ {0,3}\[[^\]^]+\]: +<?|\b(?:href|src)=")([^\s)>"]+)""", re.MULTILINE)
+
+
+def repository_paths() -> set[str]:
+    """Returns the files that are tracked, or new and not ignored, and the directories that contain them."""
+    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    listed = subprocess.check_output(command, cwd=ROOT, text=True).split("\0")
+    files = {file for file in listed if file and (ROOT / file).exists()}
+    return files | {str(parent) for file in files for parent in PurePosixPath(file).parents}
+
+
+def anchors(page: Page) -> set[str]:
+    """Returns the anchors that GitHub gives to the headings, and those set in HTML."""
+    found = set(re.findall(r'<a (?:id|name)="([^"]+)"', page.prose))
+    seen: Counter[str] = Counter()
+    for heading in page.headings:
+        text = re.sub(r"\]\([^)]*\)", "", heading)
+        anchor = re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-")
+        found.add(f"{anchor}-{seen[anchor]}" if seen[anchor] else anchor)
+        seen[anchor] += 1
+    return found
+
+
+def broken_links(page: Page, pages: dict[str, Page], paths: set[str]) -> Iterator[tuple[int, str]]:
+    """Yields the offset in the page's prose and a description of each broken link."""
+    text = CODE_SPAN.sub(lambda span: " " * len(span[0]), page.prose)
+    for link in LINK.finditer(text):
+        url = urlsplit(link[1])
+        if url.scheme or url.netloc:
+            continue
+        target = page.path
+        if url.path:
+            target = posixpath.normpath(posixpath.join(posixpath.dirname(page.path), unquote(url.path)))
+        if target not in paths:
+            yield link.start(), f"link {link[1]}: {target} does not exist"
+        elif url.fragment and target in pages and unquote(url.fragment) not in anchors(pages[target]):
+            yield link.start(), f"link {link[1]}: {target} has no such heading"
+
+
+def broken_paths(page: Page, paths: set[str]) -> Iterator[tuple[int, str]]:
+    """Like `broken_links`, for code spans that begin with a top-level directory. A path may contain `*`."""
+    for span in CODE_SPAN.finditer(page.prose):
+        word = re.split(r"[\s:]", span[2])[0]
+        top, slash, _ = word.partition("/")
+        if slash and top in paths and not any(fnmatchcase(path, posixpath.normpath(word)) for path in paths):
+            yield span.start(), f"path {word} does not exist"
+
+
+def main() -> int:
+    paths = repository_paths()
+    pages = {path: read_page(path) for path in sorted(paths) if path.endswith(".md")}
+    problems = [(page, *found) for page in pages.values() for found in broken_links(page, pages, paths)]
+    problems += [(pages[path], *found) for path in PAGES_WITH_PATHS for found in broken_paths(pages[path], paths)]
+    for page, offset, problem in problems:
+        line = page.prose.count("\n", 0, offset) + 1
+        print(f"{page.path}:{line}: {problem}", file=sys.stderr)
+    print(f"checked {len(pages)} pages: {len(problems)} broken links and paths")
+    return 1 if problems else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

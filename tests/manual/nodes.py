@@ -1,0 +1,100 @@
+"""Installs nodes and sets up a cluster as docs/install.md and docs/cluster.md describe. Most scenarios start here."""
+
+import json
+from collections import Counter
+from functools import partial
+from typing import Any
+
+from images import CURL
+from machine import Lab, Machine, wait_until
+from markdown import ROOT, read_page
+from settings import set_keys
+
+INSTALL = read_page("docs/install.md")
+CLUSTER = read_page("docs/cluster.md")
+SET_UP = "Set up three nodes"
+CONFIG = "/etc/glimpse/glimpse.toml"
+STATE = "/var/lib/glimpse"
+STORE = f"{STATE}/glimpse-data/images"
+
+
+def install(lab: Lab, name: str) -> Machine:
+    """Returns a new machine on which Glimpse is installed but not started."""
+    machine = lab.add_machine(name)
+    for path in ("ops/glimpse.example.toml", "ops/glimpse.service"):
+        machine.write(path, (ROOT / path).read_bytes())
+    machine.follow(INSTALL.block("Install as a systemd service", 1))
+    return machine
+
+
+def wait_until_ready(machine: Machine) -> None:
+    wait_until(lambda: machine.run(f"{CURL} http://127.0.0.1:9295/ready") is not None, f"{machine.name} is ready")
+
+
+def start(machine: Machine) -> None:
+    machine.run("systemctl enable --now glimpse")
+    wait_until_ready(machine)
+
+
+def lose_disk(machine: Machine) -> None:
+    machine.run(f"systemctl kill --signal=KILL glimpse; rm -r {STATE}")
+
+
+def configure_three(lab: Lab) -> list[Machine]:
+    """Follows steps 1 to 3 of the cluster setup."""
+    nodes = [install(lab, f"node-{number}") for number in (1, 2, 3)]
+    first = nodes[0]
+    first.follow(CLUSTER.block(SET_UP, 0))
+    for node in nodes:
+        for file in ("ca.pem", f"{node.name}.pem", f"{node.name}.key"):
+            node.write(file, first.read(file), mode="0600")
+        node.follow(CLUSTER.block(SET_UP, 1), {"node-1": node.name})
+        keys = CLUSTER.block(SET_UP, language="toml").text
+        set_keys(node, CONFIG, keys.replace("node-1", node.name).replace("10.0.0.1", node.address))
+    return nodes
+
+
+def set_up_three(lab: Lab) -> list[Machine]:
+    """Follows all steps of the cluster setup."""
+    nodes = configure_three(lab)
+    start(nodes[0])
+    for node in nodes[1:]:
+        node.follow(CLUSTER.block(SET_UP, 2))
+    expect_voters(nodes)
+    nodes[0].follow(CLUSTER.block(SET_UP, language="console"))
+    return nodes
+
+
+def expect_voters(nodes: list[Machine]) -> None:
+    """Waits until the nodes are ready and are the only members: one leader, and the others voters."""
+
+    def all_vote() -> bool:
+        members = json.loads(nodes[0].run(f"glimpse cluster status --config {CONFIG} -o json"))["nodes"]
+        names, roles = (sorted(member[key] for member in members) for key in ("name", "role"))
+        return names == [node.name for node in nodes] and roles == ["leader"] + ["voter"] * (len(nodes) - 1)
+
+    for node in nodes:
+        wait_until_ready(node)
+    wait_until(all_vote, f"the cluster has {len(nodes)} voters")
+
+
+def wait_until_replicated(nodes: list[Machine]) -> None:
+    """Waits until every image has the copies that the placement rule asks for, on the nodes that are to keep them."""
+
+    def replicator(node: Machine, action: str) -> Any:
+        return json.loads(node.run(f"glimpse worker {action} replicator --config {CONFIG} -o json"))[0]["report"]
+
+    def is_idle_after(node: Machine, passes: int) -> bool:
+        status = replicator(node, "show")
+        return bool(status["passes"] > passes and not status["backlog"])
+
+    def count_copies() -> Counter[bytes]:
+        return Counter(name for node in nodes for name in node.run(f"ls {STORE}").split())
+
+    wait_until(lambda: nodes[0].run(f"glimpse doctor copies --config {CONFIG}"), "every image has two copies")
+    # The node that received an upload may still have to hand its copy over.
+    for node in nodes:
+        passes = replicator(node, "show")["passes"]
+        replicator(node, "run")
+        wait_until(partial(is_idle_after, node, passes), f"the replicator of {node.name} is idle")
+    wait_until(lambda: set(count_copies().values()) == {2}, "the surplus copies are deleted")

@@ -1,0 +1,92 @@
+"""The procedures of docs/backup.md."""
+
+import json
+
+from images import LOCAL, expect_served, status_of, upload
+from machine import Lab, Machine, expect, wait_until
+from markdown import read_page
+from nodes import (
+    CLUSTER,
+    SET_UP,
+    STATE,
+    STORE,
+    expect_voters,
+    install,
+    lose_disk,
+    set_up_three,
+    start,
+    wait_until_ready,
+    wait_until_replicated,
+)
+
+BACKUP = read_page("docs/backup.md")
+QUORUM = "Recover from the loss of quorum"
+
+
+def put_store_back(node: Machine) -> None:
+    node.run(f"install -d -o glimpse -g glimpse -m 0700 {STATE} {STATE}/glimpse-data; cp -a /backup/images {STORE}")
+
+
+def back_up_and_restore(lab: Lab) -> None:
+    nodes = first, *others = set_up_three(lab)
+    images = [upload(node, node.name) for node in nodes]
+    wait_until_replicated(nodes)
+    first.follow(BACKUP.block("Back up", 0))
+    first.follow(BACKUP.block("Back up", 1))
+    for node in nodes:
+        node.run(f"cp -a {STORE} /backup/")
+    later = upload(first, "later")
+
+    for node in nodes:
+        lose_disk(node)
+        put_store_back(node)
+    first.follow(BACKUP.block("Restore", 0))
+    start(first)
+    for node in others:
+        node.follow(BACKUP.block("Restore", 1))
+    expect_voters(nodes)
+    wait_until(lambda: first.follow(BACKUP.block("Restore", 2)), "the copies have settled and all checks pass")
+    for node in nodes:
+        expect_served(node, *images)
+    expect(status_of(first, f"{LOCAL}/v2/images/{later.id}") == 404, "an image newer than the snapshot is unknown")
+
+
+def recover_quorum(lab: Lab) -> None:
+    nodes = set_up_three(lab)
+    image = upload(nodes[2], "before")
+    wait_until_replicated(nodes)
+    # The ID of the image decides which two nodes keep it, and one of those must survive.
+    survivor = nodes[0] if image.id.encode() in nodes[0].run(f"ls {STORE}").split() else nodes[1]
+    lost = [node for node in nodes if node is not survivor]
+    for node in lost:
+        lose_disk(node)
+    expect(status_of(survivor, f"{LOCAL}/v2/images") == 503, "a node without a quorum returns 503")
+
+    survivor.run("systemctl stop glimpse")
+    survivor.follow(BACKUP.block(QUORUM, 0))
+    summary = json.loads(survivor.run(f"glimpse cluster snapshot inspect {STATE}/salvage.snapshot -o json"))
+    expect(summary["last_entry"] > 0, "the summary has the field by which the operator chooses a node")
+    survivor.follow(BACKUP.block(QUORUM, 1))
+    survivor.follow(BACKUP.block(QUORUM, 2))
+    wait_until_ready(survivor)
+    for node in lost:
+        node.follow(CLUSTER.block(SET_UP, 2), {"node-1@10.0.0.1": f"{survivor.name}@{survivor.address}"})
+    expect_voters(nodes)
+    after = upload(lost[0], "after")
+    for node in nodes:
+        expect_served(node, image, after)
+
+
+def salvage_tables(lab: Lab) -> None:
+    """The tables are intact here. Stage `damage` and the API tests cover what is saved from damaged ones."""
+    node = install(lab, "node-1")
+    start(node)
+    image = upload(node, "before")
+    node.run("systemctl stop glimpse")
+
+    node.follow(BACKUP.block("Salvage the tables"))
+    node.follow(BACKUP.block(QUORUM, 1))
+    node.follow(BACKUP.block(QUORUM, 2))
+    wait_until_ready(node)
+    node.run("glimpse doctor orphans")
+    expect_served(node, image)
