@@ -139,7 +139,7 @@ impl OverloadDetector {
 }
 
 /// Runs probes until `stopping` is cancelled, after which nothing is rejected. `now` returns the current
-/// `limits.max_lateness` and the number of running transfers.
+/// `limits.max_scheduling_delay` and the number of running transfers.
 pub async fn watch(
     overload: &OverloadDetector,
     now: impl Fn() -> (Duration, usize),
@@ -161,7 +161,7 @@ pub async fn watch(
             tracing::warn!(
                 late_ms,
                 count,
-                "too much to do: new downloads are answered 503 (limits.max_lateness)"
+                "the node is overloaded: new downloads get 503 (limits.max_scheduling_delay)"
             );
         }
         let probe = async {

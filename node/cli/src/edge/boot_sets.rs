@@ -1,33 +1,36 @@
 //! `glimpse edge bootset`: shows, learns and pins boot sets, the chunks of an image that are read during boot.
 
 use clap::Subcommand;
-use glimpse_config::Config;
 use glimpse_registry::image::ImageId;
 use serde_json::Value;
 
 use super::prefetch::{Prefetch, PrefetchScope};
 use crate::{
-    arguments::ConfigAndOutput,
+    admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     json::{count, items, text},
     output::{CommandResult, columns_with_header},
-    status::{ADMIN_TIMEOUT, call},
 };
 
 /// The subcommands of `glimpse edge bootset`.
 #[derive(Debug, Subcommand)]
 pub enum BootSetCommand {
-    /// List the boot sets that a running edge knows, or show the chunks of one in their order
+    /// List the boot sets of a running edge, or show the chunks of one boot set in order
+    #[command(after_help = "Examples:\n  \
+        glimpse edge bootset show\n  \
+        glimpse edge bootset show 71c675ab-d94f-49cd-a114-e12490b328d9")]
     Show {
-        /// The id of an image; exit code 1 if it has none
-        #[arg(value_parser = |text: &str| text.parse::<ImageId>().or(Err("not an id")))]
+        /// Image ID. Exit code 1 if the image has no boot set
+        #[arg(value_parser = |text: &str| text.parse::<ImageId>().or(Err("not a valid image ID")))]
         image: Option<ImageId>,
         /// The configuration file and the output format.
         #[command(flatten)]
-        common: ConfigAndOutput,
+        common: AdminOptions,
     },
-    /// Take the boots that a running edge is watching as over, so that they count now, and list the sets
-    Learn(ConfigAndOutput),
-    /// Have edges fetch the boot sets of images; they pin them within cache.pinned_size. Exit code 1 if any failed
+    /// End the boot recordings of a running edge now, then list the updated boot sets
+    #[command(after_help = "Example:\n  glimpse edge bootset learn --config glimpse-edge.toml")]
+    Learn(AdminOptions),
+    /// Fetch boot sets into edges and pin them within cache.pinned_size. Exit code 1 if any fetch fails
+    #[command(after_help = "Example:\n  glimpse edge bootset pin --all --edge http://edge-1:9292")]
     Pin(Box<Prefetch>),
 }
 
@@ -38,28 +41,27 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
         BootSetCommand::Show { image, common } => (*image, common),
         BootSetCommand::Learn(common) => (None, common),
     };
-    let config = common.config.load_edge()?;
+    let admin = common.edge_listener()?;
     if matches!(command, BootSetCommand::Learn(_)) {
-        query_edge(&config, "POST /boot-sets/learn")?;
+        query_edge(&admin, "POST /boot-sets/learn")?;
     }
-    let answer = query_edge(&config, "GET /boot-sets")?;
+    let answer = query_edge(&admin, "GET /boot-sets")?;
     let mut sets: Vec<&Value> = items(&answer["boot_sets"]).collect();
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());
         if sets.is_empty() {
-            return Err(format!("this edge knows no boot set of image {image}").into());
+            return Err(format!("this edge has no boot set for image {image}").into());
         }
     }
     let table = || format_sets(&sets, image.is_some());
     Ok(common.output().print(&sets, 0, table))
 }
 
-fn query_edge(config: &Config, request: &str) -> Result<Value, String> {
-    let listen = &config.admin.listen;
-    match call(config, request, 6 * ADMIN_TIMEOUT)? {
+fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, String> {
+    match admin.call(request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
-        (404, _) => Err(format!("the node at {listen} is no edge")),
-        (other, _) => Err(format!("{listen} answered {other}")),
+        (404, _) => Err(format!("the server at {admin} is not an edge")),
+        (other, _) => Err(format!("{admin} returned HTTP {other}")),
     }
 }
 
@@ -73,7 +75,7 @@ fn format_sets(sets: &[&Value], with_chunks: bool) -> String {
             set["pinned"].to_string(),
         ]
     });
-    let mut table = columns_with_header("IMAGE BOOTS CHUNKS HELD PINNED", rows);
+    let mut table = columns_with_header("IMAGE BOOTS CHUNKS CACHED PINNED", rows);
     if let Some(set) = sets.first().filter(|_| with_chunks) {
         let chunks = items(&set["chunks"]).map(|index| count(index).to_string());
         table.push_str(&format!("\n{}\n", Vec::from_iter(chunks).join(" ")));
