@@ -17,26 +17,26 @@ use glimpse_replication::disk;
 use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend};
 
-/// Number of bytes flushed to disk at once. It is small so that a log sync queued behind the flush is barely delayed.
+/// Number of bytes flushed to disk at once. It is small so that an fsync of the Raft log barely waits behind a flush.
 const FLUSH_BYTES: u64 = 256 << 10;
 
 /// Number of unflushed bytes that triggers a flush.
 const MAX_UNFLUSHED_BYTES: usize = 32 << 20;
 
-/// The pause after flushing a piece, as a multiple of the time the flush took. The pauses leave the disk free for the
-/// log.
+/// Length of the pause after each flush of `FLUSH_BYTES`, as a multiple of the time that the flush took. The pauses
+/// leave the disk free for the Raft log.
 const PAUSE_FACTOR: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// A backend that flushes dirty pages in file order, in small pieces with pauses between them. File order lets adjacent
 /// pages be written together. Flushing everything at once would block the log's syncs until the flush ends.
 ///
-/// redb itself writes pages in the order of its locks, in which adjacent pages never follow each other.
+/// redb's own write order follows its internal locks, and never puts adjacent pages one after the other.
 #[derive(Debug)]
 pub(crate) struct PacedBackend<B> {
     backend: B,
-    /// A separately opened handle to the same file. The kernel reports a write error once per open file, and the error
-    /// must reach the syncs of `backend`, because redb carries on if an early flush fails.
+    /// A separately opened handle to the same file, used for the paced flushes. The kernel reports a write error once
+    /// per open file. A flush through `backend`'s handle would consume the error, and redb's sync would not see it.
     file: File,
     unflushed: Mutex<Unflushed>,
     is_urgent: Arc<AtomicBool>,

@@ -43,7 +43,7 @@ impl Base {
         Ok(base)
     }
 
-    /// Returns the applied index and the counters of this checkpoint.
+    /// Returns the last applied log index and the global counters, as of this checkpoint.
     pub(crate) const fn meta(&self) -> Meta {
         self.meta
     }
@@ -107,7 +107,7 @@ impl Base {
         }
     }
 
-    /// Returns the image in a row, without its upload, using the read cache.
+    /// Returns the image with this row number, using the read cache. Its `upload` field is not filled in.
     pub(crate) fn record(&self, row: u32) -> Result<Option<Arc<Image>>, Fault> {
         if let Some(image) = self.cache.record(self.applied(), row) {
             return Ok(Some(image));

@@ -35,7 +35,8 @@ pub(crate) struct Changes {
     rows: [OrdMap<Key, Option<Bytes>>; TABLE_COUNT],
     /// The changes to each bitmap, by posting key. Bit slices are tracked separately, in `numbers`.
     deltas: OrdMap<Key, BitmapDelta>,
-    /// The current value of each changed number that is indexed as bit slices, by kind and row.
+    /// The new values of the changed numeric attributes (such as size), by attribute and image row. These attributes
+    /// are indexed as bit slices: one bitmap per bit position.
     numbers: OrdMap<(Kind, u32), u128>,
     bytes: usize,
 }
@@ -80,10 +81,12 @@ impl Changes {
         rows.into_iter().flatten()
     }
 
-    /// Adds a row to a posting's bitmap that does not contain it yet, or removes it if `is_in` is false.
+    /// Adds an image row to the index bitmap of `posting`, or removes it if `is_in` is false. A row that is added must
+    /// not be in the bitmap yet.
     pub(crate) fn update_posting(&mut self, posting: &Posting, row: u32, is_in: bool) {
         let key = posting.chunk_key(chunk_of(row));
-        // Two long values may share a key, and a row may keep one of them while it loses the other.
+        // Two long values may be truncated to the same key, and an image may lose one and keep the other. An addition
+        // and a removal are therefore sure to cancel out only under a key that is too short to have been truncated.
         let is_exact = key.len() < MIN_TRUNCATED_KEY_BYTES;
         match self.deltas.get_mut(&key) {
             // Most changed bitmaps have only one changed row.
@@ -119,14 +122,14 @@ impl Changes {
         self.deltas.range::<_, [u8]>(span)
     }
 
-    /// Records the new value of an image's number that is indexed as bit slices.
+    /// Records the new value of an image's numeric attribute, such as its size, for the bit-sliced index `kind`.
     pub(crate) fn put_number(&mut self, kind: Kind, row: u32, number: u128) {
         if self.numbers.insert((kind, row), number).is_none() {
             self.bytes += ENTRY_OVERHEAD_BYTES;
         }
     }
 
-    /// Iterates, in row order, over the changed numbers of one kind in a chunk.
+    /// Iterates, in row order, over the changed values of the numeric attribute `kind` in one chunk of image rows.
     pub(crate) fn numbers(&self, kind: Kind, chunk: u16) -> impl Iterator<Item = (u32, u128)> {
         let rows = chunk_rows(chunk);
         let span = (kind, *rows.start())..=(kind, *rows.end());
@@ -134,8 +137,8 @@ impl Changes {
         found.map(|((_, row), number)| (*row, *number))
     }
 
-    /// Returns a copy in which changed numbers are expanded into ordinary changes to their bit slices. A number's
-    /// previous bits are unknown here, so its row is added to or removed from every slice of its kind.
+    /// Returns a copy in which each changed numeric attribute becomes changes to its bit slices (one bitmap per bit).
+    /// The old value is unknown here, so the image's row is explicitly added to or removed from every slice.
     pub(crate) fn with_bit_slices(&self) -> Self {
         let mut all = self.clone();
         let numbers: Vec<_> = self.numbers.iter().collect();
@@ -149,7 +152,7 @@ impl Changes {
             for ((_, row), number) in numbers {
                 changed.push(*row);
                 let mut rest = **number;
-                // Zero has 128 trailing zeros and there is no such slice, which ends the loop.
+                // Visit each set bit. Once `rest` is zero, the index is 128, which is out of range and ends the loop.
                 while let Some(rows) = ones.get_mut(rest.trailing_zeros() as usize) {
                     rows.push(*row);
                     rest &= rest - 1;

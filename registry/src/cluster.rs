@@ -15,20 +15,20 @@ pub const FEATURES: u32 = LEVEL_KEPT_COPIES;
 /// The [`FEATURES`] level that adds [`ClusterCommand::PutNote`].
 pub(crate) const LEVEL_NOTES: u32 = 2;
 
-/// The level that adds [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
+/// The feature level that adds [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
 pub(crate) const LEVEL_MAINTENANCE: u32 = 3;
 
-/// The level that adds [`crate::upkeep::UpkeepCommand::Mend`].
+/// The feature level that adds [`crate::upkeep::UpkeepCommand::Mend`].
 pub(crate) const LEVEL_REPAIR: u32 = 4;
 
-/// The level from which the state machine honors the [`crate::moving::CLOSED`] record.
+/// The feature level from which the state machine rejects commands while the [`crate::moving::CLOSED`] record is set.
 pub(crate) const LEVEL_CLOSING: u32 = 5;
 
-/// The level at which every version removes an image's [`crate::moving::REMAINS`] record on
-/// [`crate::upkeep::UpkeepCommand::Purge`]. Some versions at level 5 keep it.
+/// The feature level from which [`crate::upkeep::UpkeepCommand::Purge`] also removes an image's saved soft-deleted rows
+/// ([`crate::moving::REMAINS`]). At level 5, some releases remove them and others do not.
 pub(crate) const LEVEL_PURGE_SOFT_DELETED: u32 = 6;
 
-/// The level that adds [`crate::command::CopyCommand::SetKept`].
+/// The feature level that adds [`crate::command::CopyCommand::SetKept`].
 pub(crate) const LEVEL_KEPT_COPIES: u32 = 6;
 
 /// A current or former node of the cluster.
@@ -40,8 +40,8 @@ pub struct Node {
     pub name: String,
     /// The address at which peers reach the node, as `host:port`.
     pub address: String,
-    /// Identifies the node's data directory. A different directory means a different node, because it lacks the entries
-    /// that this node acknowledged.
+    /// Identifies the node's data directory. A node with a different directory counts as a different node, because it
+    /// lacks the log entries that this node acknowledged.
     pub disk: String,
     /// The software version that the node runs.
     pub version: String,
@@ -101,9 +101,9 @@ pub enum ClusterCommand {
     TakeDuty {
         /// The requested lease.
         duty: Duty,
-        /// The expiry time of another holder's lease that the proposer saw go unrenewed for a full lease period. If it
-        /// still matches, the lease is taken over. No clock is consulted, because a clock jump would expire every
-        /// lease.
+        /// To take over another process's lease: its expiry time, which the proposer saw stay unchanged for a full
+        /// lease period. The takeover succeeds if the lease still has this expiry time. No clock is consulted, because
+        /// a clock jump would expire every lease.
         stood_still: Option<Timestamp>,
     },
     /// Releases the lease on a singleton task.

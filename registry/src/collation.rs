@@ -57,7 +57,7 @@ pub(crate) fn distinct(names: &[String]) -> BTreeSet<String> {
     keys.collect()
 }
 
-/// The postings of all names in the index that equal `wanted`.
+/// Returns the index keys (postings) of all image names that equal `wanted` under the collation.
 pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
     let end = [Kind::Name as u8 + 1];
     let mut found = Vec::new();
@@ -80,7 +80,8 @@ pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
     Ok(found)
 }
 
-/// Returns the lowest string greater than `name` that a spelling of `wanted` can start with.
+/// Returns where the skip scan seeks next: the lowest string after `name` that is a prefix of a name equal to `wanted`
+/// under the collation.
 fn next_prefix(name: &str, wanted: &str) -> Option<String> {
     let padded = wanted.chars().chain(std::iter::repeat(' '));
     // `None` is the end of the name, which sorts before every character.

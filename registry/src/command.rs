@@ -222,8 +222,8 @@ pub enum Command {
         /// The owner's storage quota in bytes, or `None` for unlimited. The data counts once per location.
         quota: Option<u64>,
     },
-    /// Moves an `active` image to `pending_delete`. Clients no longer see it, but its data is kept until the image is
-    /// restored or is deleted at its resulting version. An image that is not active is deleted immediately.
+    /// Moves an `active` image to `pending_delete`, which hides it from clients but keeps its data. It stays there
+    /// until `RestoreImage`, or a `DeleteImage` that names its new version. Any other image is deleted immediately.
     DelayDelete {
         /// The image.
         id: ImageId,
@@ -258,8 +258,9 @@ pub enum CopyCommand {
         /// Copies for the reaper to delete, whether or not `locations` lists them.
         discarded: Vec<Location>,
     },
-    /// Like [`Command::DataReaped`], but accepted only from the process that holds the named lease. Otherwise a late
-    /// report from a previous holder could allow a new copy to be written where the current holder is about to delete.
+    /// Removes completed deletes from the queue, as [`Command::DataReaped`] does, but only if the sender still holds
+    /// the lease `duty`. Otherwise a former holder's late command could clear an entry that the current holder is still
+    /// working on, and a new copy could be written at the location that it is about to delete.
     Reaped {
         /// The [`crate::cluster::Duty::name`] of the lease.
         duty: String,
@@ -268,7 +269,8 @@ pub enum CopyCommand {
         /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
-    /// [`CopyCommand::Set`] for an image that is deleted but can still be restored. Its time of deletion does not change.
+    /// Replaces the locations of an image in `pending_delete`, which [`CopyCommand::Set`] rejects. The image's time of
+    /// deletion does not change.
     SetKept {
         /// The image.
         id: ImageId,
@@ -282,8 +284,8 @@ pub enum CopyCommand {
 }
 
 impl Command {
-    /// Returns true if the command uses disk space that no later step frees. Only such commands are refused when the
-    /// disk is nearly full, so that images can still be deleted and running uploads can end.
+    /// Returns true if the command adds data to the registry that no later step of the same operation frees. Only such
+    /// commands are refused on a nearly full disk, so that images can still be deleted and running uploads can end.
     pub const fn grows(&self) -> bool {
         match self {
             Self::Metadef(command) => command.uses_more_space(),
@@ -313,7 +315,8 @@ impl Command {
     }
 }
 
-/// A description of an image's data. It omits `virtual_size`, which setting the data leaves unchanged.
+/// An image's status, size, hashes, locations and manifest: the fields that `Command::SetData` replaces together. That
+/// command leaves `virtual_size` unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageData {
     /// The image's status, which says whether it has data.
@@ -333,8 +336,8 @@ pub struct ImageData {
 }
 
 impl ImageData {
-    /// Extracts the data description from an image. Locations left on a `queued` image are omitted, because they do not
-    /// hold its data.
+    /// Copies these fields from an image. The locations of a `queued` image are omitted, because they are left over
+    /// from rejected data.
     pub fn of(image: &Image) -> Self {
         let locations = match image.status == Status::Queued {
             true => Vec::new(),

@@ -1,8 +1,8 @@
 //! Tracks the physical copies that make up a location.
 //!
-//! Clients see one location per store. If the store is on each node's local disk, several nodes may hold a copy, and
-//! any copy may be marked as defective. The holders and defects are recorded in the location's metadata, under keys
-//! that clients can neither see nor set. [`Location::copies`] expands a location into one location per copy.
+//! Clients see one location per store. If the store is on each node's local disk, several nodes (the holders) may have
+//! a copy, and any copy may be marked as defective. Holders and defects are recorded in the location's metadata, under
+//! keys that clients can neither see nor set. [`Location::copies`] expands a location into one location per copy.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,14 @@ use crate::{
 const INTERNAL_PREFIX: &str = "os_glance_";
 /// Metadata key for the name of the node that holds the data at the location's URL.
 pub const HOLDER: &str = "os_glance_node";
-/// Metadata key for the defect of the copy at the location's URL.
+/// Metadata key that marks the copy at the location's URL as defective. The value names the defect, such as `corrupt`.
 const DEFECT_KEY: &str = "os_glance_defect";
-/// Key prefix for the URL of an additional copy. The holder's name follows the prefix.
+/// Prefix of the metadata key for the URL of an additional copy. The name of the node that holds the copy follows it.
 const COPY_URL_PREFIX: &str = "os_glance_url@";
-/// Key prefix for the defect of an additional copy. The holder's name follows the prefix.
+/// Prefix of the metadata key for the defect of an additional copy. The name of the node that holds it follows.
 const COPY_DEFECT_PREFIX: &str = "os_glance_defect@";
-/// Metadata key that restricts a location to the holder's copy, even if other nodes have a copy at the same URL.
+/// Metadata key that makes a location refer only to the copy on the node it names, even if other nodes have a copy at
+/// the same URL.
 const EXACT_KEY: &str = "os_glance_exact";
 
 /// Key of an internal record that changes whenever the copies of a deleted image change. It is needed because such
@@ -43,7 +44,8 @@ impl Location {
         self.metadata.get(HOLDER).map(String::as_str)
     }
 
-    /// Returns the defect of this copy, if two checks have found one.
+    /// Returns the defect recorded for this copy, such as `corrupt`. A defect is recorded once two checks have found
+    /// it.
     pub fn defect(&self) -> Option<&str> {
         self.metadata.get(DEFECT_KEY).map(String::as_str)
     }
@@ -56,12 +58,12 @@ impl Location {
         self
     }
 
-    /// Returns true if the location refers only to the copy on the holder's own disk.
+    /// Returns true if the location refers only to the copy on the disk of the node that it names.
     pub fn is_exact(&self) -> bool {
         self.metadata.contains_key(EXACT_KEY)
     }
 
-    /// Restricts the location to the holder's copy, so that no other node's copy may be used instead.
+    /// Restricts the location to the copy on the node that it names, so that no other node's copy may be used instead.
     pub fn exact(mut self) -> Self {
         self.metadata.insert(EXACT_KEY.to_owned(), String::new());
         self
@@ -80,8 +82,8 @@ impl Location {
             .any(|key| key.starts_with(COPY_URL_PREFIX))
     }
 
-    /// Returns one location per copy, starting with the copy at this location's URL. If there are several, each is
-    /// restricted to its holder.
+    /// Returns one location per copy, starting with the copy at this location's URL. If there are several, each refers
+    /// only to the copy on its own node.
     pub fn copies(&self) -> Vec<Self> {
         if self.is_one_copy() {
             return vec![self.clone()];
@@ -105,7 +107,7 @@ impl Location {
     }
 
     /// Merges copies in one store into a single location: the inverse of [`Location::copies`]. Returns `None` if there
-    /// are no copies, or if any but the first has no holder.
+    /// are no copies, or if a copy other than the first does not name the node that holds it.
     pub fn of_copies(copies: &[Self]) -> Option<Self> {
         let (first, further) = copies.split_first()?;
         let mut metadata: BTreeMap<_, _> = first.metadata.clone();
@@ -217,10 +219,10 @@ impl Registry {
         Ok(())
     }
 
-    /// Like [`Registry::data_reaped`], for a process that deleted the data under the named lease. Fails with `DutyHeld`
-    /// if the process no longer holds the lease.
+    /// Removes completed deletes from the queue, as [`Registry::data_reaped`] does, but fails with `DutyHeld` if this
+    /// process no longer holds the lease `duty`.
     pub async fn data_reaped_on_duty(&self, duty: &str, sequences: Vec<u64>) -> Result<()> {
-        // Below this feature level no copies are rebuilt either, so the lease check is not needed.
+        // The lease check protects copies that are being rebuilt. Below this feature level none are, so skip it.
         if self.read_local().cluster()?.features < LEVEL_MAINTENANCE {
             return self.data_reaped(sequences).await;
         }

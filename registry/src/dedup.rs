@@ -48,7 +48,8 @@ impl Remember {
 /// One row of the deduplication table: commands and their outcomes, in log order.
 pub(crate) type DedupGroup = Vec<(CommandId, Remembered)>;
 
-/// The newest group, which is still being filled in memory. It does not count toward the limits.
+/// The newest group of commands in the deduplication history, which is still being filled in memory. It does not count
+/// toward the history's limits.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OpenDedupGroup {
     /// The group's number, which is its key in the table.
@@ -138,8 +139,8 @@ impl DedupIndex {
         Ok(())
     }
 
-    /// Stores the completed newest group as a row, then evicts the oldest groups until the history is within its
-    /// limits.
+    /// Stores the newest group of commands, now complete, as a table row. Then evicts the oldest groups until the
+    /// deduplication history is within its limits.
     fn close_group(&mut self, state: &mut State) -> Result<(), Fault> {
         let newest = std::mem::take(state.open_dedup_group_mut());
         let value = encode(&newest.commands)?;
@@ -171,7 +172,8 @@ impl DedupIndex {
     }
 }
 
-/// Returns the first row at or after group `place`. Starting there avoids a slow scan over the evicted rows.
+/// Returns the oldest history row whose group number is at least `place`. Starting there avoids a slow scan over the
+/// evicted rows.
 fn first_from(state: &State, place: u64) -> Result<Option<(Value, Value)>, Fault> {
     let place = place.to_be_bytes();
     let span = (Bound::Included(place.as_slice()), Bound::Unbounded);

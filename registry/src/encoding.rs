@@ -16,8 +16,8 @@ use crate::command::{COMMAND_FORMAT, Envelope};
 /// The encoding version of the values in the tables. It is the only version that this build writes or reads.
 pub const RECORD_FORMAT: u8 = 1;
 
-/// Padding that stands in for fields appended to a type since its first version. Older values end before those fields,
-/// which then decode as zero, `None` or empty.
+/// Zero bytes that are appended to a value written before its type gained new fields at the end. The missing fields
+/// then decode as zero, `None` or empty.
 const APPENDED_FIELD_PADDING: [u8; 2] = [0; 2];
 
 /// Returns a closure that converts an error into a fault: `.map_err(fault("what was being done"))`.
@@ -83,7 +83,7 @@ fn decode_versioned<T: DeserializeOwned>(
         )));
     }
     let (value, rest) = match postcard::take_from_bytes::<T>(body) {
-        // Checksums have already ruled out truncation, so this value predates the appended fields.
+        // Checksums have ruled out truncation, so the value was written before its type gained fields. Pad it.
         Err(postcard::Error::DeserializeUnexpectedEnd) => {
             let longer = [body, &APPENDED_FIELD_PADDING].concat();
             return postcard::from_bytes(&longer).map_err(fault(what));

@@ -16,7 +16,7 @@ use crate::{
 /// An expression that selects image rows.
 #[derive(Debug, Clone)]
 pub(crate) enum Expr {
-    /// The rows in this posting's bitmap.
+    /// The rows in the index bitmap with this key.
     Posting(Posting),
     /// The intersection of the operands. Put the cheapest and most selective operand first.
     And(Vec<Expr>),
@@ -28,7 +28,7 @@ pub(crate) enum Expr {
     Rows(Range<u64>),
     /// An explicit set of rows.
     Set(RoaringBitmap),
-    /// The rows whose value in a bit-sliced index is between `low` and `high`, inclusive.
+    /// The rows whose numeric attribute, such as size, is between `low` and `high`, inclusive.
     Between {
         /// The bit-sliced index to search.
         kind: Kind,
@@ -102,8 +102,8 @@ fn clamp(row: u64) -> u32 {
 
 /// Returns the rows of `within` whose number is between `low` and `high`, inclusive.
 ///
-/// Checkpointed numbers are compared one bit slice at a time, from the highest bit down. A row stays undecided while
-/// its bits equal those of a bound, and is decided at the first bit that differs.
+/// The checkpointed index has one bitmap per bit position, and these are read from the highest bit down. While a row's
+/// bits equal those of a bound, it is undecided. The first bit that differs puts it above or below that bound.
 fn between(
     view: &View,
     chunk: u16,
@@ -154,7 +154,7 @@ fn between(
     if check_high {
         rows &= below | at_high;
     }
-    // Numbers that changed since the last checkpoint are checked individually.
+    // The bit slices reflect only the last checkpoint, so check each value that has changed since then individually.
     for (row, number) in view.state().numbers(kind, chunk) {
         let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;
         match is_present && (low..=high).contains(&(number as u64)) {
@@ -165,7 +165,7 @@ fn between(
     Ok(rows & within)
 }
 
-/// Evaluates an expression on a view and caches the result for each chunk.
+/// The image rows that match an expression in a view. They are computed on demand and cached for each chunk of rows.
 pub(crate) struct Candidates<'v> {
     view: &'v View,
     expr: Expr,
@@ -181,7 +181,7 @@ impl<'v> Candidates<'v> {
         }
     }
 
-    /// Returns the candidates that also have `posting`.
+    /// Returns the matching rows that are also in the index bitmap of `posting`.
     pub(crate) fn narrowed(&self, posting: &Posting) -> Self {
         let expr = Expr::And(vec![Expr::Posting(posting.clone()), self.expr.clone()]);
         Self::new(self.view, expr)

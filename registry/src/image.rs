@@ -149,7 +149,7 @@ impl fmt::Debug for Location {
 /// A reference to an image's manifest. The manifest itself is stored as a blob outside the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestRef {
-    /// BLAKE3 digest of the manifest, computed with the manifest context.
+    /// BLAKE3 digest of the manifest, computed in key derivation mode with a context string specific to manifests.
     pub name: [u8; 32],
     /// Size of the image in bytes.
     pub length: u64,
@@ -235,8 +235,8 @@ pub struct Image {
     pub created_at: Timestamp,
     /// The time of the last change.
     pub updated_at: Timestamp,
-    /// Where the data is stored. A `queued` image may still list an added location whose data was rejected. That
-    /// location is shown, as in Glance, but is never read.
+    /// Where the data is stored. A `queued` image may still list a location that a client added and whose data was
+    /// rejected. Clients see that location, as in Glance, but it is never read.
     pub locations: Vec<Location>,
     /// The manifest that lists the data's chunk digests, or `None` until it is known.
     pub manifest: Option<ManifestRef>,

@@ -28,7 +28,7 @@ impl Changes {
     }
 }
 
-/// Returns all postings of an image except those for its members.
+/// Returns the keys (postings) of all index bitmaps that should contain the image, except those for its members.
 pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
     let mut all = postings(image, None);
     for (kind, number) in numbers(Some(image)) {
@@ -38,8 +38,8 @@ pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
     all
 }
 
-/// Returns the postings that `image` has and `other` lacks, excluding bit slices and members. Consecutive versions of
-/// an image share most values, so those are only compared and no postings are built for them.
+/// Returns the keys of the index bitmaps that contain `image` but not `other`, excluding bit slices and members. Two
+/// versions of an image share most values, so a key is built only for a value that differs.
 fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     let a = &image.attributes;
     let b = other.map(|other| &other.attributes);
@@ -98,8 +98,8 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     all
 }
 
-/// Returns the image's numbers that are indexed as bit slices. Bit [`PRESENT_BIT`] is set for a nullable number that is not
-/// null.
+/// Returns the image's numeric attributes that are indexed with one bitmap per bit. If a nullable attribute is not
+/// null, bit [`PRESENT_BIT`] is set in its value.
 pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
     let min_disk = image.map_or(0, |image| image.attributes.min_disk);
     let min_ram = image.map_or(0, |image| image.attributes.min_ram);

@@ -13,7 +13,7 @@ use crate::{
     query::Direction,
 };
 
-/// The bytes of a key or value from any layer of a table.
+/// The bytes of a table key or value, either from the checkpoint on disk or from the changes in memory.
 pub(crate) enum Value {
     /// Bytes read from the checkpointed tables.
     Checkpointed(AccessGuard<'static, &'static [u8]>),
@@ -35,7 +35,7 @@ impl Deref for Value {
     }
 }
 
-/// An iterator over the entries of one layer, sorted by key in either direction.
+/// An iterator over one layer of a table (the checkpoint or a set of changes), sorted by key in either direction.
 pub(crate) type Layer<'v, T> = Box<dyn Iterator<Item = Result<(Value, T), Fault>> + 'v>;
 
 /// Merges sorted layers and yields each key once.

@@ -59,13 +59,13 @@ struct Page<'v> {
     memory_bytes: usize,
 }
 
-/// Memory limit for the candidates that are sorted in memory, as a multiple of a page's size limit.
+/// Memory limit for the matching images that are sorted in memory, as a multiple of a page's size limit.
 const MAX_SORTED_PAGES: usize = 4;
 
 impl Page<'_> {
-    /// Returns the maximum number of candidates to sort in memory. Sorting costs one record read per candidate.
-    /// Scanning the index costs about a quarter of a read for each image between two candidates, until the page is
-    /// full. The result is the point where both cost the same.
+    /// Returns the number of matching images up to which sorting them in memory is cheaper than scanning the sort key's
+    /// index. Sorting costs one record read per match. Scanning costs about a quarter of a read for each image that it
+    /// passes until the page is full.
     fn max_sorted_candidates(&self) -> u64 {
         let limit = self.query.limit as u64;
         let images = self.view.image_count();
@@ -82,7 +82,8 @@ impl Page<'_> {
         self.images.push(image);
     }
 
-    /// Fills the page with the candidates that have the posting `driver` and come after the marker, ordered by `keys`.
+    /// Fills the page with the matching images that come after the marker, ordered by `keys`. Only images in the index
+    /// bitmap `driver` are considered: all images at first, then those that tie on the previous sort key.
     fn fill(
         &mut self,
         keys: &SortKeys,
@@ -187,7 +188,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// Fills the page in the order of the values indexed under `kind`. Ties are ordered by `rest`.
+    /// Fills the page by scanning the index `kind` in order. Images with the same value are sorted by the keys `rest`.
     fn fill_by_value(
         &mut self,
         kind: Kind,
@@ -197,8 +198,8 @@ impl Page<'_> {
         marker: Option<&Image>,
     ) -> Result<()> {
         let at = marker.map(|marker| sort_posting(kind, marker));
-        // Scan the keys of this kind from the marker's value on. That value is included, because other rows that have
-        // it may follow the marker.
+        // Scan the index from the marker image's value on. Include that value, because other images that have it may
+        // sort after the marker.
         let mut first = Key::from_slice(&[kind as u8]);
         let mut last = Key::from_slice(&[kind as u8 + 1]);
         match (&at, direction) {
@@ -212,7 +213,7 @@ impl Page<'_> {
         loop {
             let span = (Bound::Included(&*first), Bound::Excluded(&*last));
             let mut entries = self.view.state().bitmaps(span, direction)?;
-            // Skip values that have no candidate, then process all rows of the first value that has one.
+            // Find the next indexed value that at least one matching image has.
             let value = loop {
                 let Some((key, set)) = entries.next().transpose()? else {
                     return Ok(());
@@ -240,8 +241,8 @@ impl Page<'_> {
         }
     }
 
-    /// Loads all candidates that have the posting `driver`, or returns `None` if they are too many or too large to sort
-    /// in memory.
+    /// Loads all matching images that are in the index bitmap `driver`, or returns `None` if they are too many or too
+    /// large to sort in memory.
     fn load_candidates(
         &self,
         candidates: &Candidates<'_>,

@@ -38,9 +38,9 @@ use crate::{
 pub trait StateView {
     /// Returns the global counters.
     fn counters(&self) -> Counters;
-    /// Returns the reason if the registry is closed (see [`crate::moving`]).
+    /// If the registry is closed for a migration to another backend, returns the reason (see [`crate::moving`]).
     fn closed(&self) -> Option<&str>;
-    /// Returns the deduplication entry for a command that was already applied.
+    /// Returns the recorded outcome of the command with this id, if it was already applied.
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault>;
     /// Returns an image's record, without its upload.
     fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, Fault>;
@@ -132,8 +132,8 @@ pub enum Change {
     PutCluster(Cluster),
     /// Sets or removes an internal key-value record.
     PutNote(String, Option<String>),
-    /// Rebuilds a row's bitmap entries. If a posting key is given, also removes the row from that bitmap unless it
-    /// belongs there.
+    /// Rebuilds the index bitmap entries of the image with this row number. If the key of a bitmap is given, also
+    /// removes the row from that bitmap unless it belongs there.
     Reindex(u32, Option<Vec<u8>>),
     /// Repairs a table row, identified by table number and key.
     Mend(usize, Vec<u8>),
@@ -192,8 +192,8 @@ pub fn decide(
     Ok((changes, outcome))
 }
 
-/// Returns true if a command is allowed while the registry is closed for the reason `why`. It must reopen the registry
-/// or close it again for the same reason.
+/// Returns true if `command` may run while the registry is closed for the reason `why`. Only a command that reopens the
+/// registry, or closes it again for the same reason, may run.
 fn is_allowed_when_closed(command: &Command, why: &str) -> bool {
     let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return false;
@@ -201,7 +201,7 @@ fn is_allowed_when_closed(command: &Command, why: &str) -> bool {
     key == CLOSED && note.as_deref().is_none_or(|note| note == why)
 }
 
-/// Builds the outcome that returns an image together with its upload.
+/// Builds an `Outcome::Image` from an image record and its upload, which is stored separately.
 fn image_outcome(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
     Outcome::Image(match upload {
         None => image,
@@ -473,7 +473,7 @@ impl<V: StateView> CommandContext<'_, V> {
         }
     }
 
-    /// Replaces `from` of an owner's reserved bytes with `to`.
+    /// Changes one reservation in the owner's storage usage from `from` bytes to `to` bytes.
     fn change_reserved(&mut self, owner: Option<&str>, from: u64, to: u64) -> Step<()> {
         self.put_usage(owner, |usage| {
             usage.reserved = usage.reserved.saturating_sub(from).saturating_add(to);
@@ -502,8 +502,8 @@ fn check_version(expected: Option<Version>, current: Version) -> Step<()> {
     }
 }
 
-/// Returns the bytes of an image that count as staged: data passing through staging or being copied between stores.
-/// Adding a location moves no data and does not count; such a task has no progress record.
+/// Returns the bytes that an image counts against its owner's staging limit: its size while its data passes through
+/// staging or is copied between stores. A task that only adds a location moves no data, so it counts nothing.
 fn staged_bytes(image: &Image) -> u64 {
     let comes = matches!(image.status, Status::Uploading | Status::Importing);
     let passes = comes && image.locations.is_empty();

@@ -61,7 +61,7 @@ pub struct Namespace {
 /// The kind of a definition. The order of the variants determines the encoding, including in table keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
-    /// An association of the namespace with a resource type, with a prefix.
+    /// An association of the namespace with a resource type, including the prefix for that type's property names.
     ResourceType,
     /// A property definition.
     Property,

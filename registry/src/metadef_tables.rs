@@ -75,7 +75,7 @@ impl State {
                 self.put(NAMESPACES, &id, Some(encode(&*after)?));
             }
             MetadefChange::RemoveNamespace(namespace) => {
-                // In a mirror, another namespace may already have taken over the name.
+                // A mirror receives database records in any order, so the name may already belong to another namespace.
                 if self.namespace_named(&namespace.attributes.name)? == Some(namespace.id) {
                     self.put(NAMES, namespace.attributes.name.as_bytes(), None);
                 }

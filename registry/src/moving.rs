@@ -2,8 +2,8 @@
 //! copy, and closing the source.
 //!
 //! The source is *closed* by setting an internal key-value record. The state machine then rejects every command except
-//! one that reopens it, and no read is confirmed. After that, only the new backend serves requests, whichever node
-//! receives them and however late.
+//! one that reopens it, and reads that must be up to date fail. From then on, even a delayed request on any node can be
+//! served only by the new backend.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -31,26 +31,26 @@ use crate::{
 /// Key of the internal record that closes a registry. Its value is a human-readable reason.
 pub const CLOSED: &str = "closed";
 
-/// Key prefix of the internal records that preserve a database's soft-deleted rows for a migration back. The rest of
-/// the key is a [`Key`].
+/// Key prefix of the internal records that keep the soft-deleted rows of a Glance database, so that a migration back to
+/// a database can restore them. The rest of the key is a [`Key`].
 pub const REMAINS: &str = "remains/";
 
-/// Returns the key of the record that preserves the soft-deleted rows of an image or task. An image's record is removed
-/// when its id is purged.
+/// Returns the key of the internal record that keeps the soft-deleted database rows of an image or task. For an image,
+/// that internal record is removed when the image's id is purged.
 pub fn remains_of(owner: &Key) -> String {
     format!("{REMAINS}{owner}")
 }
 
 const FOLLOWING: &str = "following the registry";
 
-/// A batch of records as of one moment.
+/// A batch of records, all read from the same state of the registry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Records {
     /// The records, with each key at most once. `None` means that the record no longer exists.
     pub records: Vec<(Key, Option<Record>)>,
-    /// The state from which the records were read.
+    /// The version, time and counters of the registry when the records were read.
     pub mark: Mark,
-    /// True if more records had changed by then than this batch includes.
+    /// True if more changed records were waiting than this batch includes.
     pub more: bool,
 }
 
@@ -66,9 +66,9 @@ impl Records {
     }
 }
 
-/// Tracks the records that have changed and have not been fetched by the follower yet.
+/// The keys of the records that changed during a migration and that its `Follower` has not returned yet.
 pub(crate) struct ChangedKeys {
-    /// The changed keys, or `None` if there were too many or all tables were replaced.
+    /// The changed keys, or `None` if tracking failed because too many accumulated or all tables were replaced.
     pub(crate) keys: Option<BTreeSet<Key>>,
     max_keys: usize,
 }
@@ -81,8 +81,8 @@ impl ChangedKeys {
         self.keys.take_if(|all| all.len() > self.max_keys);
     }
 
-    /// Takes up to `most` keys, and returns whether more remain. Keys of metadata definitions are always taken all at
-    /// once, because a name can move from one namespace to another.
+    /// Takes up to `most` keys, and returns whether more remain. The keys of metadata definitions are all taken in
+    /// addition, because a name can move from one namespace to another and both must then be in the same batch.
     fn take(&mut self, most: usize) -> Option<(BTreeSet<Key>, bool)> {
         let all = self.keys.as_mut()?;
         let mut some = all.split_off(&Key::ResourceType(String::new()));
@@ -91,14 +91,14 @@ impl ChangedKeys {
     }
 }
 
-/// Tracks the records that the state machine changes on this node, until it is dropped.
+/// Tracks which records change on this node, so that a migration can copy them again. Dropping it ends the tracking.
 pub struct Follower(Reader);
 
 impl Follower {
     /// Returns about `most` of the records that have changed since tracking began or since they were last returned.
     ///
     /// # Errors
-    /// Fails permanently once the follower has fallen too far behind.
+    /// Fails, now and on every later call, once more changed records have accumulated than `Registry::follow` allowed.
     pub fn next(&self, most: usize) -> Result<Records, Fault> {
         let (view, taken) = self
             .0
@@ -125,7 +125,7 @@ impl Registry {
     }
 
     /// Closes the registry with the given reason, or reopens it if `why` is `None`. Fails if it is already closed for a
-    /// different reason. Fails with `NodeTooOld` while any node is too old to honor the closure.
+    /// different reason. Fails with `NodeTooOld` while any node runs a release that would ignore the closure.
     pub async fn set_closed(&self, why: Option<String>) -> Result<()> {
         if !self.all_nodes_support(LEVEL_CLOSING, &self.read_last().await?.cluster()?) {
             return Err(Rejection::NodeTooOld.into());
@@ -137,14 +137,14 @@ impl Registry {
         self.propose(Command::Cluster(note)).await.map(drop)
     }
 
-    /// Like [`Registry::read`], but also works when the registry is closed.
+    /// Returns a view with every acknowledged write. Unlike [`Registry::read`], this works on a closed registry too.
     pub async fn read_last(&self) -> Result<View> {
         self.backend.read_index().await?;
         Ok(self.reader.view())
     }
 
-    /// Starts tracking changes to a replicated registry. The follower may fall at most `most` records behind. Returns
-    /// `None` if there is already a follower.
+    /// Starts tracking which records of a replicated registry change. The returned `Follower` fails once more than
+    /// `most` changed records are waiting to be fetched. Returns `None` if another `Follower` exists.
     pub fn follow(&self, most: usize) -> Option<Follower> {
         let (_, is_free) = self.reader.with_changed_keys(|touched| {
             let is_free = touched.is_none();
@@ -165,7 +165,7 @@ pub(crate) fn closed_error(why: Option<Arc<str>>) -> Unavailable {
 }
 
 impl View {
-    /// Returns the mark that describes this view's state.
+    /// Returns this view's version, time and counters.
     pub fn mark(&self) -> Mark {
         let meta = self.state().meta();
         Mark {

@@ -15,7 +15,7 @@ use crate::{
 /// The result of applying one command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The image after the command. For a repeated command, the image at the time of the repetition.
+    /// The image after the command. If the command was a duplicate, the image as it is when the duplicate arrives.
     Image(Arc<Image>),
     /// The member's current record.
     Member(Member),
@@ -193,7 +193,7 @@ pub enum Rejection {
     /// The node has been removed from the cluster.
     #[error("the node was removed from the cluster")]
     NodeRemoved,
-    /// The node has a different data directory, so it has lost entries that it acknowledged.
+    /// The node has a different data directory than when it joined, so it has lost log entries that it acknowledged.
     #[error("the node has a different data directory than when it joined")]
     NodeHasOtherDisk,
     /// Another process holds the lease on the singleton task.
@@ -209,8 +209,8 @@ pub enum Rejection {
     /// replicated log.
     #[error("the database treats two names as equal: {0}")]
     Collides(String),
-    /// The registry is closed (see [`crate::moving`]). A [`crate::Registry`] reports this to its callers as being
-    /// unavailable.
+    /// The registry is closed for a migration to another backend (see [`crate::moving`]). A [`crate::Registry`] turns
+    /// this rejection into an `Unavailable` error.
     #[error("the registry is closed")]
     Closed,
 }

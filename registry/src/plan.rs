@@ -15,8 +15,8 @@ use crate::{
     view::View,
 };
 
-/// Returns an expression for the rows that a listing may show, regardless of order. Filters are evaluated before the
-/// scope, because they are more selective.
+/// Returns an expression for the image rows that a listing may show, regardless of order. The query's filters are
+/// evaluated before the caller's visibility rules, because they exclude more rows.
 pub(crate) fn plan(view: &View, query: &ListQuery) -> Result<Expr> {
     let mut all = Vec::with_capacity(query.filters.len() + 2);
     for filter in &query.filters {

@@ -1,10 +1,10 @@
 //! Defines the bitmap indexes, which map each value to the image rows that have it. The `indexing` module keeps them up
 //! to date.
 //!
-//! A posting is a key and a bitmap of rows. The key consists of a kind, one or two values in an order-preserving
-//! encoding, and a chunk number. A chunk covers the 65,536 rows that share their upper 16 bits. One table therefore
-//! serves both filters (the bitmaps of one value) and sorting (the keys of one kind, in order), and a page reads only
-//! what it needs.
+//! A posting is one index entry: a key and a bitmap of image rows. The key consists of a kind (the indexed attribute),
+//! one or two values in an order-preserving encoding, and a chunk number. A chunk covers the 65,536 rows that share
+//! their upper 16 bits. One table therefore serves both filters (the bitmaps of one value) and sorting (the keys of one
+//! kind, in order), and a page of a listing reads only what it needs.
 //!
 //! Numbers that support range filters are indexed as bit slices, with one bitmap per bit position. A range query then
 //! takes a few set operations, however many rows it matches.
@@ -59,27 +59,27 @@ pub(crate) enum Kind {
     UpdatedAtBits = 21,
 }
 
-/// The bit slice that contains the rows whose number is not null.
+/// The extra bit position, after a number's 64 bits, whose bitmap contains the rows in which the number is not null.
 pub(crate) const PRESENT_BIT: u8 = 64;
 
 /// Rows per chunk.
 const CHUNK_ROWS: u32 = 1 << 16;
 
-/// Maximum length in bytes of a value that is stored in full in a posting key. Longer values are truncated and given a
-/// hash, which loses their order. Names are never truncated, because they are the only sortable text that is not
-/// validated here.
+/// Maximum length in bytes of a value that is stored in full in an index key. A longer value is replaced by its prefix
+/// and hash, and no longer sorts correctly. Image names are never truncated: listings sort by them, and unlike the
+/// other sortable text, they are not validated here.
 const MAX_UNTRUNCATED_VALUE_BYTES: usize = 255;
 /// Number of leading bytes of a truncated value that are kept before its hash.
 const TRUNCATED_PREFIX_BYTES: usize = MAX_UNTRUNCATED_VALUE_BYTES / 2;
 /// Keys shorter than this contain no truncated value, so two different values never share such a key.
 pub(crate) const MIN_TRUNCATED_KEY_BYTES: usize = TRUNCATED_PREFIX_BYTES + blake3::OUT_LEN;
 
-/// A posting key without its chunk number.
+/// Identifies the index bitmap for one value of one attribute. Appending a chunk number gives a full table key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Posting(Key);
 
 impl Posting {
-    /// Returns the posting for a kind that has no value.
+    /// Returns the posting for an index that is a single bitmap, such as that of all hidden images.
     pub(crate) fn from_kind(kind: Kind) -> Self {
         Self(Key::from_slice(&[kind as u8]))
     }
@@ -94,7 +94,7 @@ impl Posting {
         let Some(value) = value else {
             return Self::value(kind, &[]);
         };
-        // This marker byte distinguishes a value from null, which has none.
+        // The byte 1 marks a value that is not null, so that an empty value differs from null.
         Self(Key::from_slice(&[kind as u8, 1])).append_part(value)
     }
 
@@ -117,12 +117,12 @@ impl Posting {
         Self::from_kind(Kind::Tag).append_truncated(tag.as_bytes())
     }
 
-    /// Returns the posting for one bit slice of a number.
+    /// Returns the posting for the images in which this bit of the numeric attribute `kind` is set.
     pub(crate) fn bit(kind: Kind, bit: u8) -> Self {
         Self::value(kind, &[bit])
     }
 
-    /// Returns true if the posting is a bit slice.
+    /// Returns true if the posting indexes one bit of a numeric attribute.
     pub(crate) fn is_bit(&self) -> bool {
         let kinds = Kind::SizeBits as u8..=Kind::UpdatedAtBits as u8;
         self.0.first().is_some_and(|kind| kinds.contains(kind))
@@ -160,7 +160,7 @@ impl Posting {
         let [_kind, 1, escaped @ .., 0, 0] = posting else {
             return None;
         };
-        // 0xff is not UTF-8, so it only occurs as the escape of a zero.
+        // Undo the escaping by dropping every 0xff: UTF-8 never contains that byte, so it can only follow a zero byte.
         let bytes = escaped.iter().copied().filter(|byte| *byte != 0xff);
         String::from_utf8(bytes.collect()).ok()
     }
@@ -217,7 +217,7 @@ pub(crate) const fn number_kind(column: NumberColumn) -> (Kind, bool) {
     }
 }
 
-/// Returns the kind whose postings are ordered by this sort key, or `None` if another table provides the order.
+/// Returns the index that orders images by this sort key, or `None` if the id table or the row order does that.
 pub(crate) const fn sort_kind(key: SortKey) -> Option<Kind> {
     match key {
         SortKey::Name => Some(Kind::Name),
@@ -256,7 +256,7 @@ pub(crate) const fn seconds(time: crate::image::Timestamp) -> u64 {
     time.0 / 1_000_000
 }
 
-/// Returns the chunk that contains a row.
+/// Returns the number of the chunk (a block of 65,536 image rows) that contains a row.
 pub(crate) const fn chunk_of(row: u32) -> u16 {
     (row / CHUNK_ROWS) as u16
 }

@@ -12,7 +12,7 @@ use crate::{
 pub enum Scope {
     /// An administrator, who sees every project's images.
     Admin {
-        /// The administrator's own project, to which `member_status` and `visibility=shared` refer.
+        /// The administrator's own project, whose community images appear in the default listing.
         project: Option<String>,
     },
     /// A project, which sees its own images, public images, images shared with it and images without an owner. It also

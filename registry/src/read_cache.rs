@@ -3,8 +3,9 @@
 //!
 //! The cache is direct-mapped: each key has one slot, and a colliding key evicts it. Only readers of the latest
 //! checkpoint may read or fill the slots, because the contents may be too new for an older one. To guarantee this, the
-//! reader's checkpoint index is compared under the slot's lock. A checkpoint first advances the index, then clears the
-//! slots of the rows it wrote, and only then publishes its state.
+//! log index of the reader's checkpoint is compared with the cache's under the slot's lock. A new checkpoint first
+//! advances the cache's log index, then clears the slots of the rows it wrote, and only then becomes visible to
+//! readers.
 
 use std::sync::{
     Arc,
@@ -16,8 +17,8 @@ use parking_lot::Mutex;
 
 use crate::image::{Image, ImageId};
 
-/// Bytes of the tables' memory budget per cache slot, for records and for row numbers respectively. Together the caches
-/// use at most a quarter of that budget, and usually far less.
+/// The record cache and the row number cache each get one slot per this many bytes of the tables' memory budget.
+/// Together they use at most a quarter of that budget, and usually far less.
 const MEMORY_PER_RECORD: usize = 64 << 10;
 const MEMORY_PER_ROW: usize = 512;
 /// Maximum encoded size of a cached record, in bytes. A decoded record takes about three times as much.
@@ -56,8 +57,8 @@ impl ReadCache {
             .put(image.row, image, || self.is_current(index));
     }
 
-    /// Decodes `bytes`, a record that has not been checkpointed yet. The result is reused for the same allocation until
-    /// another row takes its slot.
+    /// Decodes `bytes`, an image record that has not been checkpointed yet. A later call with the same `Arc` gets the
+    /// cached result, unless another row has taken its slot.
     pub(crate) fn changed_record(
         &self,
         row: u32,
@@ -104,7 +105,7 @@ impl ReadCache {
         }
     }
 
-    /// Empties the cache and switches to an unrelated state at `index`.
+    /// Empties the cache after the tables were opened or replaced. `index` is the log index of their checkpoint.
     pub(crate) fn clear(&self, index: LogIndex) {
         self.checkpoint_index.store(index, Ordering::Release);
         self.records.clear();

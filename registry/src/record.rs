@@ -68,9 +68,10 @@ pub struct ImageRecord {
     pub upload: Option<UploadState>,
     /// The image's members, ordered by member id.
     pub members: Vec<Member>,
-    /// True if another service created the image with a creation time that does not match its row order.
+    /// True if another service wrote a creation time that breaks the rule that row numbers follow creation order.
     pub out_of_order: bool,
-    /// The image, without its upload. This field is last so that fields can be appended to the image.
+    /// The image, without its upload. This field must stay last, because the encoding allows new fields of `Image` only
+    /// at the very end of a record.
     pub image: Option<Image>,
 }
 

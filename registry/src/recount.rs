@@ -79,7 +79,7 @@ fn last_key<const N: usize>(state: &State, table: TableSpec) -> Result<Option<[u
     last.transpose().map_err(fault(table.read_context()))
 }
 
-/// Returns the postings that a row should have, based on its image and members.
+/// Returns the keys of the index bitmaps that should contain a row, based on its image and members.
 pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fault> {
     let members = tables::members(state, row)?.into_iter();
     let members = members.map(|member| Posting::member(&member.member_id, member.status));
@@ -92,7 +92,8 @@ pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Resu
     let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::from_key));
     for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {
         let belongs = wanted.contains(posting);
-        // Record only real changes: a redundant one would cancel out the next opposite change.
+        // Record only real changes. Opposite changes to a bitmap cancel out in memory, so a redundant addition would
+        // make the next removal have no effect.
         if state.bitmap(posting, chunk_of(row))?.rows()?.contains(row) != belongs {
             state.changes_mut().update_posting(posting, row, belongs);
         }

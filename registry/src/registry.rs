@@ -48,8 +48,8 @@ pub struct Registry {
     election_timeout: Duration,
 }
 
-/// A confirmed read position: every write acknowledged before `requested_at` is at or below `index` in the log, and this node
-/// has applied it.
+/// A log position that is up to date for reads: every write acknowledged before `requested_at` is at or below `index`,
+/// and this node has applied the log up to `index`.
 #[derive(Debug, Clone, Copy)]
 pub struct Confirmed {
     requested_at: Instant,
@@ -72,7 +72,7 @@ impl Registry {
         }
     }
 
-    /// Shuts down gracefully: responds to pending requests, writes a checkpoint and stops the thread.
+    /// Shuts down gracefully: responds to pending requests, writes a checkpoint and stops the backend.
     pub async fn stop(&self) -> Result<()> {
         self.backend.stop().await
     }

@@ -22,8 +22,8 @@ use crate::{
 /// An index entry: the index table, the key and the value.
 type IndexEntry = (TableSpec, Vec<u8>, Vec<u8>);
 
-/// Returns the id index entry that an image record is missing. Returns `None` if the id points to another row or has a
-/// tombstone, because there is no way to tell which is right.
+/// Returns the entry to add to the id index if it has none for this image. Returns `None` if the id points to another
+/// row or has a tombstone, because there is no way to tell whether the record or the index is right.
 pub(crate) fn missing_id_entry(
     state: &State,
     key: &[u8],
@@ -68,8 +68,8 @@ pub(crate) fn missing_index_entries(
     Ok(lacking)
 }
 
-/// Returns true if a row is orphaned. A row that belongs to an image is orphaned only if the image has a tombstone;
-/// without one, the image record itself may have been lost.
+/// Returns true if an index entry or member row refers to a record that no longer exists. An image counts as gone only
+/// if it has a tombstone; without one, its record may have been lost to damage.
 pub(crate) fn is_orphaned(
     state: &State,
     table: TableSpec,

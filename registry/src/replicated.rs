@@ -38,8 +38,8 @@ impl RaftBackend {
                     (open, again) = (true, true);
                     continue;
                 }
-                // The proposal may have been lost in transit. Retry only once per leader, because it may also just be
-                // slow.
+                // No response yet, so the proposal may have been lost in transit. Retry it, but only once per leader,
+                // because the leader may just be slow.
                 () = tokio::time::sleep(self.election_timeout * 2), if again && before.raft_id != 0 => {
                     (open, again) = (true, false);
                     continue;
@@ -48,7 +48,7 @@ impl RaftBackend {
             let in_time = begun.elapsed() < self.timeout;
             match answer {
                 Err(Unavailable::Timeout) if again => (open, again) = (true, false),
-                // A leader accepts no proposals while it transfers leadership, and the next leader will be ready soon.
+                // A leader accepts no proposals during a leadership transfer. Wait briefly for the next one and retry.
                 Err(Unavailable::NoLeader) if in_time => {
                     let next = self.group.another_leader(before);
                     let _ = tokio::time::timeout(RETRY_DELAY, next).await;

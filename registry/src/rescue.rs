@@ -49,8 +49,8 @@ pub struct RescueLosses {
 /// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks,
 /// and holds one table at a time in memory.
 ///
-/// The ids of lost images stay reserved until [`release_ids`]. Otherwise, replaying the log would apply a create or
-/// delete of such an id that was originally rejected.
+/// The ids of lost images stay reserved until [`release_ids`]. Otherwise, replaying the log could accept a command for
+/// such an id, such as a create, that was originally rejected.
 pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, Fault> {
     let open = || {
         Database::builder()
@@ -123,8 +123,8 @@ fn catch_panic<T>(call: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(call)).ok()
 }
 
-/// Returns the rows with an intact value, and how many rows the table should have. A damaged page ends an iteration, so the
-/// table is then read from its other end as well.
+/// Returns the rows with an intact value, and how many rows the table should have. Iteration stops at a damaged page,
+/// so in that case the table is also read backwards from its end.
 fn read_intact_rows(database: &Database, table: TableSpec) -> (Rows, Option<u64>) {
     let (mut rows, mut expected) = (Rows::new(), None);
     for is_backwards in [false, true] {
@@ -187,7 +187,7 @@ fn expected_key(
     })
 }
 
-/// Adds the [`DERIVED_TABLES`] tables of `copied` to `state`, and corrects its counters.
+/// Rebuilds the [`DERIVED_TABLES`] in `state` from the rescued rows in `copied`, and recomputes the global counters.
 fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
     let mut owners = BTreeSet::new();
     for table in [RECORDS, MEMBERS, UPLOADS, PENDING_DELETES, TASKS] {

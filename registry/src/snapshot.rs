@@ -40,9 +40,9 @@ const MAGIC: &[u8; 8] = b"glimpseS";
 const SNAPSHOT_FORMAT: u32 = 1;
 const EXPORT: &str = "creating a snapshot";
 const IMPORT: &str = "reading a snapshot";
-/// Target size of a piece in bytes. A piece may exceed it by one row.
+/// Target size in bytes of a piece, the checksummed unit of a snapshot. A piece may exceed it by one row.
 const PIECE_BYTES: usize = 1 << 20;
-/// Size of a piece's header in bytes.
+/// Size in bytes of the header (length and CRC-32) before each piece of a snapshot.
 const PIECE_HEADER_BYTES: usize = 8;
 
 impl Snapshot for View {
@@ -64,7 +64,7 @@ impl Snapshot for View {
 /// A table and the key of the last row exported from it.
 type ExportCursor = (TableSpec, Bound<Vec<u8>>);
 
-/// A reader that produces a snapshot one piece at a time.
+/// An `io::Read` that serializes the tables as a snapshot, one checksummed piece at a time.
 struct Export {
     state: State,
     tables: std::slice::Iter<'static, TableSpec>,
@@ -284,8 +284,9 @@ pub(crate) fn import(
     Ok(())
 }
 
-/// Removes the state that ties a registry to its previous backend: the mirror's mark and reports of invalid rows, the
-/// closed marker and all singleton task leases. Unless `stay` is true, also marks all nodes as removed.
+/// Removes the state that ties a registry to its previous backend: a mirror's database position and reports of invalid
+/// rows, the record that closes the registry, and all singleton task leases. Unless `stay` is true, also marks all
+/// nodes as removed.
 pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
     let mut table = checkpoint::open(transaction, META, IMPORT)?;
     let mut known: Cluster = match table.get(CLUSTER_KEY).map_err(fault(IMPORT))? {
@@ -308,8 +309,8 @@ pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) ->
     Ok(())
 }
 
-/// Empties the queue of pending deletes and returns them. The old cluster kept running after the snapshot was taken, so
-/// these locations may hold new data by now.
+/// Empties the queue of pending deletes and returns them. After a restore they must not be carried out: the old cluster
+/// kept running after the snapshot was taken, so these locations may hold new data by now.
 pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
     let open = |table| checkpoint::open(transaction, table, IMPORT);
     open(DELETES_BY_IMAGE)?
@@ -413,8 +414,8 @@ pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
     Salvaged::new(store)
 }
 
-/// Like [`salvage`], but accepts damaged tables and leaves out the rows that are not intact. `scratch` is an empty private
-/// directory for two copies of the tables. Blocks.
+/// Recovers a stopped node's state as [`salvage`] does, but accepts damaged tables and leaves out the rows that are not
+/// intact. `scratch` is an empty private directory for two copies of the tables. Blocks.
 pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLosses), OpenError> {
     let damaged = scratch.join("damaged");
     copy_tables(dir, &damaged)?;

@@ -53,12 +53,12 @@ impl State {
         &self.base
     }
 
-    /// Returns the applied index and the counters.
+    /// Returns the last applied log index and the global counters.
     pub(crate) const fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Returns the applied index and the counters for modification.
+    /// Returns the last applied log index and the global counters for modification.
     pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
         &mut self.meta
     }
@@ -78,7 +78,7 @@ impl State {
         Arc::make_mut(&mut self.changes)
     }
 
-    /// Returns the approximate size in bytes of the frozen changes and of the newer changes.
+    /// Returns the approximate sizes in bytes of the changes that a checkpoint is writing and of the newer changes.
     pub(crate) fn unwritten_bytes(&self) -> (usize, usize) {
         (self.frozen.bytes(), self.changes.bytes())
     }
@@ -96,14 +96,15 @@ impl State {
         Ok(Arc::clone(&self.frozen))
     }
 
-    /// Switches to the finished checkpoint `base`. Returns the old base and the frozen changes for the caller to drop.
+    /// Switches to the finished checkpoint `base`. Returns the previous checkpoint and the changes just written, so
+    /// that the caller can drop them outside its lock.
     pub(crate) fn finish_checkpoint(&mut self, base: Arc<Base>) -> (Arc<Base>, Arc<Changes>) {
         let frozen = std::mem::take(&mut self.frozen);
         (std::mem::replace(&mut self.base, base), frozen)
     }
 
-    /// Adopts the changes made in a clone of this state. A checkpoint that was running when the clone was made may have
-    /// finished since. Returns the leftover state for the caller to drop.
+    /// Takes over the changes made in `copy`, a clone of this state. This state keeps its own checkpoint, which may be
+    /// newer than the clone's. Returns the rest of `copy` for the caller to drop outside its lock.
     pub(crate) fn adopt_changes(&mut self, mut copy: Self) -> Self {
         std::mem::swap(&mut self.changes, &mut copy.changes);
         self.meta = copy.meta;
@@ -146,7 +147,7 @@ impl State {
         Ok(all)
     }
 
-    /// Returns a copy in which changed numbers are expanded into ordinary changes to their bit slices.
+    /// Returns a copy in which changes to numeric attributes appear as changes to their index bitmaps (one per bit).
     pub(crate) fn with_bit_slices(&self) -> Self {
         Self {
             frozen: Arc::new(self.frozen.with_bit_slices()),
@@ -242,8 +243,8 @@ impl State {
         Ok(count)
     }
 
-    /// Returns one chunk of a posting's bitmap. Bit slices reflect only the last checkpoint; see [`State::numbers`] for
-    /// later changes.
+    /// Returns one chunk of the index bitmap for `posting`. The per-bit bitmaps of numeric attributes reflect only the
+    /// last checkpoint; see [`State::numbers`] for later changes.
     pub(crate) fn bitmap(&self, posting: &Posting, chunk: u16) -> Result<LayeredBitmap<'_>, Fault> {
         let key = posting.chunk_key(chunk);
         Ok(LayeredBitmap {
@@ -284,8 +285,8 @@ impl State {
         Ok(Layers::new(layers, direction, LayeredBitmap::join))
     }
 
-    /// Iterates over the numbers of one kind that have changed in a chunk since the last checkpoint. A row may appear
-    /// twice, with the newer value last.
+    /// Iterates over the values of the numeric attribute `kind` that have changed in one chunk of rows since the last
+    /// checkpoint. A row may appear twice, with the newer value last.
     pub(crate) fn numbers(&self, kind: Kind, chunk: u16) -> impl Iterator<Item = (u32, u128)> {
         let layers = [&self.frozen, &self.changes].into_iter();
         layers.flat_map(move |changes| changes.numbers(kind, chunk))

@@ -65,8 +65,8 @@ impl Status {
         matches!(self, Self::Saving | Self::Uploading)
     }
 
-    /// Returns true if an image in this status may have a format set or changed. `known` says whether the format is
-    /// already set.
+    /// Returns true if the disk or container format of an image in this status may be set or changed. `known` says
+    /// whether that format is already set.
     ///
     /// Incoming data is validated against the formats, so they are fixed once data arrives. Staged data is validated
     /// later, so a missing format can still be supplied.

@@ -56,8 +56,8 @@ pub struct Store {
     checkpoint_thread: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
     /// If true, checkpoints run synchronously, which keeps simulations deterministic.
     is_synchronous: bool,
-    /// Set while something is waiting for the tables, which disables write pacing. Clear while only a background
-    /// checkpoint uses them.
+    /// Set while a thread is waiting for writes to the tables, so that they are flushed without pauses. Clear while
+    /// only a background checkpoint is writing.
     is_urgent: Arc<AtomicBool>,
     /// Size of the in-memory changes, in bytes, that triggers a checkpoint.
     checkpoint_threshold: usize,
@@ -65,8 +65,8 @@ pub struct Store {
     path: Option<PathBuf>,
 }
 
-/// Maximum pause after a batch of commands while checkpoints are behind. It is short enough that followers still hear
-/// from a throttled leader.
+/// Maximum pause after a batch of commands while checkpoints cannot keep up. It is short enough that a throttled leader
+/// still sends its heartbeats in time.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
 /// Worst-case disk space for one change, in bytes: one table page.
@@ -79,7 +79,7 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     /// The current state. It is declared before the database so that its transactions are dropped first.
     current: RwLock<State>,
-    /// The changed keys, tracked while there is a follower. Lock this only while holding the lock on `current`.
+    /// The keys of changed records, tracked only during a migration. Lock this only while holding `current`'s lock.
     changed_keys: Mutex<Option<ChangedKeys>>,
     cache: Arc<ReadCache>,
     damage: Damage,
@@ -131,12 +131,13 @@ impl Reader {
         self.0.current.read().closed.clone()
     }
 
-    /// Describes damage that a read has found in the file of the tables.
+    /// Returns a description of the damage, if a read has found any in the tables' file.
     pub(crate) fn damage(&self) -> Option<Arc<str>> {
         self.0.damage.get().cloned()
     }
 
-    /// Returns the current view and the result of calling `look` on the changed keys, both taken at the same moment.
+    /// Returns the current view, and the result of calling `look` on the keys of the records that changed during a
+    /// migration. No command is applied between the two.
     pub(crate) fn with_changed_keys<T>(
         &self,
         look: impl FnOnce(&mut Option<ChangedKeys>) -> T,
@@ -155,8 +156,8 @@ impl Reader {
         })
     }
 
-    /// Returns an image's current record. Unlike taking a view, this normally does not make the next changes more
-    /// expensive.
+    /// Returns an image's current record. This is normally cheaper than taking a view, which forces the next write to
+    /// copy parts of the in-memory changes.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, crate::Error> {
         let row = match self.0.changed(IDS, &id.0) {
             (Some(row), _) => row.map(|row| tables::decode_id_entry(&row)).transpose()?,
@@ -216,8 +217,8 @@ impl Store {
             store.is_urgent = hurry;
             Ok(store)
         };
-        // The integrity check invalidates redb's allocator state. Without that state redb opens only a file that is intact,
-        // so `rescue` needs this commit.
+        // Commit an empty transaction to save redb's allocator state, which the integrity check on opening invalidated.
+        // Without that state, redb refuses to open a damaged file, and `rescue` could not read it.
         let store = open()?;
         if checkpoint::begin(&store.shared.database)
             .and_then(checkpoint::commit)
@@ -225,7 +226,8 @@ impl Store {
         {
             return Ok(store);
         }
-        // A node must start on a full disk, and redb refuses all work after a failed commit.
+        // The commit failed, perhaps on a full disk, where a node must still start. Reopen the file, because redb
+        // refuses all work after a failed commit.
         drop(store);
         open()
     }
@@ -264,7 +266,8 @@ impl Store {
         // checkpoint.
         let mut builder = Database::builder();
         builder.set_cache_size(memory_bytes / 2);
-        // Values have checksums of their own, but a damaged key or branch would make a record look absent.
+        // Verify the whole file: values have their own checksums, but a damaged key or B-tree branch would make a
+        // record look absent.
         builder.set_check_integrity_on_open(true);
         let damage = Damage::default();
         let backend = VerifyingBackend::new(backend, Arc::clone(&damage));
@@ -460,7 +463,7 @@ impl StateMachine for Store {
     }
 
     fn room(&self) -> u64 {
-        // Every page may change, and the old pages stay allocated until the new ones are committed.
+        // At worst, each change rewrites one page, up to the whole file. The old pages stay allocated until the commit.
         let file = self.path.as_ref().and_then(|path| fs::metadata(path).ok());
         let changes = self.shared.current.read().count_unwritten() as u64;
         file.map_or(0, |file| file.len()).min(changes * PAGE_BYTES)
@@ -483,7 +486,7 @@ impl StateMachine for Store {
         }
         self.wait_for_checkpoint()?;
         let mut now = self.shared.current.write();
-        // A mirror can have changes without a new version.
+        // Check for unwritten rows too, because a database mirror can change without advancing the applied index.
         if now.meta().applied == now.base().applied() && now.count_unwritten() == 0 {
             return Ok(());
         }

@@ -223,8 +223,7 @@ pub(crate) fn member_row(key: &[u8]) -> Result<u32, Fault> {
     decode_row(key.get(..size_of::<u32>()).unwrap_or(key))
 }
 
-/// Returns the key of an owner's usage. The key for no owner differs from every other, including the key for an empty
-/// name.
+/// Returns the key of an owner's row in the usage table. `None` and an empty owner name get different keys.
 pub(crate) fn owner_key(owner: Option<&str>) -> Vec<u8> {
     owner.map_or_else(Vec::new, |owner| [&[1], owner.as_bytes()].concat())
 }

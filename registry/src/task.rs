@@ -127,7 +127,7 @@ pub enum Source {
         /// The `glance_service_interface` parameter.
         interface: String,
     },
-    /// Wraps another source for an image that is signed.
+    /// The image is signed: the data comes from another source and must match a signature.
     Signed {
         /// The actual source of the data.
         from: Box<Source>,
@@ -172,7 +172,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the actual source of the data, looking through any signature wrapper.
+    /// Returns the source of the data, unwrapping `Source::Signed` if necessary.
     pub fn origin(&self) -> &Source {
         if let Source::Signed { from, .. } = &self.source {
             return from;
@@ -227,8 +227,8 @@ pub struct Run {
     pub owner: Option<String>,
     /// Number of import plugins that have finished.
     pub plugins: u32,
-    /// Data written to stores but not yet added to the image. With `must_succeed`, it is held back until every store
-    /// has it.
+    /// The data that has been written to stores but not yet added to the image. With `all_stores_must_succeed`, no
+    /// location is added until every store has the data.
     pub held: Vec<UploadedData>,
     /// The stores that have received the data.
     pub done: Vec<String>,
@@ -237,7 +237,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// The node id that marks another service's task. No real node has it.
+    /// The node id that marks a task of another service on the same database, such as Glance. No real node has it.
     const FOREIGN: u64 = u64::MAX;
 
     /// Returns the execution state for another service's task, which no node can claim.
@@ -314,8 +314,8 @@ pub enum TaskCommand {
         task: Box<NewTask>,
         /// The owner's storage quota in bytes, or `None` for unlimited.
         quota: Option<u64>,
-        /// A task that holds the image's lock loses it after this many microseconds without activity, or twice as many
-        /// if it is still pending.
+        /// If another task holds the image's lock, take the lock once that task has been inactive for this many
+        /// microseconds, or twice as many if it is still pending.
         steal_after: u64,
         /// Maximum number of tasks that may be open at once.
         most: u64,
@@ -338,7 +338,7 @@ pub enum TaskCommand {
         /// The completed step.
         step: Step,
     },
-    /// Ends the task. A failure declares that its work has been rolled back.
+    /// Ends the task. Before it reports a failure, the process must have rolled back the task's work.
     End {
         /// The process that has claimed the task.
         incarnation: u128,
@@ -384,13 +384,13 @@ pub enum Step {
     },
     /// The requested location has been added to the image.
     Located {
-        /// The description of the data. Its status is `importing` if the hash still has to be verified.
+        /// The image's new locations, size, hashes and status. The status is `importing` until the hash is verified.
         data: Box<ImageData>,
         /// The owner's storage quota, as in `Begin`. It is checked in this step because the size is known.
         quota: Option<u64>,
     },
-    /// Reports the size of an image's first data, which was written to a store without being staged. The next step
-    /// reports that store.
+    /// Reports the size of data that bypassed staging and went straight to the first store. A `Stored` step for that
+    /// store follows.
     Sized {
         /// Size of the data in bytes.
         size: u64,
@@ -410,8 +410,8 @@ pub struct ImageChange {
     pub properties: BTreeMap<String, String>,
 }
 
-/// The hidden property in which a service on a shared database records the URL of the host that can import an image's
-/// staged data.
+/// The hidden property in which services that share a database, such as Glance, record the URL of the host that holds
+/// an image's staged data and so can import it.
 pub const STAGE_HOST: &str = "os_glance_stage_host";
 
 /// Image data that is held in staging.

@@ -125,8 +125,8 @@ impl View {
             .collect::<Result<_, _>>()?)
     }
 
-    /// Iterates over the internal key-value records whose keys start with `prefix` and whose remainder is at least
-    /// `from`. The prefix is stripped from the keys.
+    /// Iterates over the internal key-value records whose keys start with `prefix`, beginning at the key `prefix` +
+    /// `from`. The prefix is stripped from the returned keys.
     pub fn notes(
         &self,
         prefix: &str,

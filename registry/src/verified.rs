@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 4 << 10;
 /// Describes the first damage that was found in the tables.
 pub(crate) type Damage = Arc<OnceLock<Arc<str>>>;
 
-/// A backend whose reads are compared with earlier reads and writes.
+/// A redb storage backend that fails a read if a page differs from when it was last read or written.
 #[derive(Debug)]
 pub(crate) struct VerifyingBackend<B> {
     backend: B,
@@ -37,8 +37,8 @@ impl<B> VerifyingBackend<B> {
         }
     }
 
-    /// Calls `visit` with the offset, the remembered checksum and the checksum in `bytes` of each page that `bytes` touches.
-    /// The last is `None` if `bytes` does not consist of whole pages.
+    /// Calls `visit` for each page that `bytes` overlaps, with the page's offset, its remembered checksum and its
+    /// checksum computed from `bytes`. The computed checksum is `None` if `bytes` does not consist of whole pages.
     fn each_page(
         &self,
         offset: u64,

@@ -51,7 +51,7 @@ impl View {
             || self.0.row(tables::TOMBSTONES, &id.0)?.is_some())
     }
 
-    /// Returns true if the image exists for the caller, under the rules for getting an image by id.
+    /// Returns true if a caller with this scope may get the image by id.
     pub fn visible(&self, image: &Image, scope: &Scope) -> Result<bool> {
         if image.is_deleted() {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! Saves an audit's progress so that it can resume on a newer view, in another process or after a pause.
+//! Saves an audit's progress, so that it can resume after a pause or in another process, on a newer view of the tables.
 
 use std::fmt;
 
@@ -10,9 +10,9 @@ use crate::changes::Key;
 /// The position of an unfinished audit and the inconsistencies it has found so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bookmark {
-    /// The current part of the audit plan. It is stored by name because another version may have a different plan.
+    /// The name of the audit stage in progress. It is saved by name because another release may have different stages.
     part: String,
-    /// The last key checked, if the part checks each row independently. A part that computes totals restarts instead.
+    /// The last table key checked. It is `None` in stages that add up totals, because those must restart on a new view.
     after: Option<Vec<u8>>,
     /// The first owner whose usage has not been compared yet.
     owner: Option<String>,
@@ -44,8 +44,8 @@ impl Audit {
         }
     }
 
-    /// Makes a new audit resume from `bookmark`. If the plan has no part with the saved name, the audit starts from the
-    /// beginning.
+    /// Makes a new audit resume from `bookmark`. If this release has no audit stage with the saved name, the audit
+    /// starts from the beginning.
     pub fn go_on_at(&mut self, bookmark: Bookmark) {
         let Some(stage) = first_stage_of(&bookmark.part) else {
             return;

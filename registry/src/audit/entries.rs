@@ -19,8 +19,8 @@ pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
 }
 
 impl Audit {
-    /// Returns true if `index` provably has no extra entries. Every expected entry has already been looked up, so if
-    /// none was missing and the count is `each` per row of `table`, the index holds nothing else.
+    /// Returns true if `index` provably has no extra entries. Each row of `table` needs `each` index entries, and
+    /// earlier stages have looked them all up. If none was missing and the totals match, there can be no others.
     pub(super) fn has_no_surplus(
         &self,
         index: TableSpec,
@@ -60,7 +60,7 @@ impl Audit {
             .map(drop)
     }
 
-    /// Returns true, and reports an inconsistency, if the index entry points to something that no longer exists.
+    /// If the index entry points to a record that no longer exists, reports that and returns true.
     fn report_if_orphaned(
         &mut self,
         index: TableSpec,
@@ -78,8 +78,8 @@ impl Audit {
         Ok(is_dead)
     }
 
-    /// Reports a wrong lookup index. In a cluster the index may have made this node reject commands that its peers
-    /// accepted. A repair would only hide that divergence, so it is offered on a single node only.
+    /// Reports a wrong lookup index, with `repair` as the remedy only if this is the sole node. In a cluster, the wrong
+    /// index may have made this node reject commands that its peers accepted, and a repair would hide that divergence.
     fn report_bad_index(
         &mut self,
         subject: &str,
@@ -93,8 +93,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Returns the audit's findings. If repairable index entries are missing, only those are returned: the other checks
-    /// depend on the same indexes, so their results are left to the next audit.
+    /// Returns the audit's findings. If some are missing index entries that can be repaired, returns only those: the
+    /// other checks read the same indexes, so their findings are unreliable until the repair is done.
     pub(super) fn take_findings(&mut self) -> Vec<Flaw> {
         let mut flaws = std::mem::take(&mut self.findings);
         let is_entry =

@@ -1,8 +1,8 @@
 //! Audits the bitmap indexes against the image records and members, in both directions.
 //!
-//! Missing entries are found by looking up each expected entry in its bitmap. Finding extra entries the same way would
-//! take one record read per entry, so entries are only counted per row, and records are read only for rows that have
-//! too many.
+//! A missing entry is found by looking up each expected entry in its bitmap. Verifying every entry in the other
+//! direction would cost one record read per entry. Instead, the audit counts the entries of each image row, and reads
+//! the record only if the row has more entries than expected.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -21,17 +21,18 @@ use crate::{
     upkeep::UpkeepCommand,
 };
 
-/// Maximum number of per-row counters. Beyond this, rows share counters, which costs time only if an index is wrong.
+/// Maximum number of counters of index entries, normally one per image row. With more rows than this, rows share
+/// counters, which causes extra record reads only if an index is wrong.
 const MAX_ROW_COUNTERS: u32 = 1 << 20;
 
 /// Number of bitmap entries that take about as long to check as one table row.
 const ENTRIES_PER_ROW: u64 = 256;
 
-/// Checks one bitmap, given its key and its rows.
+/// A function that checks one index bitmap, given its key and the image rows in it.
 type BitmapCheck = fn(&mut Audit, &[u8], &RoaringBitmap) -> Result<(), Fault>;
 
 pub(super) struct Indexes {
-    /// The rows that the current batch expects to find, by posting and chunk.
+    /// The image rows that each index bitmap should contain, according to the batch of records just read.
     expected: BTreeMap<(Posting, u16), Vec<u32>>,
     /// For each row, the number of index entries found minus the number expected.
     surplus: Vec<i32>,
@@ -47,7 +48,7 @@ impl Indexes {
 
     fn expect_in(&mut self, posting: Posting, row: u32) {
         let rows = self.expected.entry((posting, chunk_of(row))).or_default();
-        // Two long values may map to the same bitmap.
+        // Two long values of one image may be truncated to the same index key, so avoid adding the row twice.
         if rows.last() != Some(&row) {
             rows.push(row);
         }
@@ -101,7 +102,8 @@ impl Audit {
         }
     }
 
-    /// Like [`Audit::check_rows`], but checks the bitmaps of the indexes.
+    /// Runs `check` on index bitmaps until the work budget in `left` is used up. Returns the last key checked, or
+    /// `None` after the last bitmap.
     pub(super) fn check_bitmaps(
         &mut self,
         check: BitmapCheck,

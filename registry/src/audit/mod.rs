@@ -2,7 +2,7 @@
 //! memory use does not grow with the tables.
 //!
 //! Every command leaves the tables consistent, so an inconsistency in any view is real, regardless of concurrent
-//! writes. For the same reason, an audit that has lost its view can resume on another one from its [`Bookmark`].
+//! writes. For the same reason, an interrupted audit can resume from its [`Bookmark`] on a newer view.
 
 mod bookmark;
 mod entries;
@@ -42,8 +42,8 @@ pub struct Terms {
     pub stores: BTreeSet<String>,
     /// Maximum number of inconsistencies reported for each kind of remedy.
     pub max_flaws: usize,
-    /// Maximum number of owners whose totals are kept in memory. If there are more, the records are read again for each
-    /// further batch.
+    /// Maximum number of owners whose usage totals are kept in memory. If there are more, the audit reads all records
+    /// again for each further batch of owners.
     pub max_owners: usize,
     /// Maximum number of images an owner may have for its usage to be recounted. See [`UpkeepCommand::RecountUsage`].
     pub max_recount: u64,
@@ -61,8 +61,8 @@ pub struct Flaw {
 }
 
 impl Flaw {
-    /// Returns true if both describe the same problem. Descriptions are ignored, because the figures in them may change
-    /// between audits.
+    /// Returns true if `self` and `other` are the same problem. Their descriptions are ignored, because the numbers in
+    /// them may change between audits.
     pub fn is(&self, other: &Self) -> bool {
         self.subject == other.subject && self.remedy == other.remedy
     }
@@ -77,8 +77,8 @@ pub enum Remedy {
     DropNote(String),
     /// Update the metadata of this image's locations so that each names its own store.
     NameStores(ImageId),
-    /// Replace this node's tables. The state machine bases its decisions on the damaged data, so this node may have
-    /// diverged from its peers.
+    /// Replace this node's tables. The state machine reads the damaged data when it applies commands, so this node may
+    /// have diverged from its peers.
     OtherTables,
     /// An operator must follow these instructions.
     ByHand(Cow<'static, str>),
@@ -104,8 +104,8 @@ type RowCheck = fn(&mut Audit, &[u8], &[u8]) -> Result<(), Fault>;
 
 enum Stage {
     Rows(TableSpec, RowCheck),
-    /// Checks a lookup index. Holds the index, the table it indexes, and the expected number of entries per row of that
-    /// table.
+    /// Checks a lookup index for extra entries. The fields are the index, the table it indexes, the expected number of
+    /// entries per row of that table, and the check for one entry.
     Entries(TableSpec, TableSpec, u64, RowCheck),
     CountBitmaps,
     FindStaleEntries,
@@ -144,7 +144,7 @@ fn first_stage_of(part: &str) -> Option<usize> {
     STAGES.iter().position(|(name, _)| *name == part)
 }
 
-/// An audit in progress. It holds a view, which keeps the table pages of that moment from being reused.
+/// An audit in progress. It holds a view, so redb cannot reuse the pages of that view until the audit is dropped.
 pub struct Audit {
     state: State,
     terms: Terms,
@@ -213,8 +213,8 @@ impl Audit {
         Ok(None)
     }
 
-    /// Checks rows until the budget in `left` is used up. Returns the last key checked, or `None` at the end of the
-    /// table.
+    /// Runs `check` on up to `left` rows of `table`, counting `left` down. Returns the last key checked, or `None` at
+    /// the end of the table.
     fn check_rows(
         &mut self,
         table: TableSpec,

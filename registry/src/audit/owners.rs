@@ -15,7 +15,7 @@ use crate::{
 
 type Owner = Option<String>;
 
-/// The current batch of owners: the lowest ones starting at `from`, up to the configured maximum.
+/// The batch of owners whose usage is being added up: the first `Terms::max_owners` in sort order, starting at `from`.
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) from: Owner,
@@ -71,7 +71,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Compares the usage of the current batch of owners. Returns true if more owners remain.
+    /// Reports each owner in the current batch whose stored usage counters differ from the recomputed ones. Returns
+    /// true if more owners remain.
     pub(super) fn compare_owners(&mut self) -> bool {
         let Owners { until, sums, .. } = std::mem::take(&mut self.owners);
         let most = self.terms.max_recount;

@@ -58,7 +58,8 @@ impl Audit {
             self.report_damage(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
-        // Another service that shares the database does not record its uploads.
+        // A service that shares the database, such as Glance, writes no upload record, so a missing one is no error
+        // there.
         let may_be_others = image.status.transfers() && self.state.mark()?.is_some();
         if let Some(why) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_others) {
             let wrong = format!("it is {} {why}", image.status.as_str());
@@ -100,8 +101,8 @@ impl Audit {
     pub(super) fn check_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let member: Member = decode(tables::MEMBERS.read_context(), value)?;
         let remedy = if repair::is_orphaned(&self.state, tables::MEMBERS, key, value)? {
-            // This repair is also safe in a cluster, because the state machine never reads the members of a deleted
-            // image.
+            // Removing the member is safe even in a cluster: the state machine never reads the members of a deleted
+            // image, so they cannot have made this node diverge.
             repair_remedy(tables::MEMBERS, key)
         } else if self.row_of(member.image_id)? != Some(tables::member_row(key)?) {
             Remedy::OtherTables
@@ -166,7 +167,7 @@ impl Audit {
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
             && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())
-            // A node restored from a backup may have the same id as a removed node.
+            // Skip this node's own records: after a restore from a backup, it may have the id of a removed node.
             && node != self.terms.node
         {
             let nodes = tables::cluster(&self.state)?.nodes;

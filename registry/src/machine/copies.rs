@@ -1,7 +1,7 @@
 //! Applies workers' changes to the copies of an image.
 //!
-//! Each change is conditional on the image version that the worker read. If two nodes each try to drop their own copy,
-//! relying on the other's, only one succeeds.
+//! Each change is conditional on the image version that the worker read. If two nodes each try to drop their own copy
+//! because the other node has one, only one succeeds.
 
 use std::sync::Arc;
 
@@ -33,7 +33,8 @@ impl<V: StateView> CommandContext<'_, V> {
                     let (from, to) = (status, Status::Active);
                     return Err(Rejection::ForbiddenMove { from, to }.into());
                 }
-                // A task may delete whatever is stored under the image's key in its target stores.
+                // A running task may delete any object of this image in its target stores, including a new copy, so
+                // allow no changes while it holds the lock.
                 if before.lock_holder().is_some() {
                     return Err(Rejection::ImportLocked.into());
                 }
@@ -66,7 +67,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 for copy in discarded {
                     self.queue_delete(*id, copy)?;
                 }
-                // Leave `updated_at` unchanged: it is the time of deletion, from which `keep_deleted` counts.
+                // Keep `updated_at`: it is the time of deletion, from which `workers.reaper.keep_deleted` counts.
                 let after = Arc::new(Image {
                     locations: locations.clone(),
                     version: self.index,

@@ -20,7 +20,8 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    /// Replaces an image's attributes and data description. `by` is the task that makes the change, if any.
+    /// Replaces an image's attributes, status, size, hashes, locations and manifest. `by` is the task that makes the
+    /// change, if any.
     pub(super) fn set_data(
         &mut self,
         id: ImageId,
@@ -67,7 +68,7 @@ impl<V: StateView> CommandContext<'_, V> {
             manifest: data.manifest,
             ..Image::clone(&before)
         };
-        // Clients cannot tell which location holds the last healthy copy, so protect it here.
+        // Refuse a change that leaves only defective copies. Clients cannot see defects, so they cannot avoid it.
         if after.is_lost() && !before.is_lost() {
             return Err(Rejection::LastLocation.into());
         }
@@ -87,8 +88,8 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(image_outcome(after, upload))
     }
 
-    /// Charges `bytes` to `owner` in place of the image's previous charge. If the owner has changed, the image's
-    /// reservations move to the new owner too.
+    /// Updates the storage usage so that the image counts as `bytes` for `owner`, instead of what `before` counted. If
+    /// the owner has changed, the image's quota reservations move to the new owner too.
     pub(super) fn recharge(&mut self, before: &Image, owner: Option<&str>, bytes: u64) -> Step<()> {
         let (old_owner, old_bytes) = (before.attributes.owner.as_deref(), charged_bytes(before));
         if old_owner == owner {

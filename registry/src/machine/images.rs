@@ -77,7 +77,8 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Deletes an image. Its upload record, if any, is kept so that the uploaded bytes can still be found and removed.
     pub(super) fn delete_image(&mut self, id: ImageId, expected: Option<Version>) -> Step {
-        // An image in `pending_delete` can be deleted only by naming its version, which clients never see.
+        // An image in `pending_delete` is deleted only if the command names its version. Clients never see that
+        // version, so they cannot end the retention period early.
         let due = |image: &Arc<Image>| image.is_deleted() && Some(image.version) == expected;
         let image = match self.view.image(id)?.filter(due) {
             Some(image) => image,

@@ -90,7 +90,7 @@ impl<V: StateView> CommandContext<'_, V> {
             | Source::Signed { .. }
             | Source::Location { .. } => (Status::Queued, 0),
         };
-        // An image can be `uploading` before its data is fully staged.
+        // The status `uploading` does not prove that staging has finished, so check for the staged data too.
         let missing = *origin == Source::Staged && staged.is_none();
         if before.status != expected || missing {
             let (from, to) = (before.status, Status::Importing);
@@ -103,8 +103,8 @@ impl<V: StateView> CommandContext<'_, V> {
         if let Some(store) = plan.stores.iter().find(|store| before.is_in(store)) {
             return Err(Rejection::StoreHolds(store.clone()).into());
         }
-        // New data would be stored under the same name as the data queued for deletion, and the reaper would delete
-        // it.
+        // Refuse a store in which earlier data of this image is queued for deletion. The new data would get the same
+        // object name, and the reaper would delete it.
         for store in &plan.stores {
             if self.view.is_leaving(image, store)? {
                 return Err(Rejection::StoreLeaving(store.clone()).into());
@@ -155,8 +155,8 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(self.put_task(None, task))
     }
 
-    /// Fails the task that holds the image's lock if it has been inactive for too long, so that the lock can be taken
-    /// over. Returns that task's execution state, with the bytes it had reserved.
+    /// Fails the task that holds the image's lock if it has been inactive for too long, so that a new task can take the
+    /// lock. Returns the failed task's execution state, including the bytes it had reserved.
     fn steal_lock(&mut self, import: &Import, after: u64) -> Stepped<Option<Run>> {
         let holder = import.task.map(|holder| self.view.task(holder));
         let Some(old) = holder.transpose()?.flatten() else {
@@ -241,7 +241,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 progress.failed.push(store.clone());
                 self.put_image(image, changed)?;
             }
-            // The step is being repeated because the first response was lost.
+            // The location is already there: the response to this step was lost and this is a retry, so do nothing.
             Step::Located { .. } if !image.locations.is_empty() => {}
             Step::Located { data, quota } => {
                 let (version, attributes) = (image.version, &image.attributes);
@@ -304,7 +304,7 @@ impl<V: StateView> CommandContext<'_, V> {
         data: &UploadedData,
     ) -> Stepped<()> {
         let store = &data.location.store;
-        // The step is being repeated because the first response was lost.
+        // The store is already recorded: the response to this step was lost and this is a retry, so do nothing.
         if task.run.done.contains(store) {
             return Ok(());
         }
@@ -375,8 +375,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 if let Some(staged) = &staged {
                     restore_original_attributes(staged, &mut changed.attributes);
                 }
-                // As in Glance, an added location stays until other data arrives. The exception is a location that a
-                // node can delete: the rejected data belongs to someone else and would be deleted with the image.
+                // As in Glance, a location whose data was rejected stays on the image until other data arrives. Drop it
+                // if a node could delete its object, which belongs to someone else and would be deleted with the image.
                 changed
                     .locations
                     .retain(|location| !is_on_server(&location.url));
@@ -467,9 +467,9 @@ const SAVED_PROPERTY_PREFIX: &str = "before/property/";
 const NULL: &str = "before/null/";
 const ABSENT: &str = "before/absent/";
 
-/// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`. Values already
-/// saved with the `earlier` staged data take precedence. Other properties are not saved, because users may change them
-/// during the import.
+/// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`, so that a
+/// failed import can restore them. Values already saved with the `earlier` staged data take precedence. Other
+/// properties are not saved, because users may change them during the import.
 fn save_original_attributes(
     now: &Attributes,
     change: &ImageChange,
@@ -535,8 +535,8 @@ fn progress_mut(image: &mut Image) -> &mut Progress {
     import_mut(image).progress.get_or_insert_default()
 }
 
-/// Returns the staged bytes that count as reserved by the image's owner. Once a task holds the image, the task's
-/// reservation covers them instead.
+/// Returns the bytes that an image's staged data reserves in its owner's storage quota. This is zero once a task has
+/// locked the image, because the task's own reservation covers the data.
 pub(super) fn staged_charge(image: &Image) -> u64 {
     match image.import.as_deref() {
         Some(Import {

@@ -49,7 +49,7 @@ impl<V: StateView> CommandContext<'_, V> {
             owner,
         };
         self.changes.push(Change::PutUpload(id, state));
-        // Drop any location left by a failed attempt to add one, and release its quota.
+        // Drop the location that a failed request to add a location may have left, and release its quota.
         self.recharge(&before, before.attributes.owner.as_deref(), 0)?;
         let after = Image {
             status: to,
@@ -136,7 +136,7 @@ impl<V: StateView> CommandContext<'_, V> {
         self.check_storage(owner, reserved, data.size, quota)?;
         self.change_reserved(owner, reserved, data.size)?;
         self.put_usage(owner, |usage| {
-            // From here on, the staged bytes are counted through the image's size.
+            // Stop counting the upload's reservation as staged: from now on, the image's size is counted instead.
             usage.staged = usage.staged.saturating_sub(reserved);
         })?;
         self.changes.push(Change::RemoveUpload(before.id));
@@ -150,7 +150,8 @@ impl<V: StateView> CommandContext<'_, V> {
         self.put_image(before, after).map(Outcome::Image)
     }
 
-    /// Revokes an upload's lease so that it can never finish, unless the lease was renewed beyond `seen`.
+    /// Revokes an upload's lease so that the upload can never finish. Rejected if the lease now expires later than
+    /// `seen`, the expiry that the proposer observed.
     pub(super) fn revoke_upload(&mut self, id: ImageId, upload: UploadId, seen: Timestamp) -> Step {
         let mut state = self.own_upload(id, upload)?;
         if state.upload.lease_until != REVOKED_LEASE {

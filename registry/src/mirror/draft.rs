@@ -1,4 +1,4 @@
-//! Collects changes to a mirror. Readers do not see them until the draft is published.
+//! Collects changes to a mirror, a node's local copy of the database. Readers see them once the draft is published.
 
 use std::time::Duration;
 
@@ -28,10 +28,10 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Draft {
     pub(super) state: State,
-    /// The deduplication history. It stays empty, because the database can be asked whether a transaction has
-    /// committed.
+    /// The command deduplication history, which the state machine requires. It stays empty, because this backend
+    /// detects a repeated command by asking the database whether its transaction has committed.
     dedup: DedupIndex,
-    /// The creation time of the newest image that is in creation order. See [`Mark::newest`].
+    /// The creation time of the newest image that is not marked as out of order. See [`Mark::newest`].
     newest: Timestamp,
 }
 
@@ -56,7 +56,7 @@ impl Draft {
         self.state.record(key)
     }
 
-    /// Runs a command through the state machine as the next version. Returns the outcome and the keys of the changed
+    /// Applies a command to the draft, under the next version number. Returns the outcome and the keys of the changed
     /// records.
     pub fn decide(&mut self, envelope: &Envelope) -> Result<(Outcome, Vec<Key>), Fault> {
         let version = self.state.meta().applied + 1;
@@ -89,7 +89,8 @@ impl Draft {
         }
     }
 
-    /// Adopts another service's change to a record as the next version. Returns false if the record is unchanged.
+    /// Applies a change that another service, such as Glance, made to a record in the database, and gives it the next
+    /// version number. Returns false if the record is unchanged.
     ///
     /// Row numbers, sequence numbers and versions in `record` must be those of the existing record; for a new record
     /// they are arbitrary. `now` is this node's wall-clock time.
@@ -124,8 +125,8 @@ impl Draft {
         Ok(true)
     }
 
-    /// Assigns an adopted image its version, and a row number if it is new. Marks it as out of order if its creation
-    /// time does not fit its row.
+    /// Assigns a version to an image that another service wrote, and a row number if the image is new. Rows are
+    /// normally in creation order, so an image whose creation time breaks that order is marked as out of order.
     fn assign_row_and_version(
         &mut self,
         before: Option<&ImageRecord>,
@@ -157,7 +158,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns the mark that identifies the draft's current state, with the given stamp.
+    /// Returns the version, time and counters of the draft's current state as a `Mark` with the random value `stamp`.
     pub fn mark(&self, stamp: i64) -> Mark {
         Mark {
             stamp,

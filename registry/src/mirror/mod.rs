@@ -26,7 +26,8 @@ use crate::{
 /// Key prefix of the internal records that describe invalid database rows. The rest of the key identifies the rows.
 pub const FLAW: &str = "flaw/";
 
-/// Identifies one state of the database, and holds what a node needs besides the records to continue from it.
+/// Identifies one state of the database. Also holds the time and counters that a node needs, besides the records, to
+/// apply further commands to that state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The version of the last change, or 0 if there has been none.
@@ -51,7 +52,7 @@ pub struct Halfway {
     pub began: LogIndex,
     /// The database state from which the last page was read.
     pub last: Mark,
-    /// The version and name of the last record loaded.
+    /// The version and key of the last record loaded, after which the load resumes.
     pub place: (LogIndex, String),
 }
 
@@ -112,8 +113,8 @@ impl Mirror {
         self.view().state().get(META, HALFWAY_KEY)
     }
 
-    /// Returns the highest version of which the mirror holds any data. During the initial load this is later than
-    /// [`Mirror::mark`].
+    /// Returns the version of the newest change that the mirror holds. During the initial load this is later than
+    /// [`Mirror::mark`], because the mirror is not complete yet.
     pub fn applied(&self) -> LogIndex {
         self.0.applied_index()
     }

@@ -121,7 +121,7 @@ impl Draft {
         })
     }
 
-    /// Adds a record's share to the counters and its owner's usage, or subtracts it, depending on `by`.
+    /// Adds what a record contributes to the global counters and its owner's usage, or subtracts it, depending on `by`.
     fn update_counters(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
         let whole = record.image();
         if let Some(image) = whole.and_then(|it| it.image.as_ref()) {

@@ -51,7 +51,7 @@ impl Registry {
         let store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
         let seams = Seams {
             clock,
-            // The incarnation is random and differs on every start.
+            // The incarnation is random and differs on every start, so it can serve as the seed.
             seed: config.incarnation as u64,
             disk: Arc::new(disk),
             transport,

@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Registry {
-    /// Confirms the current read position with the backend (Raft's ReadIndex), and caches it for
+    /// Asks the backend for the log position that covers all acknowledged writes (Raft's ReadIndex), and caches it for
     /// [`Registry::read_within`]. Afterwards, [`Registry::image_local`] reflects every write that any node acknowledged
     /// before this call.
     pub async fn confirm(&self) -> Result<Confirmed> {
@@ -47,15 +47,15 @@ impl Registry {
         Ok(view.ok_or_else(|| fault("reading")("a committed entry has not been applied"))?)
     }
 
-    /// Returns the start time of the last confirmed read. In a cluster, one happens every second.
+    /// Returns when the latest successful `Registry::confirm` began. In a cluster, it is called every second.
     pub fn last_read(&self) -> Option<Instant> {
         self.confirmed
             .lock()
             .map(|confirmed| confirmed.requested_at)
     }
 
-    /// Returns a view and an instant, such that the view includes every write acknowledged before that instant. The
-    /// instant is at most `most` ago, unless a new confirmation was needed and took longer than that.
+    /// Returns a view that is at most `most` out of date, and an instant before which it includes every acknowledged
+    /// write. If the backend has to be asked and takes longer than `most`, the instant is older than that.
     pub async fn read_within(&self, most: Duration) -> Result<(View, Instant)> {
         let confirmed = *self.confirmed.lock();
         if let Some(last) = confirmed

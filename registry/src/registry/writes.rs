@@ -38,7 +38,7 @@ impl Registry {
         .await
     }
 
-    /// Replaces an image's attributes and the description of its data, if the image is still at version `expected`.
+    /// Replaces an image's attributes, status, size, hashes, locations and manifest, if it is at version `expected`.
     pub async fn set_data(
         &self,
         id: ImageId,
@@ -63,7 +63,8 @@ impl Registry {
             .await
     }
 
-    /// Hides an image from clients as if deleted. Its data is kept until the image is deleted at its resulting version.
+    /// Hides an active image from clients as if deleted, but keeps its data until `delete_image` is called with the
+    /// image's new version. Any other image is deleted immediately.
     pub async fn delay_delete(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
         self.propose_for_done(Command::DelayDelete { id, expected })
             .await
@@ -178,8 +179,8 @@ impl Registry {
         .await
     }
 
-    /// Revokes an upload whose lease was seen to expire at `lease_seen`, so that it can never finish and its bytes can
-    /// be deleted. Rejected if the lease has been renewed since.
+    /// Revokes an upload's lease, so that the upload can never finish and its bytes can be deleted. `lease_seen` is the
+    /// expiry that the caller observed. Rejected if the lease has been renewed since.
     pub async fn condemn_upload(
         &self,
         id: ImageId,
@@ -269,8 +270,8 @@ impl Registry {
         self.propose_task(id, step).await
     }
 
-    /// Ends a task that this process has claimed. Success commits its results; failure declares that its work has been
-    /// rolled back.
+    /// Ends a task that this process has claimed. Success commits its results. Before reporting a failure, the caller
+    /// must have rolled back the task's work.
     pub async fn end_task(&self, id: TaskId, success: bool, message: String) -> Result<Task> {
         let end = TaskCommand::End {
             incarnation: self.proposer.incarnation,
@@ -304,8 +305,8 @@ impl Registry {
             .await
     }
 
-    /// Acquires or renews the lease on a singleton task for this process. The caller must count the lease period from
-    /// before this call.
+    /// Acquires or renews the lease on a singleton task for this process. The caller must measure the lease period from
+    /// an instant before this call, because the lease may start at any point during it.
     ///
     /// Fails with [`Rejection::DutyHeld`] if another process holds the lease. For `stood_still`, see
     /// [`ClusterCommand::TakeDuty`].

@@ -133,7 +133,7 @@ fn id_entry(row: u32) -> Option<Vec<u8>> {
 
 const TASK: TaskId = TaskId([1; 16]);
 
-/// Like [`populated_node`], but in a cluster of `nodes` nodes and with image 0 being copied.
+/// Returns a [`populated_node`] that belongs to a cluster of `nodes` nodes and has a task that copies image 0.
 fn node_with_task(nodes: u64) -> Node {
     let mut node = populated_node();
     let task = NewTask {

@@ -115,7 +115,7 @@ fn after_power_cut(synced: &[u8], unsynced: &[Step], rng: &mut StdRng) -> Vec<u8
 struct Run {
     log: Vec<Committed>,
     steps: Vec<Step>,
-    /// Pairs of a number of file operations and the log index that was reported durable after them.
+    /// For each report of durability: the number of file operations done so far, and the log index reported.
     promised: Vec<(usize, u64)>,
     /// The state after the whole log has been applied.
     state: Vec<u8>,

@@ -781,7 +781,7 @@ fn what_was_written_before_fields_were_appended_is_read_without_them() {
     assert!(matches!(envelope.command, Command::AddTag { .. }));
     let bounds = (envelope.bounds.images, envelope.bounds.staged);
     assert_eq!((bounds, envelope.only_at), ((Some(36), None), None));
-    // A value that ends even earlier is invalid.
+    // Only the appended fields may be missing: a value that is any shorter fails to decode.
     assert!(decode_envelope(&bytes(&tag[..tag.len() - 4])).is_err());
 }
 

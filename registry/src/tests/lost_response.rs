@@ -13,13 +13,13 @@ use parking_lot::{Condvar, Mutex};
 use super::fixture::{CACHE, DEDUP_LIMITS, attributes, image_id};
 use crate::{Config, Error, Registry, outcome::Rejection, store::Store};
 
-/// The proposal timeout. It is long enough that only the handle's paused test clock can reach it, never the Raft
-/// group's clock.
+/// The proposal timeout. It is so long that only the paused Tokio clock, which skips ahead, can reach it. The Raft
+/// thread's real clock never does.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 struct Gate {
-    /// Whether the gate is closed, and how many syncs are waiting at it.
+    /// Whether syncs are blocked, and how many are waiting.
     state: Mutex<(bool, u32)>,
     moved: Condvar,
 }
@@ -54,7 +54,7 @@ impl Gate {
     }
 }
 
-/// A disk whose syncs stall while the gate is closed.
+/// A disk whose syncs block while the test keeps its `Gate` closed.
 struct StallingDisk(SimDisk, Arc<Gate>);
 struct StallingFile(Box<dyn File>, Arc<Gate>);
 
@@ -134,7 +134,7 @@ fn start(gate: &Arc<Gate>) -> Registry {
     Registry::start(settings, seams, store).unwrap()
 }
 
-/// Blocks until `applied` entries have been applied. The handle's paused clock does not advance in the meantime.
+/// Blocks until `applied` log entries have been applied. The paused Tokio clock does not advance in the meantime.
 fn wait_for(registry: &Registry, applied: u64) {
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while registry.status().applied < applied {

@@ -589,7 +589,7 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
         let store = Store::open_with(disk.clone(), CACHE, DEDUP_LIMITS, false).unwrap();
         let mut node = Node::from_store(store);
         let mut model = Model::default();
-        // While syncs are blocked, the state has three layers: checkpointed, frozen and new.
+        // Blocking syncs stalls a checkpoint, so reads must merge the tables, the changes being written and newer ones.
         let mut held = None;
         for _ in 0..60 {
             if rng.random_bool(0.1) {

@@ -70,7 +70,7 @@ fn a_damaged_key_hides_no_intact_record() {
     let last_rows = [198_u32, 199].map(u32::to_be_bytes).concat();
     let tombstone = image_id(IMAGES).0;
     let mut hits = 0;
-    // One change makes two row numbers equal, the other gives the tombstone the id of a live image.
+    // Corrupt one key at a time: make two row numbers equal, or give the tombstone the id of a live image.
     for (key, wrong) in [(&last_rows[..], 198), (&tombstone[..], 199)] {
         let mut damaged = file.clone();
         for at in (0..file.len()).filter(|at| file[*at..].starts_with(key)) {

@@ -52,7 +52,7 @@ fn a_refusal_is_remembered_too() {
 #[test]
 fn the_oldest_command_is_forgotten_first() {
     let mut node = Node::from_backend(InMemoryBackend::new(), dedup_limits(2 * ENTRIES_PER_GROUP));
-    // Fill four groups: one that is evicted, two complete ones that are kept, and the newest.
+    // Fill four groups of the deduplication history: one that is evicted, two that are kept, and the newest.
     let last = 4 * ENTRIES_PER_GROUP - 1;
     for id in 1..=last {
         node.create(id.into(), attributes());
@@ -73,7 +73,7 @@ fn the_oldest_command_is_forgotten_first() {
             assert_eq!(u64::from(image(outcome).row), id - 1);
         }
     }
-    // An evicted command is applied again, and is rejected this time.
+    // A command that was evicted from the history is applied again, and is rejected because its image exists.
     let forgotten = node.entry(ENTRIES_PER_GROUP - 1, again(ENTRIES_PER_GROUP - 1));
     let outcome = node.store.apply(&[forgotten]).unwrap().remove(0);
     assert_eq!(rejection(outcome), Rejection::IdTaken);
@@ -266,7 +266,7 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
             a.properties.insert("big".to_owned(), value);
         })));
     }
-    // Allow for the record itself, and the same again for everything else.
+    // The state may grow by the record's size, plus as much again for everything else.
     let after = state(&mut node.store).len();
     assert!(after < before + 2 * big.len(), "{after} bytes");
     for name in 0..500 {
