@@ -20,7 +20,7 @@ use glimpse_registry::{
 
 use crate::{ApiResult, state::ApiState};
 
-/// Returns the caller's visibility scope for registry queries.
+/// Returns the scope that restricts a registry query to the images that the caller may see.
 pub(crate) fn scope(context: &Context) -> Scope {
     match context.project_id.clone() {
         project if context.is_admin => Scope::Admin { project },
@@ -67,8 +67,9 @@ pub(crate) async fn find_allowed(
     Ok(image)
 }
 
-/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
-/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
+/// Returns this node's possibly stale record of an image, if the caller can see the image without being a member.
+/// Unlike taking a registry view, this costs writers nothing. `None` does not prove that the image is hidden: the
+/// caller may be a member, and members are not in the record.
 pub(crate) fn find_local(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
     let image = app.registry.image_local(id.parse().ok()?).ok()??;
     (!image.is_deleted() && image.is_open_to(&scope(context))).then_some(image)
@@ -79,7 +80,7 @@ pub(crate) fn allows(policy: &Policy, rule: &str, context: &Context, image: &Ima
     image::allows(policy, rule, context, image, is_member(context, image))
 }
 
-/// Like [`allows`], but returns the denial as an error.
+/// Checks that the policy allows `rule` on an image that the caller can see, and returns the denial otherwise.
 pub(crate) fn check(
     policy: &Policy,
     rule: &str,
@@ -89,11 +90,11 @@ pub(crate) fn check(
     image::check(policy, rule, context, image, is_member(context, image))
 }
 
-/// Whether the record of a visible image shows the caller `direct_url` and `locations`.
+/// Returns whether the caller may see the `direct_url` and `locations` fields of an image that is visible to it.
 ///
-/// Glance shows both to every project that sees the image, and Nova needs them to clone another
-/// project's image on Ceph. So `get_image_location` decides only if a policy file overrides it, or
-/// if the caller has no project. An anonymous caller has the empty project.
+/// Glance shows both to every project that sees the image, and Nova needs them to clone another project's image on
+/// Ceph. The rule `get_image_location` is therefore evaluated only if a policy file overrides it, or if the caller has
+/// no project. An anonymous caller's project ID is empty, which counts as no project.
 pub(crate) fn may_see_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
     const RULE: &str = "get_image_location";
     let rules = policy.rules();

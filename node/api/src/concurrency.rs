@@ -6,8 +6,8 @@ use tokio::{sync::Mutex, time::timeout};
 
 use crate::{ApiResult, state::ApiState};
 
-/// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
-/// rare, and a lock costs only a few bytes.
+/// Number of locks in `RetryLocks`. An image's ID selects its lock. Few images are contended at once, so two of them
+/// rarely share a lock, and a lock costs only a few bytes.
 const RETRY_LOCK_COUNT: usize = 64;
 
 /// Locks that serialize the retries of updates after a version conflict, so that many clients changing one image

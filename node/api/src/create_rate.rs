@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 use crate::{ApiResult, state::ApiState};
 
-/// Maximum number of buckets to track. Beyond this the least recently used bucket is dropped, which refills it.
+/// Maximum number of projects whose token bucket is tracked. Beyond this, the least recently used bucket is dropped,
+/// and its project starts again with a full one.
 const MAX_BUCKETS: u64 = 16 << 10;
 
 /// The per-project token buckets that limit the image creation rate.

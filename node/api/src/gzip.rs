@@ -77,8 +77,8 @@ pub(crate) async fn encode(
     Ok(Response::from_parts(head, Body::from(body)))
 }
 
-/// Returns whether the response is a 200 or 201 with an unencoded JSON body of known length. A 300 is excluded because
-/// edges rewrite its version list, and errors because they are short.
+/// Returns whether the response is a 200 or 201 with an unencoded JSON body of known length. A 300 stays uncompressed
+/// because edges rewrite the API version list in its body. Errors stay uncompressed because they are short.
 fn is_compressible(response: &Response) -> bool {
     let headers = response.headers();
     let media = headers.get(header::CONTENT_TYPE);

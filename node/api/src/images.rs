@@ -59,9 +59,9 @@ use crate::{
     state::ApiState,
 };
 
-/// Maximum attempts at a PATCH, a conditional DELETE or the removal of a copy when concurrent writes cause version
-/// conflicts. A PATCH that holds the image's retry lock competes only with writers on their first attempt, and with
-/// each of them only once.
+/// Maximum number of attempts at a PATCH, a conditional DELETE or the removal of an image's copy, when concurrent
+/// writes cause version conflicts. A PATCH retries while holding the image's retry lock, so it can lose only to a
+/// writer on its first attempt, and to each such writer only once.
 pub(crate) const MAX_ATTEMPTS: usize = 16;
 
 const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
@@ -184,7 +184,7 @@ fn list_page(app: &ApiState, context: &Context, view: &View, listing: &Listing) 
             continue;
         }
         if last.is_some() {
-            // JSON escaping can make a record larger than the registry's size estimate.
+            // The registry limited the page by an estimated size, which JSON escaping can exceed, so check it again.
             if out.len() >= app.config.limits.page_bytes {
                 full = true;
                 break;
@@ -299,7 +299,7 @@ pub(crate) async fn update(
             result => {
                 let image = result?;
                 if data_changed {
-                    // A location may have been removed, leaving data to delete.
+                    // The patch may have removed a location, so wake the reaper to delete its data.
                     app.data.reaper_wake.send_replace(());
                 }
                 return show_response(app, context, &image, reserved);
@@ -363,7 +363,7 @@ pub(crate) async fn delete(
                      staged data may remain there"
                 ),
             }
-            // The Glance worker may have deleted the image despite the error.
+            // The Glance worker may have deleted the image despite the error, so check before deleting it here.
             let current = app.registry.read().await?.image(image.id)?;
             if current.is_none_or(|image| image.is_deleted()) {
                 return Ok(no_content());
@@ -381,7 +381,7 @@ pub(crate) async fn delete(
                 app.data.end_uploads(image.id);
                 app.data.reaper_wake.send_replace(());
                 if let Some(key) = key {
-                    // Delete the key in a separate task, so that a client disconnect does not cancel it.
+                    // Delete the image's encryption key in a separate task, which a client disconnect cannot cancel.
                     let app = Arc::clone(app);
                     drop(tokio::spawn(async move { key.delete_key(&app).await }).await);
                 }
@@ -400,7 +400,8 @@ pub(crate) async fn delete(
     Err(contention_error())
 }
 
-/// Authorizes and applies `changes` to a copy of the image's attributes and data, and reserves memory for the response.
+/// Authorizes `changes` and applies them to a copy of the image's attributes and its `ImageData` (locations, size and
+/// hashes). Also reserves memory for the response.
 async fn apply_changes(
     app: &ApiState,
     context: &Context,
@@ -419,13 +420,13 @@ async fn apply_changes(
     let mut data = ImageData::of(image);
     let is_location = |change: &Change| matches!(change, Change::Locations(_));
     if changes.iter().any(is_location) {
-        // An index in `/locations/N` refers to the order that the client was shown.
+        // Sort the locations as the client saw them, because the N in `/locations/N` refers to that order.
         data.locations = image_view::sort_by_weight(app, data.locations);
     }
     for change in changes {
         may_change(app, context, image, change)?;
         if let Change::Locations(change) = change {
-            // Check the quota first, because each new location is queried for its size.
+            // Check the location quota first, because applying the change asks a store for each new location's size.
             let now = data.locations.len();
             attribute::check_locations(now, change.count_after(now), &app.config.limits)?;
             let authorizer = LocationAuthorizer::new(context, image);

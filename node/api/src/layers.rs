@@ -86,7 +86,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     api.app
         .metrics
         .request(line.route, &method, response.status(), elapsed);
-    // A response relayed from another node keeps that node's request ID.
+    // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
         cors_headers.apply(response.headers_mut());
@@ -214,7 +214,7 @@ async fn handle_request(
                 headers: request.headers(),
             };
             let context = match resource {
-                // The event stream needs only tickets, not a token.
+                // Skip authentication: the event stream accepts the tickets from earlier downloads instead of a token.
                 Some(Resource::Events) => Arc::default(),
                 _ => caller::authenticate_caller(&api.app, &call).await?,
             };

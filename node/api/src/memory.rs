@@ -91,8 +91,8 @@ impl MemoryReservation {
         Ok(())
     }
 
-    /// Attaches the reservation to the response bytes, so that it lasts while the connection holds any of them.
-    /// Attaching it to the HTTP body would release it as soon as the bytes are queued, long before they are sent.
+    /// Ties the reservation to the response's bytes, so that it is released only when the connection has dropped them
+    /// all. If the HTTP body owned it instead, it would be released when the bytes are queued, long before sending.
     pub(crate) fn attach(self, response: Vec<u8>) -> Bytes {
         if self.counted == 0 {
             return response.into();

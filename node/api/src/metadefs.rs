@@ -164,8 +164,8 @@ fn record_response(app: &ApiState, headers: &HeaderMap, version: u64, value: &Va
     }
 }
 
-/// Checks the request's preconditions against `version`. Returns the version that the write must find, or `None` for an
-/// unconditional request.
+/// Checks `If-Match` and `If-None-Match` against a record's `version`. Returns the version that the record must still
+/// have when the write is applied, or `None` for an unconditional request.
 fn expected_version(headers: &HeaderMap, version: u64) -> ApiResult<Option<u64>> {
     precondition::check_write(headers, version)?;
     Ok(precondition::is_conditional(headers).then_some(version))

@@ -62,7 +62,7 @@ pub(crate) fn with_header(
     response
 }
 
-/// Turns a response into a 201 whose `Location` is `url`, unless that is not a valid header value.
+/// Turns a response into a 201 with `url` as its `Location`. The header is omitted if `url` is not a valid value.
 pub(crate) fn created_at(mut response: Response, url: String) -> Response {
     if let Ok(url) = HeaderValue::try_from(url) {
         response.headers_mut().insert(header::LOCATION, url);

@@ -38,7 +38,7 @@ pub(crate) async fn route_request(
         return Err(unroutable(&method));
     };
     if !resource.supports(&method) {
-        // Glance has no `Allow` list for `/v2/info/usage`, so it does not return 405 there.
+        // Glance treats an unsupported method on `/v2/info/usage` like an unknown path, not as a 405, so do the same.
         return Err(if resource == Resource::InfoUsage {
             unroutable(&method)
         } else {
@@ -70,8 +70,8 @@ pub(crate) async fn route_request(
 }
 
 /// Dispatches a request to its handler. Large handler futures are boxed, because they would otherwise enlarge this
-/// future, which is moved several times for every request. A method that [`Resource::allow`] lists but that has no arm
-/// here returns 405 and fails a test.
+/// future, which is moved several times for every request. Every method that [`Resource::allow`] lists needs a match
+/// arm here; without one, the request gets 405 and a test fails.
 async fn dispatch_request(
     api: &Api,
     context: Arc<Context>,

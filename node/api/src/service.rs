@@ -1,5 +1,5 @@
-//! Defines [`Api`], which holds what is built once for all requests and computes the base URL of links. `layers`
-//! implements the handling of a request for it.
+//! Defines [`Api`], which holds the state that is built once for all requests, such as the schema documents, and
+//! computes the base URL of links. The `layers` module has the code that handles a request.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub struct Api {
     pub(crate) openapi: Bytes,
     /// Serializes the retries of conflicting image updates.
     pub(crate) retry_locks: RetryLocks,
-    /// Limits how many expensive list pages are built at once.
+    /// Limits how many pages of expensive image list queries are built at once.
     pub(crate) page_limiter: Arc<Semaphore>,
     /// State of the endpoints that edges use.
     pub(crate) edges: Arc<EdgeApiState>,

@@ -6,13 +6,13 @@ use glimpse_data::services::Services;
 
 use crate::{create_rate::CreateRateLimiter, memory::MemoryBudget};
 
-/// The node's services together with the limits that only the API has. It dereferences to the services.
+/// The state of the request handlers: the node's `Services`, to which it dereferences, and the API's own limits.
 pub struct ApiState {
     /// The components that the API shares with the workers.
     pub services: Arc<Services>,
     /// Limits the rate at which each project creates images.
     pub creates: CreateRateLimiter,
-    /// Limits the memory that requests hold for slow clients (`limits.json_memory`).
+    /// Limits the memory held by JSON bodies that are still being received or sent (`limits.json_memory`).
     pub memory: Arc<MemoryBudget>,
 }
 

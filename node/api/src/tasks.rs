@@ -172,7 +172,7 @@ pub(crate) async fn create(
     let task = match begun {
         Ok(task) => task,
         Err(error) => {
-            // Delete the new image, whose ID was never returned to the client.
+            // Without a task, the client never learns the ID of the image just created, so delete that image.
             drop(app.registry.delete_image(image.id, None).await);
             return Err(error);
         }

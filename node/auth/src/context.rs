@@ -19,9 +19,9 @@ pub struct Context {
     pub service_roles: Vec<String>,
     /// Whether the policy rule `context_is_admin` holds; computed once per request.
     pub is_admin: bool,
-    /// Whether the token is scoped to the system or a domain, in which case no project rule applies to it.
+    /// Whether the token is scoped to the system or a domain. Rules that need a project scope deny such a caller.
     pub foreign_scope: bool,
-    /// Keystone has an admin project and the token is not scoped to it, so `is_admin_project` is false in policy rules.
+    /// Whether Keystone has an admin project and the token is not scoped to it. It makes `is_admin_project` false.
     pub outside_admin_project: bool,
     /// Whether the caller is barred from making changes, as anonymous callers are.
     pub read_only: bool,

@@ -62,9 +62,9 @@ pub struct KeyManager {
     config: KeyManagerConfig,
     /// The Keystone client, for catalog lookups and the service's own token.
     keystone: Option<Arc<Keystone>>,
-    /// Created on first use, because that may read the system's CA certificates.
+    /// The HTTP client for Barbican. It is created on first use, because creating it may read the system's CAs.
     transport: OnceLock<Transport>,
-    /// The tokens of users whose keys are still waiting to be deleted.
+    /// The tokens of users who deleted an image whose encryption key has not been deleted yet.
     pub tokens: DeletionTokens,
 }
 
@@ -93,9 +93,9 @@ impl KeyManager {
             .map(drop)
     }
 
-    /// Fails unless the caller manages the secret, by requesting its ACL. Barbican shows the ACL to users of the
-    /// secret's project who may delete it. It does not show it to mere readers, nor to admins of other projects,
-    /// although those may delete any secret.
+    /// Fails unless the user of `token` manages the secret, which is tested by requesting the secret's ACL. Barbican
+    /// shows the ACL to users of the secret's project who may delete it. It does not show it to mere readers, nor to
+    /// admins of other projects, although such admins may delete any secret.
     pub async fn is_managed_by(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
         let path = format!("/secrets/{id}/acl");
         self.call(Method::GET, &path, JSON, token).await.map(drop)

@@ -2,7 +2,7 @@
 //!
 //! [`Auth`] turns a request into a [`Context`] that describes the caller, in the configured auth mode. [`policy`] then
 //! decides what that caller may do. [`keystone`] and [`key_manager`] are the clients of Keystone and Barbican.
-//! [`quotas`] uses the first to look up a project's limits, and [`signatures`] uses the second to verify signed images.
+//! [`quotas`] looks up a project's limits in Keystone, and [`signatures`] fetches signing certificates from Barbican.
 
 mod context;
 pub mod key_manager;

@@ -68,8 +68,8 @@ impl Quotas {
         }
     }
 
-    /// Returns an owner's quotas. `bytes` is `limits.user_storage_quota`, which applies unless unified limits are on.
-    /// Ownerless images have no quota.
+    /// Returns the quotas of the project `owner`. The caller passes `limits.user_storage_quota` as `bytes`, which is
+    /// the storage quota unless unified limits are on. Ownerless images have no quota.
     pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<OwnerQuota, Error> {
         let Some(owner) = owner else {
             return Ok(OwnerQuota::default());
@@ -80,7 +80,7 @@ impl Quotas {
                 ..OwnerQuota::default()
             });
         };
-        // An unregistered limit is 0, and a negative one means unlimited.
+        // A limit that is not registered in Keystone counts as 0, and a negative limit means unlimited.
         let limit = |name: &str| u64::try_from(limits.get(name).copied().unwrap_or(0)).ok();
         let bytes = |name| limit(name).map(|mib| mib.saturating_mul(MIB));
         Ok(OwnerQuota {

@@ -84,8 +84,8 @@ impl<'h> IdentityHeaders<'h> {
     }
 
     /// Returns the project ID. The legacy `X-Tenant-Id` is used only if `X-Project-Id` is absent; an empty
-    /// `X-Project-Id` means no project. A conflicting `X-Tenant-Id` is rejected, because it must be a client's header
-    /// that a proxy unaware of the legacy name let through.
+    /// `X-Project-Id` means no project. If the two headers differ, the request is rejected: the client must have sent
+    /// `X-Tenant-Id` itself, through a proxy that does not know to strip it.
     fn project(&self) -> Result<Option<&'h str>, Unauthorized> {
         let project = self.non_empty("x-project-id");
         let tenant = self.non_empty("x-tenant-id");

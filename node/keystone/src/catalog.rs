@@ -1,15 +1,15 @@
-//! Finds endpoints in a service catalog. Entries that lack a member or have one of the wrong type do not match.
+//! Finds endpoints in Keystone's service catalog. An entry with a missing or mistyped JSON field does not match.
 
 use serde_json::Value;
 
-/// The region that an endpoint must be in, and the member that it is compared with. An empty region matches any.
+/// The region that an endpoint must be in. The variant selects the JSON field to compare. An empty region matches any.
 #[derive(Debug, Clone, Copy)]
 pub enum Region<'a> {
-    /// Compared with `region_id`, ignoring ASCII case.
+    /// A region to compare with the endpoint's `region_id`, ignoring ASCII case.
     IdIgnoringCase(&'a str),
-    /// Compared with `region_id`, or with `region` if the endpoint has no `region_id`.
+    /// A region to compare with the endpoint's `region_id`, or with its `region` if it has no `region_id`.
     IdOrName(&'a str),
-    /// Compared with `region`, which the catalog of Identity API v2 also has.
+    /// A region to compare with the endpoint's `region`, a field that the catalog of Identity API v2 also has.
     Name(&'a str),
 }
 

@@ -1,7 +1,7 @@
 //! Reads the details of a token from the response to a login or a validation.
 //!
-//! [`Token`] is for decisions about a caller, so it rejects a response that lacks the user or the expiry time, or that
-//! contradicts itself. [`TokenFields`] accepts any response.
+//! [`Token`] is used to authorize a caller, so parsing it rejects a response that lacks the user or the expiry time, or
+//! that contradicts itself. [`TokenFields`] accepts any response.
 
 use std::time::SystemTime;
 
@@ -21,8 +21,8 @@ pub struct Token {
     pub roles: Vec<String>,
     /// The calls that the token's application credential allows. `None` means all.
     pub access_rules: Option<Vec<AccessRule>>,
-    /// The authentication mechanisms that the token is bound to, such as `kerberos`. It is valid only together with
-    /// them.
+    /// The authentication mechanisms that the token is bound to, such as `kerberos`. A bound token is valid only if the
+    /// client also authenticates with them.
     pub binds: Vec<String>,
 }
 
@@ -157,7 +157,7 @@ pub struct TokenFields<'a> {
     pub user_id: Option<&'a str>,
     /// The ID of the token's project.
     pub project_id: Option<&'a str>,
-    /// Keystone omits this field if no admin project is configured, which counts as true.
+    /// Whether the token is scoped to the admin project. True if Keystone has none and so omits the field.
     pub is_admin_project: bool,
     /// The list of services, or null if the response has no catalog.
     pub catalog: &'a Value,

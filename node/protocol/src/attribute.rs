@@ -219,7 +219,7 @@ pub fn check_quotas(
     check_lengths(before, after, quotas)
 }
 
-/// Limits the size of custom properties, because a list page holds up to a thousand records in memory.
+/// Checks the size limits on custom properties. They exist because listing images holds up to 1000 records in memory.
 fn check_lengths(
     before: Option<&Attributes>,
     after: &Attributes,
@@ -397,14 +397,14 @@ pub const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
 /// The configured limits on the attributes of one image. `None` means no limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Quotas {
-    /// The number of properties.
+    /// Maximum number of custom properties.
     pub properties: Option<u64>,
-    /// The number of tags.
+    /// Maximum number of tags.
     pub tags: Option<u64>,
-    /// The number of locations.
+    /// Maximum number of locations.
     pub locations: Option<u64>,
-    /// The size of one property value.
+    /// Maximum size of one property's value, in bytes.
     pub property_bytes: usize,
-    /// The size of all properties together.
+    /// Maximum size of all property names and values together, in bytes.
     pub total_property_bytes: usize,
 }

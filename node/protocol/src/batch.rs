@@ -55,7 +55,8 @@ pub fn indexes(query: Option<&str>, count: u32) -> Option<Vec<u32>> {
 /// pool too.
 pub struct Encoder {
     permits: Arc<Semaphore>,
-    /// Recent payloads by chunk digest. Headers are not cached, because they contain the chunk's index in an image.
+    /// Recently encoded frame payloads, by chunk digest. Frame headers are not cached, because they contain the chunk's
+    /// index, which differs between images.
     payloads: Option<foyer_memory::Cache<ChunkName, Payload>>,
 }
 
@@ -70,7 +71,7 @@ impl Encoder {
     /// Creates an encoder that caches up to `cache_bytes` of compressed chunks. 0 disables the cache.
     pub fn new(cache_bytes: u64) -> Self {
         let payloads = (cache_bytes > 0).then(|| {
-            // One shard is enough for one lookup per MiB sent.
+            // One shard is enough, because the cache is consulted only once per 1 MiB chunk sent.
             CacheBuilder::new(usize::try_from(cache_bytes).unwrap_or(usize::MAX))
                 .with_shards(1)
                 .with_eviction_config(S3FifoConfig::default())
@@ -128,7 +129,7 @@ impl Encoder {
     }
 }
 
-/// How a chunk is sent.
+/// The encoding of a chunk in a frame: uncompressed, compressed with zstd, or omitted because it is all zeros.
 #[derive(Clone)]
 enum Payload {
     /// The chunk is incompressible. Its bytes are not held here, because they would pin a slot of the chunk cache.
@@ -143,7 +144,7 @@ impl Payload {
         if *chunk == Cache::zeros(chunk.len()) {
             return Self::Zeros;
         }
-        // Boxing frees the spare capacity, which the cache would not count.
+        // Convert to a boxed slice to free the `Vec`'s spare capacity, which the payload cache would not count.
         compressed(chunk).map_or(Self::Plain, |bytes| {
             Self::Zstd(bytes.into_boxed_slice().into())
         })

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of chunks in a boot. A client that reads more is copying the image, not booting from it.
+/// Maximum number of chunks recorded for one boot. A client that reads more is copying the image, not booting from it.
 pub const MAX_BOOT_CHUNKS: usize = 1024;
 
 /// Number of boots kept per image.
@@ -19,8 +19,8 @@ pub struct BootSet {
 }
 
 impl BootSet {
-    /// Adds a boot of an image that has `count` chunks. Returns `false` if it is empty, too long or has an index out of
-    /// range.
+    /// Records the chunk indexes that one boot read from an image of `count` chunks. Returns `false` and records
+    /// nothing if the list is empty, is too long or has an index out of range.
     pub fn add(&mut self, mut boot: Vec<u32>, count: u32) -> bool {
         let mut seen = HashSet::new();
         boot.retain(|index| seen.insert(*index));

@@ -12,10 +12,12 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-/// Maximum number of runs recorded per download, separately for hits and for misses. Further chunks are only counted.
+/// Maximum number of `ChunkRun`s (consecutive chunks obtained in the same way) recorded for a download's hits, and
+/// likewise for its misses. Further chunks are only counted.
 const MAX_RUNS: usize = 64;
 
-/// How many of the latest runs a new chunk may extend. Concurrent fetches finish only roughly in order.
+/// How many of the most recent `ChunkRun`s are searched for one that a new chunk continues. The last one is not enough,
+/// because concurrent fetches finish only roughly in order.
 const MAX_OPEN_RUNS: usize = 8;
 
 /// The cache hits and misses of one download.
@@ -40,7 +42,7 @@ struct ChunkOrigins {
     failure: Option<String>,
 }
 
-/// A list of runs. The first is stored inline, so a small range request does not allocate.
+/// The `ChunkRun`s of a download's hits or misses. The first is inline, so a small range request does not allocate.
 #[derive(Debug, Default)]
 struct ChunkRuns(SmallVec<[ChunkRun; 1]>);
 
@@ -51,11 +53,11 @@ pub struct ChunkRun {
     pub first: u32,
     /// Number of chunks.
     pub count: u32,
-    /// For a hit, `memory`, `disk` (the disk tier, with its pages in memory) or `zero` (all zeros, never stored). For a
-    /// miss, one of `CAUSES`. `trusted` if the cache was bypassed.
+    /// How the chunks were obtained. For a hit, `memory`, `disk` (the disk tier, with its pages in memory) or `zero`
+    /// (all zeros, never stored). For a miss, one of `CAUSES`. `trusted` if the cache was bypassed.
     pub way: &'static str,
-    /// The store or peer that supplied the chunks. `None` if they came from the disk tier or from another reader's
-    /// fill.
+    /// The store or peer that supplied the chunks. `None` if they came from the disk tier or another request fetched
+    /// them.
     pub from: Option<String>,
 }
 
@@ -69,7 +71,7 @@ const CAUSES: [&str; 9] = [
 const FAILED: u8 = CAUSES.len() as u8 - 1;
 
 impl ChunkUse {
-    /// Creates an empty record for the download with this request ID.
+    /// Creates an empty record of cache hits and misses for the download with this request ID.
     pub fn new(request: HeaderValue) -> Self {
         Self {
             request: Some(request),
@@ -112,7 +114,7 @@ impl ChunkUse {
 
     /// Records why a chunk missed and which store or peer supplied it.
     pub fn record_miss_cause(&self, chunk: u32, cause: Cause, from: Option<String>) {
-        // A hit after a miss means that another reader's fill finished in between.
+        // `Hit` here means that another request fetched the chunk just after the miss, so report it as `shared`.
         let shared = cause == Cause::Hit;
         let cause = if shared { Cause::Shared } else { cause } as u8 + 1;
         self.worst.fetch_max(cause, Ordering::Relaxed);
@@ -156,7 +158,7 @@ impl ChunkUse {
         self.origins.lock().hit_count
     }
 
-    /// Returns the recorded runs in chunk order, with adjacent equal runs merged.
+    /// Returns how the download's chunks were obtained, in chunk order, merging neighbours obtained in the same way.
     pub fn runs(&self) -> Vec<ChunkRun> {
         let origins = self.origins.lock();
         let mut runs = [&origins.hits.0[..], &origins.misses.0].concat();

@@ -2,10 +2,10 @@
 //! chunk, in order. Numbers are little-endian.
 //!
 //! ```text
-//! 0                                        zeros
-//! 1  name [32]  the bytes of the chunk     sent
-//! 2  name [32]  image id [16]  index u32   the same as that chunk of that image
-//! 3  length u64  so many bytes             bare: the rest of a chunk, or data whose names are not known
+//! 0                                          a chunk of zeros
+//! 1  digest [32]  chunk bytes                a chunk that is sent inline
+//! 2  digest [32]  image id [16]  index u32   a chunk that the receiver has in another image
+//! 3  length u64   bytes                      raw data: the rest of a chunk, or data whose digests are unknown
 //! ```
 //!
 //! The image size is sent separately. It determines the number of entries and the length of each chunk.
@@ -22,9 +22,9 @@ pub const MEDIA_TYPE: &str = "application/vnd.glimpse.delta";
 pub enum DeltaEntry {
     /// The chunk consists of zeros, so no bytes follow.
     Zeros,
-    /// The chunk's bytes follow the entry.
+    /// The bytes of the chunk with this digest follow the entry.
     Inline(ChunkName),
-    /// The receiver already has the chunk, in the image that the holder names.
+    /// The receiver already has the chunk with this digest, in the image and at the index that the address gives.
     Reference(ChunkName, ChunkAddress),
     /// This many raw bytes follow, regardless of chunk boundaries.
     Raw(u64),

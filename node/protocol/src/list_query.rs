@@ -143,8 +143,8 @@ pub fn parse(
     Ok(Listing { query, parameters })
 }
 
-/// Builds the query for an image set defined in the configuration. It matches the active images that an admin would
-/// find with that query string.
+/// Builds the registry query for `set`, a list query string with which the configuration selects images. The query
+/// matches the active images that an admin would find with that string.
 pub fn image_set_query(set: &str, limits: impl Into<PageLimits>) -> Result<ListQuery, BadQuery> {
     let limits = limits.into();
     let whole = format!("limit={}&{set}", limits.max_images);
@@ -154,7 +154,7 @@ pub fn image_set_query(set: &str, limits: impl Into<PageLimits>) -> Result<ListQ
     Ok(query)
 }
 
-/// Maximum page size, and maximum number of filter values, for a query to count as cheap.
+/// An image list query counts as cheap only if neither its page size nor its number of filter values exceeds this.
 const MAX_CHEAP_ITEMS: usize = 100;
 
 impl Listing {
@@ -318,7 +318,7 @@ impl Sorting<'_> {
         let mut sort: Vec<(SortKey, Direction)> = Vec::with_capacity(keys.len() + 2);
         let tie_breakers = [(SortKey::CreatedAt, default), (SortKey::Id, default)];
         for (key, direction) in keys.into_iter().zip(directions).chain(tie_breakers) {
-            // A repeated key would not affect the order.
+            // Skip a repeated sort key, which could not affect the order.
             if !sort.iter().any(|(known, _)| *known == key) {
                 sort.push((key, direction));
             }
@@ -439,8 +439,8 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     }))
 }
 
-/// A filter on a column of lower-case words or hexadecimal digits, given in any letter case. Each
-/// value is also looked up as given, because an operator may configure a format with capitals.
+/// Builds a filter that accepts its values in any letter case, for a column of lower-case words or hex digits. Each
+/// value is also looked up as given, because an operator may configure a format name with capitals.
 fn case_insensitive_filter(column: TextColumn, values: Vec<String>) -> Filter {
     let mut all = Vec::with_capacity(values.len());
     for value in values {
@@ -452,8 +452,8 @@ fn case_insensitive_filter(column: TextColumn, values: Vec<String>) -> Filter {
     Filter::Text(column, all)
 }
 
-/// Returns whether the text before the first colon is a known operator. If not, as in `base:24.04`, the whole value is
-/// a name.
+/// Returns whether the value of a `name=` filter starts with an operator, such as `in:`. If not, as in `base:24.04`,
+/// the whole value is the image name.
 fn has_operator(value: &str) -> bool {
     const OPERATORS: [&str; 7] = ["in", "eq", "neq", "gt", "gte", "lt", "lte"];
     let first = value.split_once(':');
@@ -529,8 +529,8 @@ pub fn split(list: &str) -> Result<Vec<String>, BadQuery> {
     Ok(values)
 }
 
-/// Parses a time filter. The columns hold whole seconds, so a fractional operand is rounded in the direction that
-/// preserves the comparison's result.
+/// Parses a `created_at=` or `updated_at=` filter. Images store these times in whole seconds, so a fractional operand
+/// is rounded in the direction that preserves the comparison's result.
 fn time(name: &'static str, column: TimeColumn, value: &str) -> Result<Option<Filter>, BadQuery> {
     const SECOND: i128 = 1_000_000;
     let (operator, operand) = operator(value);
@@ -563,14 +563,14 @@ fn time(name: &'static str, column: TimeColumn, value: &str) -> Result<Option<Fi
     })
 }
 
-/// The configured limits on one page of a list.
+/// The configured limits on one page of an image list.
 #[derive(Debug, Clone, Copy)]
 pub struct PageLimits {
-    /// The number of images if the query has no `limit`.
+    /// The number of images per page if the query has no `limit`.
     pub default_images: usize,
-    /// The largest number of images.
+    /// Maximum number of images per page.
     pub max_images: usize,
-    /// The largest size of the images' records.
+    /// Maximum total size of the image records on a page, in bytes.
     pub max_bytes: usize,
 }
 

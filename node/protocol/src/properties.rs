@@ -37,7 +37,7 @@ struct Rule {
 
 impl Default for Properties {
     fn default() -> Self {
-        // A test checks that the built-in definitions parse.
+        // The empty fallback is never used: a test checks that the built-in definitions parse.
         Self::parse(default_definitions()).unwrap_or(Self {
             definitions: Map::new(),
             rules: BTreeMap::new(),

@@ -24,7 +24,7 @@ pub(super) struct CacheContents {
     pub(super) queued_images: Vec<String>,
     /// Images that are partly cached on some node and fully cached on none.
     partial_images: Vec<Entry>,
-    /// Fetches that failed and were abandoned.
+    /// Queued images whose fetch into the cache failed and was abandoned.
     failed_images: Vec<FailedFetch>,
     /// Number of images skipped because scanning them would have taken too long.
     images_left_out: usize,
@@ -58,8 +58,8 @@ struct FailedFetch {
     node: String,
 }
 
-/// Merges the peers' lists into `contents` if the request has `everywhere=true`. Each peer is sent a GET for the path
-/// `list` with the caller's credentials.
+/// If the request has `everywhere=true`, adds each peer's cached and queued images to `contents`. Each peer is sent a
+/// GET for the path `list` with the caller's credentials.
 pub(super) async fn merge_peers(
     mut contents: CacheContents,
     app: &ApiState,
@@ -78,7 +78,7 @@ pub(super) async fn merge_peers(
     (contents, peers)
 }
 
-/// Returns only this node's fetch queue, which avoids the cost of scanning the cache.
+/// Lists only the images that are queued for caching on this node, which avoids the cost of scanning the cache.
 pub(super) fn local_queue(app: &ApiState) -> CacheContents {
     let queue = app.data.cached.queue();
     CacheContents {
@@ -87,9 +87,9 @@ pub(super) fn local_queue(app: &ApiState) -> CacheContents {
     }
 }
 
-/// Returns all of this node's lists.
+/// Lists this node's cached, partly cached and queued images, and its failed fetches.
 pub(super) async fn local_contents(app: &Arc<ApiState>) -> ApiResult<CacheContents> {
-    // Read the queue first, so that an image fetched in the meantime appears in both lists rather than in neither.
+    // Read the queue before the cache, so that an image fetched in between is listed twice rather than not at all.
     let queued = local_queue(app);
     let survey = survey_cache(app).await?;
     let node = &app.config.node.name;
@@ -126,7 +126,7 @@ async fn survey_cache(app: &Arc<ApiState>) -> ApiResult<CacheSurvey> {
 }
 
 impl CacheContents {
-    /// Merges in another node's lists.
+    /// Adds the cached, partly cached, queued and failed images that another node reported.
     fn merge(&mut self, other: Self) {
         merge_entries(&mut self.cached_images, other.cached_images);
         merge_entries(&mut self.partial_images, other.partial_images);
@@ -182,7 +182,7 @@ fn merge_entries(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
     }
 }
 
-/// Converts microseconds to fractional seconds since the Unix epoch, the time format that clients of these lists
+/// Converts microseconds since the Unix epoch to fractional seconds, the time format that clients of the cache API
 /// expect.
 pub(super) fn epoch_seconds(micros: u64) -> f64 {
     micros as f64 / 1e6

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{check, contents::epoch_seconds, fan_out::PeerResponses};
 use crate::{ApiResult, authorize, concurrency, resource::Resource, state::ApiState};
 
-/// Maximum number of chunk runs reported for one image.
+/// Maximum number of runs (consecutive chunks in the same state) that the response lists for one image.
 const MAX_RUNS: usize = 10_000;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -24,18 +24,18 @@ struct ExplainResponse {
     explained: Vec<Explanation>,
 }
 
-/// One node's report on one image or download.
+/// One node's account of where an image's chunks are, or of where a download's chunks came from.
 #[derive(Default, Serialize, Deserialize)]
 struct Explanation {
     node: String,
     image_id: String,
-    /// For a download, when it ended.
+    /// When the download ended, in seconds since the Unix epoch. `None` when explaining an image.
     #[serde(skip_serializing_if = "Option::is_none")]
     ended_at: Option<f64>,
-    /// For a download, the number of cache hits.
+    /// The number of cache hits of the download. `None` when explaining an image.
     #[serde(skip_serializing_if = "Option::is_none")]
     held: Option<u32>,
-    /// For a download, the number of cache misses, including retries.
+    /// The number of cache misses of the download, including retries. `None` when explaining an image.
     #[serde(skip_serializing_if = "Option::is_none")]
     missed: Option<u32>,
     /// Why a download was rejected or interrupted, or why an image's chunks cannot be listed.

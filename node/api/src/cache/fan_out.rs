@@ -87,7 +87,7 @@ impl PeerResponses {
         self.missed.push(format!("{node}: {cause}"));
     }
 
-    /// Returns a sentence naming the missed nodes, to append to an error message. Empty if no node was missed.
+    /// Returns a sentence for an error message that names the nodes that did not carry out the request, if any.
     pub(super) fn missed_nodes_message(&self) -> String {
         match self.missed.is_empty() {
             true => String::new(),
@@ -98,14 +98,14 @@ impl PeerResponses {
         }
     }
 
-    /// Builds a 200 response with `found` as JSON and the missed-nodes header.
+    /// Builds a 200 response with `found` as JSON. A header names any nodes that did not carry out the request.
     pub(super) fn json(&self, app: &ApiState, found: &impl Serialize) -> ApiResult {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
         Ok(self.with_missed_header(responses::budgeted_json(app.memory.reservation(), text)?))
     }
 
-    /// Adds the missed-nodes header to a response if any node was missed.
+    /// Adds `x-glimpse-missed-nodes` to a response if any node did not carry out the request.
     pub(super) fn with_missed_header(&self, mut response: Response) -> Response {
         if !self.missed.is_empty()
             && let Ok(names) = HeaderValue::from_str(&self.missed.join("; "))
@@ -123,7 +123,7 @@ fn relayed_request(request: &Parts, method: &Method, path: &str) -> Option<Reque
     *relayed.uri_mut() = path.parse().ok()?;
     *relayed.headers_mut() = request.headers.clone();
     relayed.headers_mut().remove(header::CONTENT_LENGTH);
-    // `Accept` may have selected the API version, which the relayed path already contains.
+    // Drop `Accept`: it may name an API version, and the peer must take the version from the path instead.
     relayed.headers_mut().remove(header::ACCEPT);
     // This node parses the response, so it must not be compressed.
     relayed.headers_mut().remove(header::ACCEPT_ENCODING);

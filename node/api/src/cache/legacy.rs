@@ -36,7 +36,7 @@ pub(super) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiRes
 
 /// `DELETE /v2/cached_images/{id}`
 pub(super) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
-    // As with dequeuing, deleting an entry that does not exist succeeds.
+    // Deleting an image that is not cached succeeds, so an ID that does not parse is not an error either.
     if let Ok(id) = id.parse() {
         let waited = app.data.cached.queue().contains(&id);
         evict_images(app, vec![id]).await?;

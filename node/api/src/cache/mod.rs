@@ -2,8 +2,8 @@
 //! evicts images in this node's cache, or in every node's cache (see `fan_out`).
 //!
 //! The cache stores chunks, which images may share. An image is listed as cached when all its chunks are cached, or
-//! when all its data was verified on one of the node's disks. Partly cached images and failed fetches have their own
-//! lists. Those are returned only on request, because the `glance` command treats every unknown list as queued images.
+//! when all its data was verified on one of the node's disks. Partly cached images and failed fetches are listed
+//! separately, and only with `detail=true`, because the `glance` command treats every unknown list as queued images.
 
 mod contents;
 mod explain;
@@ -32,7 +32,7 @@ use crate::{
     ApiResult, authorize, concurrency, resource::Resource, responses, service::Api, state::ApiState,
 };
 
-/// The path requested from peers to build a cluster-wide listing.
+/// The path that this node requests from each peer to list the cached images of the whole cluster.
 const LIST_PATH: &str = "/v2/cache?detail=true";
 
 /// The request header that selects what `DELETE /v2/cache` clears: the cache, the queue or both.
@@ -75,11 +75,11 @@ pub(crate) async fn handle_request(
         (R::QueuedImage(id), &Method::DELETE) => legacy::dequeue(app, id).await,
         (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
     };
-    // A peer may still track a deleted image that this node never cached.
+    // Relay a DELETE despite a local 404: a peer may still track a deleted image that this node never cached.
     let may_be_gone = |error: &ApiError| {
         error.status == StatusCode::NOT_FOUND && request.method == Method::DELETE
     };
-    // A peer may have capacity even if this node does not.
+    // Relay the request even if this node has no room to queue or pin the image, because a peer may have room.
     let is_full = |error: &ApiError| {
         matches!(
             error.status,
@@ -237,7 +237,7 @@ fn check(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     check_api_enabled(app, context, rule)
 }
 
-/// Fails if the cache API is disabled: with 404 if the caller passes `rule`, and otherwise with 403.
+/// Fails if the cache API is disabled: with 404 if the policy rule `rule` allows the caller, and otherwise with 403.
 fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     if app.config.cache.api {
         return Ok(());
@@ -318,7 +318,7 @@ async fn apply_pins(app: &Arc<ApiState>) -> ApiResult<()> {
     Ok(concurrency::run_blocking(move || cached::apply_pins(&app, &view, &known)).await??)
 }
 
-/// Persists the cache's state. A change must be saved before its response is sent.
+/// Saves the list of cached, queued and pinned images to disk. A handler that changes it must do so before responding.
 async fn save(app: &Arc<ApiState>) -> ApiResult<()> {
     let app = Arc::clone(app);
     let saved = concurrency::run_blocking(move || app.data.cached.save()).await?;

@@ -71,8 +71,8 @@ pub(crate) async fn handle_request(
     }
 }
 
-/// Returns the reason if the configured marker files make the health check fail. As in Glance, a file that cannot be
-/// accessed counts as missing.
+/// Returns why the health check must fail, if the configured disable file exists or an enable file is missing. As in
+/// Glance, a file that cannot be accessed counts as missing.
 async fn failure_reason(config: &ApiConfig) -> Option<&'static str> {
     let exists = async |path| tokio::fs::try_exists(path).await.unwrap_or(false);
     if let Some(path) = &config.healthcheck_disable_file

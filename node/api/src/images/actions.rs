@@ -32,8 +32,8 @@ pub(crate) async fn set_active(
         false => ("deactivate", Status::Deactivated),
     };
     let image = authorize::find_allowed(app, context, id, action).await?;
-    // The registry's own check is not enough: it allows `queued` → `active` for uploads, which is not a valid
-    // reactivation.
+    // Check the status here too. The registry allows `queued` → `active` for uploads, so it would let a client
+    // reactivate an image that has no data.
     if !matches!(image.status, Status::Active | Status::Deactivated) {
         return Err(ApiError::forbidden(format!(
             "Not allowed to {action} image in status '{}'",

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::{ApiResult, responses, state::ApiState};
 
-/// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
-/// its image is purged.
+/// Returns one page of restorable images. The pagination marker is the registry's row number, not an image ID, because
+/// an ID would no longer identify a position once its image is purged.
 pub(crate) async fn list(app: &ApiState, context: &Context, query: Option<&str>) -> ApiResult {
     if !context.is_admin {
         return Err(ApiError::forbidden("Only admins may list deleted images."));

@@ -115,8 +115,8 @@ fn is_owner(context: &Context, image: &Image) -> bool {
     context.is_admin || owner.is_some() && *owner == context.project_id
 }
 
-/// Appends `os_glance_data_error`, which explains why an active image cannot be downloaded. The image is otherwise
-/// unchanged, because a copy may still be restored.
+/// Appends the property `os_glance_data_error`, which tells clients that no intact copy of an active image is left. The
+/// image's other fields are shown unchanged, because a copy may still be restored.
 fn write_data_error(out: &mut Vec<u8>, image: &Image) {
     out.extend_from_slice(b",\"os_glance_data_error\":\"No intact copy of the data is left: ");
     write_separated(out, &image.locations, |out, location| {
@@ -127,8 +127,8 @@ fn write_data_error(out: &mut Vec<u8>, image: &Image) {
     out.push(b'"');
 }
 
-/// Appends the import properties. Everyone sees the progress and the task holding the lock, but only the owner and
-/// admins see why the last import failed.
+/// Appends the properties that describe an import. Everyone sees its progress and the ID of the task that is importing
+/// the image, but only the owner and admins see why the last import failed.
 fn write_import_properties(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import) {
     if let Some(progress) = &import.progress {
         for (name, stores) in [

@@ -111,7 +111,7 @@ async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
     .into())
 }
 
-/// Checks a `web-download` URI against the outbound filter. Every rejection gives the same 400, whatever the reason.
+/// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
 pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> ApiResult<()> {
     app.outbound.check(uri).await.map_err(|refused| ApiError {
         cause: refused.to_string(),
@@ -143,7 +143,7 @@ pub(crate) async fn create_task(
 ) -> ApiResult<Task> {
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
-    // Resolve the signature now, because that needs the caller's token and the task record does not store it.
+    // Fetch a signed image's certificate now: that needs the caller's token, which is not stored with the task.
     let signed = match spec.kind == TaskKind::LocationImport {
         // As in Glance, adding a location does not verify signatures.
         true => None,

@@ -14,10 +14,10 @@ use glimpse_store::Located;
 
 use crate::state::ApiState;
 
-/// Length of an image ID in characters. The names of an image's segments start with its ID.
+/// Length of an image ID in characters. The names of an image's objects and segments in a store start with its ID.
 const IMAGE_ID_LENGTH: usize = 36;
 
-/// A caller that is adding locations to an image, together with the image as it was before the request.
+/// Decides which locations one caller may add to one image. It holds the image as it was before the request.
 #[derive(Clone, Copy)]
 pub(crate) struct LocationAuthorizer<'a> {
     context: &'a Context,

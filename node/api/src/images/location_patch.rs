@@ -34,13 +34,13 @@ pub enum BadLocation {
     /// The image already has this location.
     #[error("The location already exists.")]
     Duplicate,
-    /// A replacement list has different URLs from the current list.
+    /// A `replace` of the location list has different URLs from the image's current locations.
     #[error("Original locations is not empty: only their metadata can be replaced.")]
     UrlsDiffer,
     /// `api.show_multiple_locations` is off.
     #[error("It's not allowed to change locations if locations are invisible.")]
     Hidden,
-    /// The replacement list is empty.
+    /// A `replace` of the location list would leave the image without locations.
     #[error("Cannot set locations to empty list.")]
     Empty,
     /// The data has clones, belongs to another image, or is about to be deleted.
@@ -193,15 +193,16 @@ fn string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> 
     members.iter().map(text).collect()
 }
 
-/// Applies the location changes of one request. It remembers the size of each URL, so that a retry does not query it
-/// again.
+/// Applies the location changes of one PATCH request. It remembers the size of the data at each new URL, so that a
+/// retry after a version conflict does not ask the store again.
 #[derive(Default)]
 pub(crate) struct LocationPatcher {
     sizes: BTreeMap<String, u64>,
 }
 
 impl LocationPatcher {
-    /// Applies one location change to the metadata of an image's data.
+    /// Adds, replaces or removes locations in `data`, which is the request's working copy of the image's locations,
+    /// size, hashes and status.
     pub(crate) async fn apply(
         &mut self,
         app: &ApiState,
@@ -307,8 +308,8 @@ impl LocationPatcher {
     }
 }
 
-/// Builds a replacement list that may change only the order and metadata of the locations. A URL matches with or
-/// without its credentials, and each location keeps its store.
+/// Applies a `replace` to an image that already has locations, which may change only their order and metadata. A URL
+/// matches with or without its credentials, and each location keeps its store.
 fn replace_metadata(
     before: &[Location],
     wanted: &[RequestedLocation],
@@ -337,8 +338,8 @@ fn replace_metadata(
     all.ok_or(BadLocation::UrlsDiffer)
 }
 
-/// Applies the hashes in `validation_data`. Values equal to the image's are always accepted, but new ones only while
-/// the image is queued.
+/// Copies the hashes from the locations' `validation_data` into `data`. A hash that the image already has is always
+/// accepted, but a new one only while the image is queued.
 fn apply_validation_data(
     data: &mut ImageData,
     wanted: &[RequestedLocation],

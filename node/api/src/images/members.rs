@@ -172,8 +172,8 @@ fn look_up(
     })
 }
 
-/// Whether the caller sees a member. The owner and admins see all members, and any other project
-/// only itself. As in Glance, `get_member` can narrow this but not widen it.
+/// Returns whether the caller may see this member of the image. The owner and admins see all members, and any other
+/// project only itself. As in Glance, the policy rule `get_member` can hide more members but not reveal more.
 fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
     let is_involved = context.project_id.as_deref().is_some_and(|project| {
         project == member || image.attributes.owner.as_deref() == Some(project)

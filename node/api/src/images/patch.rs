@@ -123,7 +123,7 @@ pub(crate) fn parse(
             "Request body must be a JSON array of operation objects.",
         ));
     };
-    // Try each value on scratch attributes, so that any rejection here is due to the value itself.
+    // Set each value on throwaway attributes, to reject invalid values before the image is read.
     let mut trial = attribute::defaults();
     operations
         .into_iter()
@@ -233,7 +233,7 @@ fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
         if !escapes.all(|rest| rest.starts_with(['0', '1'])) {
             return invalid("contains \"~\" not part of a recognized escape sequence");
         }
-        // In this order, `~01` becomes `~1` and not `/` (RFC 6901 4).
+        // Unescape `~1` before `~0`, so that `~01` becomes `~1` and not `/` (RFC 6901 4).
         tokens.push(token.replace("~1", "/").replace("~0", "~"));
     }
     Ok(tokens)

@@ -48,7 +48,7 @@ pub(crate) fn check_change(
         Change::Remove { .. } | Change::Replace { .. } if exists && !may(Action::Read) => {
             return Err(AttributeError::Absent(name.to_owned()));
         }
-        // A missing property is reported when the change is applied.
+        // Let this pass, because `patch::apply` reports the missing property later.
         Change::Remove { .. } | Change::Replace { .. } if !exists => true,
         Change::Remove { .. } => may(Action::Delete),
         Change::Replace { .. } => may(Action::Update),

@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use crate::{ApiResult, state::ApiState};
 
-/// The `Via` value that detects forwarding loops, which occur if a worker recorded the load balancer's URL as its own.
+/// The `Via` value that marks a forwarded request, so that it is not forwarded again. Such a loop would occur if a
+/// Glance worker recorded the load balancer's URL as its own.
 const VIA: &str = "1.1 glimpse-stage";
 /// The headers to forward, which identify the caller and the target store. Without an identity service, all `x-`
 /// headers are forwarded.
@@ -34,7 +35,7 @@ pub(crate) fn find_stage_host<'i>(
     host.filter(|host| !is_loop && !host.is_empty())
 }
 
-/// Forwards a request for `/v2/images/{id}{rest}` to the worker and returns its status.
+/// Forwards a request for `/v2/images/{id}{rest}` to the Glance worker at `host`, and returns its response status.
 ///
 /// # Errors
 /// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the

@@ -26,7 +26,7 @@ const MAX_NAME_LENGTH: usize = 80;
 /// Read-only fields of namespaces and objects.
 const READ_ONLY: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
 
-/// Read-only fields of the definitions that have no links.
+/// Read-only fields of properties, tags and resource type associations, which have no `self` or `schema` link.
 const READ_ONLY_TIMES: [&str; 2] = ["created_at", "updated_at"];
 
 /// A namespace and its definitions, parsed from a `POST` or `PUT` body.
@@ -184,8 +184,8 @@ fn to_definitions(kind: Kind, list: Option<&Value>) -> ApiResult<Vec<NewDefiniti
     items.map(|item| to_definition(kind, item)).collect()
 }
 
-/// Converts a validated body into a definition. The name is stored separately from the body. A property also keeps it
-/// in the body, because lists show it there.
+/// Converts a validated JSON body into a definition, moving the name out of the body. A property also keeps the name in
+/// its body, because the response that lists properties shows it there.
 fn to_definition(kind: Kind, mut body: Map<String, Value>) -> ApiResult<NewDefinition> {
     let name = match kind {
         Kind::Property => body.get("name").cloned(),

@@ -25,7 +25,7 @@ use crate::{
     state::ApiState,
 };
 
-/// The name used in error messages and the policy rules for one kind of definition.
+/// For one kind of definition: what error messages call it, and the policy rule for each operation on it.
 struct KindRules {
     label: &'static str,
     list: &'static str,
@@ -66,14 +66,14 @@ const fn kind_rules(kind: Kind) -> KindRules {
             list: "list_metadef_resource_types",
             get: "get_metadef_resource_type",
             add: "add_metadef_resource_type_association",
-            // No route modifies or shows a single association.
+            // The rule name is empty because no route modifies or shows a single association.
             modify: "",
             remove: "remove_metadef_resource_type_association",
         },
     }
 }
 
-/// The definitions of one kind in the namespace that a request names.
+/// Handles a request on one kind of definition (objects, properties, tags or associations) in one namespace.
 pub(super) struct Definitions<'a> {
     app: &'a ApiState,
     context: &'a Context,
@@ -114,8 +114,8 @@ impl<'a> Definitions<'a> {
             let marker = marker.map(|name| find_definition(&view, &namespace, kind, name));
             listing.page(&mut found, marker.transpose()?.as_ref());
         }
-        // Only these two lists are also filtered by a per-item rule. All items have the same policy target, so one
-        // check is enough.
+        // Lists of objects and of associations show only the items that the `get` rule allows. That rule is evaluated
+        // against the namespace, so one check decides for all items.
         let hides = matches!(kind, Kind::Object | Kind::ResourceType);
         if hides && check(self.app, rules.get, self.context, &namespace).is_err() {
             found.clear();

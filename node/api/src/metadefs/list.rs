@@ -1,5 +1,5 @@
-//! Filtering, sorting and pagination for metadefs lists. Markers are names. No index is needed, because the number of
-//! definitions is limited and small.
+//! Filtering, sorting and pagination for metadefs lists. A pagination marker is an item's name. No index is needed,
+//! because the number of definitions is limited and small.
 
 use std::cmp::Ordering;
 
@@ -85,7 +85,7 @@ const NAMESPACE_KEYS: [&str; 9] = [
 /// Valid sort keys for tags.
 const TAG_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
 
-/// Parameters for which only the first occurrence applies.
+/// The query parameters for which only the first occurrence counts if they are repeated.
 const SINGLE_VALUE_PARAMETERS: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
 
 /// A parsed metadefs list request.

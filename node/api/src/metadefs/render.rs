@@ -134,7 +134,7 @@ fn name_and_times(shown: &mut Map<String, Value>, definition: &Definition) {
     shown.extend(updated(definition.updated_at));
 }
 
-/// Parses a definition's stored body. Only JSON objects are ever stored.
+/// Parses the JSON stored with a definition. Only JSON objects are ever stored, so the empty fallback is never used.
 fn body(definition: &Definition) -> Map<String, Value> {
     serde_json::from_str(&definition.body).unwrap_or_default()
 }

@@ -39,7 +39,7 @@ pub(super) enum Body {
     Lines,
 }
 
-/// An optional parameter, given as name and description.
+/// An optional parameter of an operation. Each variant holds the parameter's name and its description.
 #[derive(Clone, Copy)]
 pub(super) enum Parameter {
     /// A string query parameter.

@@ -1,5 +1,5 @@
-//! The table that describes the parameters, bodies and statuses of each method on each routed path. A test fails if
-//! this table and the router's disagree.
+//! The table that describes the parameters, bodies and statuses of each method on each routed path. A test fails if it
+//! disagrees with the route table in `resource.rs`.
 
 mod metadefs;
 

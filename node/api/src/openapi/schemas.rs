@@ -1,5 +1,5 @@
-//! The component schemas of the OpenAPI document: those served under `/v2/schemas`, plus schemas for the bodies that
-//! have none there.
+//! The component schemas of the OpenAPI document: those served under `/v2/schemas`, plus schemas for the request and
+//! response bodies that `/v2/schemas` does not describe.
 
 use serde_json::{Map, Value, json};
 
@@ -11,7 +11,7 @@ pub(super) fn components(schemas: &Schemas) -> Value {
     let mut all = Map::new();
     for (name, document) in schemas.iter() {
         let name = name.replace('/', ".");
-        // References are relative to the document root, so rewrite them to point into the embedded schema.
+        // A `$ref` is resolved from the root of the OpenAPI document, so prefix it with this schema's path there.
         let text = String::from_utf8_lossy(document);
         let text = text.replace(
             "\"#/definitions/",

@@ -27,8 +27,8 @@ pub(crate) fn has_body(method: &Method, headers: &HeaderMap) -> bool {
             .is_some_and(|length| length.as_bytes() != b"0")
 }
 
-/// A rejected body is still read and discarded, up to this multiple of the size limit, so that the client receives the
-/// error instead of a closed connection. This covers honest mistakes. Beyond it, the connection is closed.
+/// A rejected body is still read and discarded, up to this multiple of `limits.json_body`, so that a client that sent a
+/// little too much receives the error instead of a closed connection. A longer body closes the connection.
 const DRAIN_LIMIT_FACTOR: usize = 8;
 
 /// Reads the body as a JSON object or array, within `limits.json_body` and `limits.json_timeout`. Also returns its
@@ -88,7 +88,7 @@ async fn read(
             refused = append(&mut bytes, &data, announced, limit, reserved).err();
         }
         if refused.is_some() {
-            // Release the buffer and its reservation while discarding the rest.
+            // The body is rejected, so free the buffer and its memory reservation while the rest is discarded.
             bytes = Vec::new();
             reserved.resize(0)?;
             if length > limit.saturating_mul(DRAIN_LIMIT_FACTOR) {
@@ -132,7 +132,7 @@ fn body_read_error(error: axum::Error) -> ApiError {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(error) = cause {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-        // hyper reports these for an invalid or overlong chunk header.
+        // hyper reports an invalid or overlong chunk header with one of these two error kinds.
         if let Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) = kind {
             return ApiError::bad_request("The chunks of the request body are malformed.")
                 .with_header(header::CONNECTION, HeaderValue::from_static("close"));

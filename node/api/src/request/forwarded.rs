@@ -22,7 +22,7 @@ impl<'a> Forwarded<'a> {
                 let (mut proto, mut host) = (None, None);
                 for pair in all.split(',').next().unwrap_or_default().split(';') {
                     let (name, value) = pair.split_once('=').unwrap_or_default();
-                    // A host with a port must be quoted (RFC 7239 4).
+                    // Strip the quotes that a host with a port must have (RFC 7239 4).
                     let value = value.trim().trim_matches('"');
                     match name.trim() {
                         name if name.eq_ignore_ascii_case("proto") => proto = Some(value),

@@ -29,7 +29,7 @@ pub(crate) enum ReadOutcome {
 
 /// Formats a record version as an `ETag`.
 fn etag(version: Version) -> HeaderValue {
-    // Digits and quotes always form a valid header value.
+    // The fallback is never used, because digits and quotes always form a valid header value.
     HeaderValue::try_from(quoted(version)).unwrap_or(HeaderValue::from_static("\"0\""))
 }
 
@@ -83,8 +83,8 @@ pub(crate) fn guarded_registry(
     })
 }
 
-/// Checks `If-Match` for a write to an image's subresource without guarding the write itself. This is enough for a
-/// write during which nothing else changes the record.
+/// Checks `If-Match` once, before a write to an image's subresource. The registry does not check the version again when
+/// it applies the write, so use this only if nothing else can change the image's record in the meantime.
 pub(crate) fn check_subresource_write(
     headers: &HeaderMap,
     image: &Image,

@@ -1,6 +1,6 @@
 //! Stale reads. With `Cache-Control: max-stale=SECONDS` (RFC 9111 5.2.1.2), a node responds from its local state, even
 //! without quorum, and `Age` gives an upper bound on how stale that state is. A caller that has lost access to an image
-//! can still get it from a partitioned node for that long, so `limits.max_staleness` caps the age.
+//! can still get it from a partitioned node for up to SECONDS, so `limits.max_staleness` caps that value.
 
 use std::time::Duration;
 

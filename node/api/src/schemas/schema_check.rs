@@ -69,7 +69,8 @@ impl RootSchema<'_> {
             return Err(format!("{at}the list is too short"));
         }
         if schema.get("uniqueItems") == Some(&Value::Bool(true)) {
-            // `uniqueItems` is only used for string arrays, and the item check below rejects other types.
+            // Comparing only strings is enough: our schemas use `uniqueItems` only for string arrays, and the check of
+            // each item below rejects other types.
             let mut texts: Vec<_> = items.iter().filter_map(Value::as_str).collect();
             texts.sort_unstable();
             if texts.windows(2).any(|pair| pair.first() == pair.last()) {
@@ -114,7 +115,7 @@ impl RootSchema<'_> {
     }
 }
 
-/// Strips the trailing colon from an error's location prefix.
+/// Strips the trailing colon from `at`, the prefix of an error message that says which part of the body is wrong.
 fn trimmed(at: &str) -> &str {
     at.strip_suffix(": ").unwrap_or(at)
 }

@@ -42,7 +42,7 @@ pub(crate) fn render_full(task: &Task) -> Value {
     Value::Object(shown)
 }
 
-/// Renders a task like Glance's database row, whose timestamps have microseconds and no time zone.
+/// Renders a task for `/v2/images/{id}/tasks`. As in Glance, timestamps there have microseconds and no time zone.
 pub(crate) fn render_row(task: &Task) -> Value {
     json!({
         "id": task.id.to_string(),

@@ -9,7 +9,7 @@ use http::HeaderValue;
 
 use crate::state::ApiState;
 
-/// Maximum number of chunks to look up. Longer downloads get no `Cache-Status` header.
+/// Maximum number of chunks to look up in the cache for `Cache-Status`. Longer downloads get no such header.
 const MAX_CHUNKS: u64 = 4096;
 
 /// Returns the `Cache-Status` value for a byte range of an image.

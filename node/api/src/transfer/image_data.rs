@@ -204,7 +204,7 @@ pub async fn download(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    // The router has already rejected requests with a body.
+    // Dropping the body is safe, because the router has already rejected downloads that have one.
     let (request, _) = request.into_parts();
     let prefer = preferred_stores(request.uri.query().unwrap_or_default());
     let (image, age, ticket) =
@@ -257,7 +257,8 @@ pub async fn download(
 }
 
 /// Runs the checks that precede a download. Their order matters, because it decides which error the client sees.
-/// Returns the image with its locations repaired, the age of that record, and a ticket if an edge asked for one.
+/// Returns the image with its locations repaired, how stale its record may be, and an invalidation ticket if an edge
+/// asked for one.
 async fn authorize_download(
     app: &Arc<ApiState>,
     context: &Context,

@@ -46,11 +46,11 @@ pub(crate) const LIMIT: HeaderName = HeaderName::from_static("upload-limit");
 const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 const VERSION: HeaderName = HeaderName::from_static("upload-draft-interop-version");
 
-/// The supported interop version of the draft.
+/// The version of the IETF resumable upload draft that the node supports (`Upload-Draft-Interop-Version`).
 const INTEROP_VERSION: u64 = 8;
 /// The media type of an appended part.
 const MEDIA_TYPE: &str = "application/partial-upload";
-/// The alias in a URL for the image's current upload.
+/// The word that a URL may have in place of an upload ID, to name the image's current upload.
 const CURRENT: &str = "current";
 
 /// Returns whether a `PUT` of image data starts a resumable upload. As the draft requires, a request that carries all
@@ -91,7 +91,7 @@ pub(crate) async fn create(
 async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
     let has_version = fields::integer(&head.headers, &VERSION) == Some(INTEROP_VERSION);
     let client = head.extensions.get::<Client>();
-    // The interim response bypasses hyper, so validate the URL here.
+    // The 104 is written to the socket without hyper's header validation, so check the URL's characters here.
     let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
     if let Some(client) = client
         && has_version
@@ -127,7 +127,7 @@ async fn begin(
         image_data::accept_upload(app, context, id, &head.headers, length, UploadTarget::Store)
             .await?;
     part.check(&app.config)?;
-    // Resumable uploads hold their slots for a long time, so one owner may use only about three quarters of them.
+    // Resumable uploads stay open for a long time, so one owner may use only about three quarters of the node's limit.
     let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
     let owner = accepted.image.attributes.owner.as_deref();
     if parts.count() >= limit || parts.count_of(owner) >= limit - limit / 4 {
@@ -152,7 +152,7 @@ pub(crate) async fn handle_request(
         && let Some(node) = owning_node(app, id, name).await?
         && cluster.others(None).iter().any(|peer| peer.raft_id == node)
     {
-        // Use the canonical path, however the client selected the API version.
+        // Rewrite the path to start with `/v2/`, because the client may have selected the API version in another way.
         let path = format!("/v2/images/{id}/uploads/{name}");
         let mut request = request;
         *request.uri_mut() = path.parse().map_err(|_| no_upload())?;
@@ -213,7 +213,7 @@ async fn append(
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
         part.check(&app.config)?;
-        // The signature covers the whole image and is resolved with the token of the request that sends the last part.
+        // An image's signature covers all its data, so fetch the certificate only for the last part, with its token.
         let signature = match &found {
             FoundUpload::Open(_) if part.complete => {
                 let token = glimpse_auth::token(&head.headers);
@@ -238,7 +238,7 @@ async fn append(
             let (data, mut refusal) = expansion.into_body();
             let outcome = resumable::append(Arc::clone(&app.plane), part, append, data, slot).await;
             match (outcome, refusal.try_recv()) {
-                // The upload only knows that its body failed, so prefer the expansion's more specific error.
+                // If expanding the delta failed, the upload saw only a broken body, so report the expansion's error.
                 (Ok(AppendOutcome::Failed(_)), Ok(error)) => {
                     Ok(AppendOutcome::Failed(to_failure(error)))
                 }
@@ -372,7 +372,7 @@ impl PartHeaders {
             false => Some(0),
         };
         let whole = part_size.filter(|_| complete);
-        // All sources of the total length that are present must agree.
+        // Up to three headers give the upload's total size. Those that are present must agree.
         let lengths = [
             fields::integer(headers, &LENGTH),
             fields::integer(headers, &HeaderName::from_static("x-openstack-image-size")),
@@ -393,7 +393,7 @@ impl PartHeaders {
         }
     }
 
-    /// Checks the hashes header and the size limits for a single part.
+    /// Checks that `x-glimpse-hashes`, if sent, is well-formed, and that this part is neither too large nor too small.
     fn check(&self, config: &Config) -> ApiResult<()> {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(

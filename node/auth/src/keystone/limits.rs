@@ -12,7 +12,7 @@ use super::{
 };
 use crate::url_encode;
 
-/// Limits by resource name, where -1 means unlimited. Unregistered resources are absent.
+/// A project's limits by resource name, where -1 means unlimited. A resource with no limit in Keystone is absent.
 pub type Limits = BTreeMap<String, i64>;
 
 #[derive(Deserialize)]
@@ -50,7 +50,8 @@ struct LimitsEndpoint {
 }
 
 impl Keystone {
-    /// Returns a client with the account of `[limits.keystone]`, if unified limits are on and that section has one.
+    /// Creates a client that logs in with the account in `[limits.keystone]`. Returns `None` if unified limits are off
+    /// or that section has no account.
     pub fn for_limits(config: &Config) -> Result<Option<Self>, SetupError> {
         let Some(account) = config.limits_account().filter(|_| config.limits.unified) else {
             return Ok(None);
@@ -78,7 +79,7 @@ impl Keystone {
                 let found: Catalog = self.read(&self.project_token, "/auth/catalog").await?;
                 found.catalog
             }
-            // Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
+            // Search `/services`, because Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
             Some("") => {
                 let path = format!("/services?type={}", url_encode(kind));
                 let found: Services = self.read(&self.system_token, &path).await?;

@@ -83,7 +83,7 @@ pub struct Keystone {
     transport: Transport,
     project_token: OwnToken,
     system_token: OwnToken,
-    /// This service's type in the catalog.
+    /// The service type under which Keystone's catalog lists Glimpse, such as `image`.
     service_type: String,
     /// The region whose limits apply. Empty means any region.
     region: String,
@@ -159,7 +159,7 @@ impl Keystone {
         Ok(found.map(|(token, _)| token))
     }
 
-    /// Like [`Self::validate`], and also returns the token's `is_admin_project`.
+    /// Validates `token` as [`Self::validate`] does, and also returns whether it is scoped to Keystone's admin project.
     pub(crate) async fn validate_for_policy(
         &self,
         token: &HeaderValue,
@@ -201,8 +201,8 @@ impl Keystone {
         Ok(token.map_err(|_| Error::Late)??.value.clone())
     }
 
-    /// Gets `path` under `/v3` with the token of `account`, within the total timeout. On a 401, renews the token and
-    /// retries once.
+    /// Sends a GET for `path` below `/v3` with the token of `account`, within the client's total timeout. On a 401,
+    /// renews the token and retries once.
     async fn get(
         &self,
         account: &OwnToken,
@@ -227,7 +227,7 @@ impl Keystone {
         result.unwrap_or(Err(Error::Late))
     }
 
-    /// Gets `path` under `/v3` with `token`. The caller must apply the total timeout.
+    /// Sends a GET for `path` below `/v3` with `token`. It applies no overall timeout, so the caller must.
     async fn send_get(
         &self,
         token: &HeaderValue,

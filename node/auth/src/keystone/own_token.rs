@@ -126,8 +126,8 @@ impl OwnToken {
         }
     }
 
-    /// Returns a valid token other than `refused`. When the current token is due for renewal, one caller renews it
-    /// while the others keep using it.
+    /// Returns a valid token for the service account, but never `refused`, a token that Keystone has just rejected.
+    /// When the current token is due for renewal, one caller renews it while the others keep using it.
     pub(super) async fn get(
         &self,
         transport: &Transport,

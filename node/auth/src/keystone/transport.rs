@@ -166,7 +166,7 @@ fn is_transient(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504)
 }
 
-/// Converts a client error, omitting the URL, which is in the configuration anyway.
+/// Converts an error of the HTTP client. The message omits the URL, which is in the configuration anyway.
 fn to_transport_error(error: reqwest::Error) -> TransportError {
     TransportError::Unreachable(format_request_error(error))
 }

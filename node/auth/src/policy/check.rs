@@ -1,5 +1,5 @@
-//! Compiled policy rules and their evaluation. Local checks do not look up rules by name, and allocate only to format
-//! numbers and IDs.
+//! Compiled policy rules and their evaluation. Except for remote checks, evaluation looks up no rule by name, and
+//! allocates only to format numbers and IDs.
 
 use std::{borrow::Cow, fmt};
 
@@ -51,10 +51,10 @@ pub(super) enum CallerAttribute {
     ServiceRoles,
     IsAdmin,
     IsAdminProject,
-    /// The system or domain of a token that is not scoped to a project. Such tokens are rejected before a rule is
-    /// evaluated.
+    /// `system_scope` or `domain_id`. Only a token that is not scoped to a project has one, and such tokens are
+    /// rejected before a rule is evaluated.
     Scope(&'static str),
-    /// The user or project of a service token, which rules cannot see.
+    /// A user or project ID of the service token, such as `service_user_id`. Glimpse does not give rules these values.
     Service(&'static str),
 }
 
@@ -137,14 +137,14 @@ impl CallerAttribute {
     }
 }
 
-/// An attribute of the target.
+/// An attribute of the object being accessed (the policy target), which a rule names as `%(name)s`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Attribute {
     Owner,
     Visibility,
     MemberId,
     Id,
-    /// Any other image attribute, or the custom property with this name.
+    /// An image attribute that has no variant of its own, or a custom property, by name.
     Image(Box<str>),
 }
 
@@ -211,7 +211,7 @@ impl Attribute {
     }
 }
 
-/// Returns one of [`Attribute::IMAGE_ATTRIBUTES`] or a custom property, formatted as Python would.
+/// Returns the value of one of [`Attribute::IMAGE_ATTRIBUTES`] or of a custom property, as Python would print it.
 pub(super) fn image_value<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
     fn text(text: Option<&String>) -> Option<Cow<'_, str>> {
         text.map(|text| Cow::Borrowed(text.as_str()))
@@ -258,7 +258,7 @@ impl Template {
         matches!(&*self.0, [Part::Literal(text)] if &**text == "None")
     }
 
-    /// Returns true if the template is one attribute, and that attribute is null.
+    /// Returns true if the template is a single `%(name)s` placeholder whose attribute is null in `target`.
     fn is_null(&self, target: &Target<'_>) -> bool {
         matches!(&*self.0, [Part::Attribute(attribute)] if attribute.is_null(target))
     }
@@ -271,7 +271,7 @@ impl Template {
             match part {
                 Part::Literal(text) => url.push_str(text),
                 Part::Attribute(attribute) => match attribute.value_in(target)? {
-                    // These would act as relative path segments even if percent-encoded.
+                    // Reject `.` and `..`, which would act as relative path segments even if percent-encoded.
                     dots if dots == "." || dots == ".." => return None,
                     text => url.push_str(&url_encode(&text)),
                 },
@@ -300,8 +300,8 @@ impl Template {
     }
 }
 
-/// Returns `Some(true)` if any check evaluates to `outcome`, `Some(false)` if all evaluate to the opposite, and `None`
-/// if that is undecided.
+/// Returns `Some(true)` if any check evaluates to `outcome`, and `Some(false)` if all evaluate to the opposite. Returns
+/// `None` if the answer depends on a remote check that has no result.
 fn any_evaluates_to(checks: &[Check], eval: &EvalContext<'_>, outcome: bool) -> Option<bool> {
     let mut found = Some(false);
     for check in checks {
@@ -333,7 +333,7 @@ pub(super) struct EvalContext<'a> {
     pub(super) context: &'a Context,
     /// The object being accessed.
     pub(super) target: &'a Target<'a>,
-    /// The client for remote checks. Without it, they are undecided.
+    /// The client for `http:` and `https:` checks. Without it, such checks evaluate to `None` (undecided).
     pub(super) remote: Option<&'a RemoteChecker>,
 }
 
@@ -381,7 +381,7 @@ impl Check {
         std::iter::once(self).chain(nested).collect()
     }
 
-    /// Returns the custom properties that this check reads, excluding those of its operands.
+    /// Returns the custom properties that this check's own placeholders name. Nested checks are not searched.
     pub(super) fn custom_properties(&self) -> Vec<&str> {
         let (Self::Role(template) | Self::Remote(template) | Self::Equal(_, template)) = self
         else {

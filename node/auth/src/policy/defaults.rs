@@ -48,8 +48,9 @@ const METADEF_DEFAULT: &str = "rule:metadef_default";
 const MANAGE_IMAGE_CACHE: &str = "rule:manage_image_cache";
 const ADMIN_OR_SERVICE: &str = "rule:context_is_admin or rule:service_api";
 
-/// Returns the extra condition that a rule needs when the legacy defaults are enabled. Those ignore ownership, so
-/// Glance checks in code that only owners and admins change an image, and that an owner does not set a member's status.
+/// Returns the ownership condition to add to `rule` when `auth.enforce_new_defaults` is off. The legacy defaults ignore
+/// ownership, because Glance checks in code that only owners and admins change an image, and that an owner does not set
+/// a member's status. This condition takes the place of that code.
 pub(super) fn legacy_ownership_check(rule: &str) -> Option<&'static str> {
     match rule {
         "add_image"

@@ -92,7 +92,7 @@ impl RulesBuilder {
         Ok(index)
     }
 
-    /// Marks a rule as used by something other than a rule, so that it is not reported as unused.
+    /// Marks a rule that a property protection uses, so that it is not reported as unused.
     pub(super) fn mark_used(&mut self, index: usize) {
         self.rules[index].referrer = Some(index);
     }
@@ -108,7 +108,7 @@ impl RulesBuilder {
                 reference: missing.name.to_string(),
             });
         }
-        // Every rule is defined, so each keeps its index.
+        // No rule is undefined at this point, so the loop skips none and the indexes in `rule:` checks stay valid.
         let (mut rules, mut warnings) = (Vec::new(), Vec::new());
         for pending in self.rules {
             if let Some(rule) = pending.definition {
@@ -179,7 +179,7 @@ fn chain_length(
     let mut length: usize = 1;
     for check in rule.check.flatten() {
         if let Check::Rule(reference) = check {
-            // The limit on the path also limits the recursion of this function.
+            // Stop recursing at `MAX_CHAIN`, so that a very long chain cannot overflow the stack.
             length = match path.len() < MAX_CHAIN {
                 true => length.max(1 + chain_length(rules, *reference, path, lengths)?),
                 false => MAX_CHAIN + 1,

@@ -75,8 +75,8 @@ fn read_alternative(node: Node) -> Result<Vec<String>, Error> {
     Ok(Vec::from_iter((!check.is_empty()).then_some(check)))
 }
 
-/// Reads a string value and rejects null. oslo.policy treats null as "always", but it usually comes from an unquoted
-/// `!`, which means "never".
+/// Reads a rule's text and rejects a YAML null. oslo.policy treats null as "always allow", but it usually comes from an
+/// unquoted `!`, by which the author meant "never allow".
 fn read_text(node: Node, what: &str) -> Result<String, Error> {
     let problem = match node.kind {
         Kind::Bool(_, text) | Kind::Text(text) => return Ok(text),

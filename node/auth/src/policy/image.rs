@@ -68,7 +68,7 @@ pub fn allows(
 }
 
 /// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a
-/// single member record use [`check_member`] instead. The handler must check that only shared images have members.
+/// single member record use [`check_member`] instead. The handler must check that only shared images get members.
 pub fn check(
     policy: &Policy,
     rule: &str,
@@ -129,7 +129,7 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
 }
 
 /// Enforces `get_member`, `modify_member` or `delete_member` on the member record of `member_id`. If `get_member`
-/// denies access, the result is 404, so a consumer sees only its own record.
+/// denies access, the result is 404, so that a member project cannot learn who else is a member.
 pub fn check_member(
     policy: &Policy,
     rule: &str,

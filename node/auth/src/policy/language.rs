@@ -8,8 +8,8 @@
 //! attribute of the target: `project_id` (or `owner`), `visibility`, `member_id`, `id`, or any other attribute or
 //! custom property of an image. A missing attribute matches nothing, and a null attribute matches the literal `None`.
 //!
-//! Glance logs an unparsable rule and then always denies it. Glimpse treats it as an error at load time, except for the
-//! mistake that [`find_quoted_check`] finds.
+//! Glance logs an unparsable rule and then always denies it. Glimpse refuses to load such a rule. The one exception is
+//! a check with quotes on both sides of the colon ([`find_quoted_check`]), which loads and makes its rule always deny.
 
 use std::{fmt, iter::repeat_n};
 
@@ -39,7 +39,7 @@ pub enum SyntaxError {
     /// An `http:` or `https:` check is not a valid URL with a fixed host.
     #[error("`{0}` is not a valid URL with a fixed host")]
     Remote(String),
-    /// The kind is not a known attribute of the caller.
+    /// The left side of `kind:match` is neither a literal nor a known attribute of the caller.
     #[error("the caller has no attribute `{0}`; use one of {known}", known = CallerAttribute::NAMES.join(", "))]
     UnknownCaller(String),
     /// A placeholder has no name (`%()s`).
@@ -82,7 +82,7 @@ pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, Syntax
 }
 
 /// Returns the first check with quotes on both sides of the colon, such as `'public':'%(visibility)s'`. oslo.policy
-/// takes that word for a string and makes the whole rule `!`.
+/// mistakes such a check for one quoted string, and the whole rule then always denies.
 pub(super) fn find_quoted_check(text: &str) -> Option<&str> {
     let words = text.split_whitespace();
     words.map(|word| word.trim_start_matches('(')).find(|word| {
@@ -142,7 +142,7 @@ impl fmt::Display for RuleToken<'_> {
     }
 }
 
-/// Splits a rule into tokens. Parentheses at either end of a word are tokens; those inside it belong to `%(name)s`.
+/// Splits a rule into tokens. Parentheses at either end of a word are tokens; those inside a word belong to `%(name)s`.
 fn tokenize_rule(text: &str) -> Result<Vec<RuleToken<'_>>, SyntaxError> {
     let mut tokens = Vec::new();
     for word in text.split_whitespace() {

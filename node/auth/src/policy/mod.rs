@@ -57,7 +57,7 @@ pub struct Target<'a> {
 #[derive(Debug)]
 pub struct Policy {
     rules: ArcSwap<Rules>,
-    /// The client for remote checks. Without it, rules that depend on them deny.
+    /// The client for `http:` and `https:` checks. Without it, a rule that depends on such a check denies access.
     remote: Option<RemoteChecker>,
     watched: Mutex<WatchedFiles>,
 }
@@ -73,7 +73,7 @@ struct WatchedFiles {
 
 impl WatchedFiles {
     fn load(sources: Sources) -> Result<(Rules, Self), PolicyError> {
-        // Take the stamps before reading, so that a concurrent change is detected next time.
+        // Record the files' metadata before reading them, so that a change during the read triggers another reload.
         let watched = Self {
             stamps: sources.stamps(),
             sources,
@@ -124,8 +124,8 @@ impl Policy {
         match exists {
             false => may(Action::Create),
             true if may(Action::Read) => may(Action::Update),
-            // The caller cannot see the property, so the write is a creation for the caller and an update for the
-            // image.
+            // The property exists but is hidden from the caller. To the caller this write looks like a creation, while
+            // it really is an update, so it needs both permissions.
             true => may(Action::Create) && may(Action::Update),
         }
     }
@@ -211,7 +211,7 @@ impl Policy {
         let mut watched = self.watched.lock();
         let stamps = watched.sources.stamps();
         let changed = stamps != watched.stamps;
-        // Always retry after a failure, because fixing its cause may not change any stamp.
+        // After a failed load, retry even if the files look unchanged: the fix may not have touched their metadata.
         if !changed && watched.load_error.is_none() {
             return ReloadOutcome::Unchanged;
         }

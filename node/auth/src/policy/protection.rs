@@ -1,6 +1,7 @@
 //! Property protections, which control by name who may create, read, update and delete custom properties.
 //!
-//! The first section whose pattern matches anywhere in the name decides. If no section matches, all access is denied.
+//! Each section of the protection file is headed by a regular expression. The first section that matches anywhere in a
+//! property's name decides. If no section matches, all access to the property is denied.
 
 use glimpse_config::RuleFormat;
 use regex::{Regex, RegexBuilder};
@@ -19,7 +20,7 @@ use crate::Context;
 /// The maximum size of a compiled pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 1 << 20;
 
-/// The prefix of the service's own properties. Those that it exposes to clients are readable by everyone.
+/// The name prefix of properties that Glimpse sets itself. The protection file cannot hide them from any caller.
 const RESERVED_PREFIX: &str = "os_glance";
 
 /// An operation on a custom property.
@@ -35,7 +36,7 @@ pub enum Action {
     Delete,
 }
 
-/// The file's key for each action, in the order of the enum's discriminants.
+/// The key that names each action in the protection file, in the order of the variants of `Action`.
 const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
 
 /// The sections of the property protection file, in order.
@@ -127,7 +128,7 @@ impl Protections {
     }
 }
 
-/// Splits the value of an action into its role or rule names, which may include `@` (everybody) or `!` (nobody).
+/// Splits a value of the protection file into role or rule names, which may include `@` (everybody) or `!` (nobody).
 fn split_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static str> {
     let names = value.split([',', '\n']).map(str::trim);
     let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
@@ -145,7 +146,7 @@ fn compile(pattern: &str) -> Result<Regex, String> {
         .size_limit(MAX_PATTERN_BYTES)
         .build()
         .map_err(|cause| {
-            // The regex error spans several lines that show the pattern. Only the last describes the problem.
+            // A regex error spans several lines that quote the pattern. Only the last names the problem, so keep it.
             let cause = cause.to_string();
             let cause = cause.lines().last().unwrap_or_default();
             let cause = cause.trim_start_matches("error: ");

@@ -1,8 +1,8 @@
 //! Remote policy checks (`http:` and `https:`), which hold only if the server responds with `True`.
 //!
 //! A rule is first evaluated without remote calls. If that leaves it undecided, it is evaluated again with them. Each
-//! call blocks for at most `auth.remote.timeout`, on a thread whose other tasks have been handed off. A server that
-//! fails or times out leaves the check undecided, which denies access even under a `not`.
+//! call blocks its thread for at most `auth.remote.timeout`, after Tokio has moved the thread's other tasks elsewhere.
+//! A server that fails or times out leaves the check undecided, which denies access even under a `not`.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use tokio::{
 use super::check::{Attribute, EvalContext, image_value};
 use crate::url_encode;
 
-/// How long a server is skipped after a timeout. A listing makes one call per image, and would otherwise wait for each.
+/// How long a policy server is not called after it timed out. Listing images makes one call per image, and would
+/// otherwise wait for the timeout each time.
 const TIMEOUT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum number of timed-out servers that are tracked.
@@ -191,7 +192,7 @@ fn build_client(config: &RemoteConfig) -> Result<Client, String> {
     })?;
     Client::builder()
         .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-        // The caller's details must reach only the server that the operator named.
+        // Follow no redirect and use no proxy: the caller's details must reach only the server that the rule names.
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
         .tls_backend_preconfigured(tls)

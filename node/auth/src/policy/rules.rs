@@ -30,7 +30,8 @@ pub struct Rule {
     /// Whether the rule requires a project-scoped token.
     pub project_scoped: bool,
     pub(super) check: Check,
-    /// An extra condition that applies when this rule is enforced directly, but not when another rule refers to it.
+    /// The ownership check that is added while `auth.enforce_new_defaults` is off. It applies when this rule is
+    /// enforced directly, but not when another rule refers to it.
     pub(super) extra_check: Option<Check>,
 }
 

@@ -37,8 +37,8 @@ pub(super) struct SourcedRule {
     pub(super) origin: String,
 }
 
-/// A path and the metadata used to detect changes to it: inode, size, and ctime in seconds and nanoseconds, which
-/// covers both content and mode. The metadata is `None` if the file is missing.
+/// A path and the metadata that reveals a change to the file: inode, size, and ctime in seconds and nanoseconds. The
+/// ctime changes with both content and permissions. The metadata is `None` if the file is missing.
 pub(super) type FileStamp = (PathBuf, Option<(u64, u64, i64, i64)>);
 
 impl Sources {
@@ -92,7 +92,7 @@ impl Sources {
 
     /// Returns the current metadata of all source files and directories, without reading the files.
     pub(super) fn stamps(&self) -> Vec<FileStamp> {
-        // Ignore errors here: an unreadable directory has a stamp of its own, and loading reports the error.
+        // Ignore a listing error: the directory's own metadata is still recorded below, and loading reports the error.
         let files = self.files().unwrap_or_default();
         let protection = self.protection.iter().map(|(path, _)| path);
         let named = self.file.iter().chain(protection).chain(&self.dirs);

@@ -2,8 +2,8 @@
 //! matches its signature.
 //!
 //! The certificate is fetched with the caller's token when the request starts. An unusable signature is therefore
-//! rejected before any data is read, and import records need no token. The hash is computed with the others as the data
-//! streams through the upload pipeline, which then checks it.
+//! rejected before any data is read, and an import task needs no stored token. The upload pipeline computes the
+//! signature's hash along with the image's other hashes as the data streams through, and then verifies the signature.
 
 mod key;
 #[cfg(test)]
@@ -27,7 +27,7 @@ const HASH_METHOD: &str = "img_signature_hash_method";
 const KEY_TYPE: &str = "img_signature_key_type";
 const CERTIFICATE: &str = "img_signature_certificate_uuid";
 
-/// Why a signature cannot match any data.
+/// Why an image's signature properties or its certificate are unusable, so that no data could pass verification.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSignature {
     /// A signature property exists but has no value.
@@ -44,7 +44,7 @@ pub enum InvalidSignature {
         "img_signature_key_type must be RSA-PSS, DSA, ECC_SECP384R1 or ECC_SECP521R1, not {0:?}"
     )]
     KeyType(String),
-    /// The key type is a binary curve, which Glance lists but cannot verify either.
+    /// The key type is a binary-field elliptic curve (`ECC_SECT…`), which Glance lists but cannot verify either.
     #[error("signatures of img_signature_key_type {0} cannot be verified: its curve is obsolete")]
     Curve(String),
     /// `img_signature_certificate_uuid` is not a UUID.
@@ -89,7 +89,7 @@ pub struct Signature {
 }
 
 impl Signature {
-    /// Parses a recorded signature and its certificate.
+    /// Parses the signature, hash method, key type and DER certificate in `signed`.
     pub fn new(signed: &Signed) -> Result<Self, InvalidSignature> {
         let method = parse_hash_method(&signed.hash_method)?;
         let value = decode_signature(&signed.signature)?;
@@ -161,7 +161,7 @@ pub async fn from_image(
     let certificate = certificate.map_err(|_| InvalidSignature::NotACertificate(id))?;
     let validity = certificate.tbs_certificate().validity();
     let period = validity.not_before.to_system_time()..=validity.not_after.to_system_time();
-    // Check the validity period only for new data. Existing data was signed when it arrived.
+    // Check the certificate's dates only if the image has no data yet. For existing data, it may have expired since.
     if image.locations.is_empty() && !period.contains(&SystemTime::now()) {
         return Err(InvalidSignature::Dates.into());
     }

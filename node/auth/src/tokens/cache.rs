@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use moka::{policy::EvictionPolicy, sync::Cache};
 
-/// A cache key: the hash of the item that was looked up.
+/// A cache key: the hash of the token or project ID that was looked up in Keystone.
 pub(crate) type CacheKey = [u8; 32];
 
 /// An LRU cache in which each entry has its own expiry time.
@@ -16,7 +16,7 @@ pub(crate) struct TtlCache<V: Clone + Send + Sync + 'static>(Cache<CacheKey, (In
 impl<V: Clone + Send + Sync + 'static> TtlCache<V> {
     /// Creates a cache for approximately `capacity` entries.
     pub(crate) fn new(capacity: usize) -> Self {
-        // moka's default policy may refuse a new key, which would then be looked up in Keystone again.
+        // Use LRU, because moka's default policy may refuse a new key, which would then be looked up in Keystone again.
         let builder = Cache::builder().eviction_policy(EvictionPolicy::lru());
         Self(builder.max_capacity(capacity as u64).build())
     }

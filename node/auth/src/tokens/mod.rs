@@ -26,8 +26,8 @@ use crate::{
 /// The cached details of a valid token.
 #[derive(Debug)]
 struct ValidatedToken {
-    /// The caller's context as a non-admin and as an admin. The choice is made per request, because the policy may have
-    /// been reloaded.
+    /// The caller's context with `is_admin` false and with it true. Each request picks one by evaluating the policy,
+    /// which may have been reloaded since the token was cached.
     contexts: [Arc<Context>; 2],
     access_rules: Option<Vec<AccessRule>>,
     /// Whether the token has one of the `service_token_roles`.
@@ -47,7 +47,7 @@ struct ValidatorState {
     keystone: Arc<Keystone>,
     config: KeystoneConfig,
     metrics: Arc<Metrics>,
-    /// The key of the hash that identifies tokens in the caches, which therefore do not reveal them.
+    /// A random key for hashing tokens. The caches store only these keyed hashes, so they do not reveal any token.
     secret: [u8; 32],
     valid: TtlCache<Arc<ValidatedToken>>,
     /// Invalid tokens have their own cache, so that a flood of made-up tokens cannot evict valid ones.
@@ -98,8 +98,8 @@ impl TokenValidator {
         let is_service = service.as_ref().is_some_and(|token| token.has_service_role);
         let validated = self.get_or_validate(user, is_service).await?;
         let validated = validated.ok_or(Unauthorized::InvalidToken)?;
-        // Access rules do not apply when a service acts for the user, because the service makes other calls than the
-        // user would.
+        // Skip an application credential's access rules when a service acts for the user, because the rules list the
+        // user's own calls, not those that the service needs to make.
         if let Some(rules) = &validated.access_rules
             && !is_service
             && !rules::allow(rules, &self.0.config.service_type, call.method, call.path)

@@ -41,8 +41,8 @@ fn split_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
     Some((TemplateElement::Byte(*first), rest))
 }
 
-/// Returns true if the whole path matches the template. Tracks every path offset at which the template so far can end,
-/// so the running time is proportional to the product of the two lengths.
+/// Returns true if the whole path matches an access rule's path template. After each element of the template, it
+/// records how far into the path a match can reach, so it takes O(template length × path length) time.
 fn matches(mut template: &[u8], path: &[u8]) -> bool {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;

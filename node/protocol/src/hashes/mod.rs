@@ -1,9 +1,9 @@
 //! Computes the digests of an upload on dedicated threads, because MD5 and the configured hash are the slowest part of
 //! an upload.
 //!
-//! MD5 and SHA-512 are computed in a single pass if the CPU supports it (`glimpse-digest`). Other pairs run in
-//! parallel, and another thread computes the chunk digests for the manifest. The blocking pool is not used: if it
-//! filled up with hashers waiting for data, no thread would be left for the store writes that this data is waiting on.
+//! MD5 and SHA-512 are computed in a single pass if the CPU supports it (`glimpse-digest`). Otherwise MD5 and the
+//! configured hash get a thread each. Another thread computes the chunk digests for the manifest. Tokio's blocking pool
+//! is not used: if hashers waiting for data filled it, store writes would get no thread and the uploads would deadlock.
 
 #[cfg(test)]
 mod tests;
@@ -140,14 +140,14 @@ pub struct Digests {
     pub manifest: Manifest,
 }
 
-/// A thread that consumes pieces from a channel and produces a result when the channel closes.
+/// A thread that hashes the buffers sent to it over a channel, and returns its result when the channel closes.
 pub struct HashThread<T> {
     pieces: mpsc::Sender<Bytes>,
     result: oneshot::Receiver<T>,
 }
 
 impl<T: Send + 'static> HashThread<T> {
-    /// Maximum number of pieces queued for the thread.
+    /// Maximum number of data buffers that may wait for the hash thread.
     const QUEUE_CAPACITY: usize = 4;
 
     fn start(
@@ -160,7 +160,7 @@ impl<T: Send + 'static> HashThread<T> {
             .name(name.to_owned())
             .spawn(move || {
                 let value = work(&mut std::iter::from_fn(move || receiver.blocking_recv()));
-                // The receiver is gone if the upload was abandoned.
+                // Ignore a failure to send: it means that the upload was abandoned and nobody awaits the digest.
                 drop(sender.send(value));
             })?;
         Ok(Self { pieces, result })
@@ -218,7 +218,7 @@ impl ImageHashers {
         })
     }
 
-    /// Sends the next piece to the threads, waiting if a queue is full.
+    /// Sends the next buffer of image data to the hash threads, waiting if a thread's queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
         match self {
             Self::SinglePass(hasher) => send(&hasher.pieces, piece).await,
@@ -262,8 +262,8 @@ pub struct Hashers {
 pub struct HashThreadDied;
 
 impl Hashers {
-    /// Starts the threads. The manifest is always computed. MD5 and `algorithm` are computed if `algorithm` is set, and
-    /// `signed` gets its own thread if it differs from `algorithm`.
+    /// Starts an upload's hash threads. The manifest is always computed, and MD5 and `algorithm` if `algorithm` is set.
+    /// `signed` is the hash algorithm of the image's signature, and gets its own thread if it differs from `algorithm`.
     pub fn start(algorithm: Option<Algorithm>, signed: Option<Algorithm>) -> io::Result<Self> {
         let other = signed.filter(|_| signed != algorithm);
         Ok(Self {
@@ -281,7 +281,7 @@ impl Hashers {
         })
     }
 
-    /// Sends the next piece to every thread, waiting if a queue is full.
+    /// Sends the next buffer of image data to every hash thread, waiting if a thread's queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
         if let Some(pair) = &self.pair {
             pair.update(piece).await?;

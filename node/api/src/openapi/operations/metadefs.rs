@@ -18,14 +18,14 @@ const OBJECT: &str = "metadefs/namespaces/{namespace}/objects/{name}";
 const TAGS: &str = "metadefs/namespaces/{namespace}/tags";
 const TAG: &str = "metadefs/namespaces/{namespace}/tags/{name}";
 
-/// Creates a `GET` on the contents of a namespace.
+/// Describes a `GET` operation on the contents of a namespace.
 const fn read(path: &'static str, rule: &'static str) -> Operation {
     op(GET, path, rule)
         .with_response(200, Json("any"))
         .with_errors(&[400, 403, 404])
 }
 
-/// Creates a `DELETE` on the contents of a namespace.
+/// Describes a `DELETE` operation on the contents of a namespace.
 const fn delete(path: &'static str, rule: &'static str) -> Operation {
     op(DELETE, path, rule)
         .with_response(204, Nothing)

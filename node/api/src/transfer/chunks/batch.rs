@@ -100,7 +100,7 @@ struct Frames {
     edges: Arc<EdgeApiState>,
     loaded: Arc<LoadedManifest>,
     data: ChunkBody,
-    /// The part of the current range that has not yet been read from `data`.
+    /// The bytes of the current run of consecutive requested chunks that have not yet been read from `data`.
     run: Range<u64>,
     runs: VecDeque<Range<u64>>,
 }
@@ -128,7 +128,7 @@ impl Frames {
         }))
     }
 
-    /// Reads the next piece of data. A piece never crosses a chunk boundary.
+    /// Reads the next buffer of image data from the download. A buffer never crosses a chunk boundary.
     async fn read_piece(&mut self) -> io::Result<Bytes> {
         let frame = self.data.frame().await.transpose();
         let piece = frame.map_err(io::Error::other)?;

@@ -47,8 +47,8 @@ pub(crate) async fn add(
         ))
     };
     let BootReport { chunks } = serde_json::from_value(report).map_err(|_| invalid())?;
-    // The lock is per node, so one of two concurrent reports to different nodes may be lost. That is acceptable for a
-    // hint.
+    // This lock covers only this node, so if two edges report a boot to different nodes at once, one boot may be lost.
+    // That is acceptable, because a boot set is only a prefetch hint.
     let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
     let before = StoredBoots::load(&app.registry.read_local(), image.id)?;
     let mut boots = before.clone();

@@ -1,4 +1,4 @@
-//! The state that the endpoints for edges share.
+//! The state of the endpoints that serve edges: chunk batches, boot sets and event streams.
 
 use std::sync::{Arc, Weak};
 
@@ -15,8 +15,8 @@ pub(crate) struct EdgeApiState {
     /// Cancelled at shutdown to end the event streams.
     pub(crate) stopping: CancellationToken,
     pub(super) streams: Arc<Semaphore>,
-    /// The event streams' shared snapshot. It keeps the registry's tables alive, so it is held weakly and freed with
-    /// the last stream.
+    /// The registry snapshot against which all event streams check their tickets. It keeps the registry's tables alive,
+    /// so this reference is weak and the snapshot is freed when the last stream ends.
     snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
     pub(super) encoder: Encoder,
     pub(super) boot_set_lock: Mutex<()>,

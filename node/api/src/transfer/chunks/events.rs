@@ -1,5 +1,6 @@
-//! `POST /v2/glimpse/v1/events`: an invalidation stream for edges. The client submits a ticket for each image and
-//! receives a line with the image's ID as soon as that ticket is no longer current.
+//! `POST /v2/glimpse/v1/events`: tells an edge when its cached authorizations may no longer be valid. The edge submits
+//! the ticket that it got with each image's download (see `tickets`), and receives a line with the image's ID as soon
+//! as the image's record, its members or the policy change.
 //!
 //! No token is required: unknown images and wrong tickets are reported immediately and identically, and the stream ends
 //! once no valid ticket remains. It also ends if this node shuts down or cannot be sure that it has seen all changes,
@@ -34,7 +35,7 @@ use crate::{
 
 const MAX_BODY_BYTES: usize = 256 << 10;
 
-/// An empty line is sent after this long without output.
+/// How long an event stream may be silent before the node sends an empty line as a heartbeat.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
@@ -42,8 +43,8 @@ struct Subscription {
     tickets: BTreeMap<String, String>,
 }
 
-/// The latest registry snapshot, shared by all streams so that the work scales with the number of images rather than
-/// edges. The mutex serializes the checks, which limits them to one CPU core.
+/// The latest registry snapshot for checking tickets. All event streams share it, so that the work scales with the
+/// number of images rather than of edges. The mutex serializes the checks, which limits them to one CPU core.
 pub(super) type SharedSnapshot = Mutex<Option<TicketSnapshot>>;
 
 pub(super) struct TicketSnapshot {
@@ -158,8 +159,8 @@ impl EventStream {
         None
     }
 
-    /// Checks the tickets against a snapshot taken after `since`, removes the outdated ones, and returns a line for
-    /// each.
+    /// Checks this stream's tickets against a registry snapshot taken after `since`. Removes the outdated ones, and
+    /// returns one line with the image ID for each of them.
     async fn remove_outdated(&mut self, since: Instant) -> ApiResult<String> {
         let limit = self.edges.config.patience;
         let late = |_| {

@@ -1,5 +1,5 @@
-//! Expands the entries of a delta upload into image data. Chunks that refer to other images are read as if the caller
-//! were downloading those images.
+//! Turns a delta upload (see `glimpse_protocol::delta`) back into the full image data. Where the delta refers to a
+//! chunk of another image, that chunk is read as if the caller were downloading that image.
 
 use std::{ops::Range, sync::Arc};
 
@@ -32,17 +32,17 @@ pub(crate) struct Expansion {
     context: Arc<Context>,
     headers: HeaderMap,
     entries: Body,
-    /// Bytes received from `entries` but not yet consumed.
+    /// Bytes of the delta that were received from the request body but not yet consumed.
     unread: Bytes,
-    /// The byte range of the image that no entry has covered yet.
+    /// The byte range of the image that the delta's remaining entries must still cover.
     remaining: Range<u64>,
     inline: Option<InlineEntry>,
-    /// The most recently referenced source image.
+    /// The image that the delta last referred to for a chunk, kept to save a lookup on the next reference.
     last_source: Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>,
 }
 
-/// An entry whose inline data is still arriving. The data is forwarded as it arrives, so that a slow connection is not
-/// mistaken for a dead one.
+/// A delta entry whose data is still arriving from the client. The data is passed on to the upload as it arrives, so
+/// that the upload does not mistake a slow connection for a dead one.
 struct InlineEntry {
     /// The expected chunk digest and the running hash. `None` for raw bytes, which have no digest.
     verifier: Option<(ChunkName, blake3::Hasher)>,
@@ -50,7 +50,7 @@ struct InlineEntry {
 }
 
 impl Expansion {
-    /// Creates an expansion that produces the byte range `rest`, which runs to the end of the image.
+    /// Prepares to expand the delta in `entries` into the byte range `rest`, which extends to the end of the image.
     pub(crate) fn new(
         app: Arc<ApiState>,
         context: Arc<Context>,
@@ -203,7 +203,7 @@ impl Expansion {
     }
 }
 
-/// Returns the manifest and locations of a source image, or `None` if this caller cannot use it as a source.
+/// Returns the manifest and locations of an image that a delta refers to, or `None` if the caller may not use it.
 async fn open_source(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
@@ -215,8 +215,8 @@ async fn open_source(
         Err(error) if error.status.is_server_error() => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
-    // Reject sources with a read-only location: the operator of its server could learn what others upload, and could
-    // stall their uploads.
+    // Do not copy chunks from an image with a location in a read-only store, such as a web server. That server's
+    // operator could learn what others upload, and could stall their uploads.
     let is_writable = |at: &Location| {
         app.stores
             .get(&at.store)

@@ -78,7 +78,7 @@ pub(crate) async fn delta(
     let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
     let (data, mut refusal) = expansion.into_body();
     let stored = image_data::store_upload(app, id, accepted, data, expects_continue).await;
-    // The upload only knows that its body failed, so prefer the expansion's more specific error.
+    // If expanding the delta failed, the upload saw only a broken body, so return the expansion's error instead.
     stored.map_err(|error| refusal.try_recv().map_or(error, with_connection_close))
 }
 

@@ -1,5 +1,5 @@
-//! Tickets are invalidation tokens for cached authorizations. A ticket is a keyed digest of everything on this side
-//! that decides who may download an image: its record, its members and the policy.
+//! Tickets let an edge find out when a cached download authorization may have become invalid. A ticket is a keyed
+//! digest of everything in Glimpse that decides who may download an image: its record, its members and the policy.
 //!
 //! A ticket is issued with an authorized download. It grants nothing except notification when it is no longer current
 //! (see `events`). The key is stored in the registry, so any node can check a ticket and no node has to track the
@@ -20,7 +20,7 @@ pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
 }
 
-/// Creates the ticket key if it does not exist. Until that succeeds, downloads are served without tickets.
+/// Creates the cluster's secret key for computing tickets, unless it exists. Until then, downloads carry no ticket.
 pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
     if registry.has_note(KEY_NOTE).unwrap_or(true) {
         return;
@@ -30,7 +30,8 @@ pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
         if registry.read().await?.note(KEY_NOTE)?.is_some() {
             return Ok(());
         }
-        // If two nodes race here, tickets made with the first key are reported as outdated, which is harmless.
+        // If two nodes create a key at once, the second overwrites the first. Tickets made with the first key are then
+        // reported as outdated, which is harmless.
         let key = hex::encode(rand::random::<[u8; 32]>());
         registry.put_note(KEY_NOTE, Some(key)).await
     };
@@ -59,7 +60,8 @@ impl TicketIssuer {
         })
     }
 
-    /// Identifies the snapshot. As long as this value is unchanged, so are all tickets.
+    /// Identifies the registry state and policy that this issuer uses. While this value is unchanged, so are all
+    /// tickets.
     pub(super) fn snapshot_id(&self) -> (u64, Hash) {
         (self.view.applied_index(), self.policy)
     }
@@ -71,7 +73,7 @@ impl TicketIssuer {
         };
         let mut digest = Hasher::new_keyed(key.as_bytes());
         digest.update(self.policy.as_bytes()).update(&id.0);
-        // A version number can recur after a backup is restored, but not with the same timestamp.
+        // Hash the timestamp too, because a version number can recur after a backup is restored.
         digest.update(&image.version.to_le_bytes());
         digest.update(&image.updated_at.0.to_le_bytes());
         for member in self.view.members(id)? {

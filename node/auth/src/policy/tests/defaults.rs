@@ -189,7 +189,7 @@ fn old_defaults_hold_beside_the_new_ones_only_where_that_is_asked_for() {
         )
     };
     for rule in RULES {
-        // `rule:default` and `rule:metadef_default` are empty.
+        // The legacy defaults `rule:default` and `rule:metadef_default` are empty, so they allow every caller.
         let opened = matches!(
             rule.deprecated,
             Some("rule:default" | "rule:metadef_default")
