@@ -110,7 +110,7 @@ impl Api {
             match last["status"].as_str() {
                 Some("active") => return Ok(()),
                 Some("importing") => std::thread::sleep(Duration::from_millis(5)),
-                // An image is queued both before the import starts and after it fails.
+                // An image is also `queued` after a failed import, so keep waiting only if its task has not failed.
                 Some("queued") if self.last_task(id)? != "failure" => {
                     std::thread::sleep(Duration::from_millis(5));
                 }

@@ -1,9 +1,9 @@
 //! Compares two builds of Glimpse (`--baseline`).
 //!
-//! The suite runs in two child processes, one for each build, without peers. Only one child runs at a time: before each
-//! round it prints [`PAUSE`] and waits for a line on its standard input. Each build is therefore set up and warmed up
-//! once, and the rounds of every row alternate between the builds. The children are processes because the benchmarks
-//! pin their whole process tree to a CPU.
+//! The suite runs in two child processes, one for each build, and skips other systems such as Glance. Only one child
+//! runs at a time: before each round it prints [`PAUSE`] and waits for a line on its standard input. Each build is
+//! therefore set up and warmed up once, and the rounds of every benchmark alternate between the builds. The children
+//! are processes because the benchmarks pin their whole process tree to a CPU.
 
 use std::{
     io::{BufRead as _, BufReader, Lines, Write as _},
@@ -16,13 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Options, row::format_number};
 
-/// The line with which a child ends its turn.
+/// The line that a child process prints when it pauses to let the other build run.
 const PAUSE: &str = "-- pause --";
 
 /// The fraction by which the new build may be worse than the baseline.
 const TOLERANCE: f64 = 0.05;
 
-/// Ends the turn of this child process, and returns when its next turn begins.
+/// Pauses this child process so that the other build can run, and returns when the parent resumes it.
 pub(crate) fn wait_for_turn() {
     println!("{PAUSE}");
     // If the parent is gone, the next `println!` panics, and unwinding stops the servers.
@@ -115,7 +115,7 @@ impl SuiteRun {
     }
 }
 
-/// The fields of a [`Row`](crate::row::Row) that do not depend on a peer.
+/// The fields of a result [`Row`](crate::row::Row) that describe Glimpse alone, not the system it is compared with.
 #[derive(Deserialize)]
 struct Measurement {
     id: String,
@@ -126,7 +126,8 @@ struct Measurement {
 }
 
 impl Measurement {
-    /// Returns the ID, the description and the unit. The last clause of a description names the peer and is left out.
+    /// Returns the ID, description and unit by which the results of two builds are paired. The last clause of the
+    /// description is left out, because it names the system that Glimpse is normally compared with.
     fn key(&self) -> (&str, &str, &str) {
         let what = self.what.as_str();
         let clauses = what.rsplit_once("; ").or_else(|| what.rsplit_once(", "));
@@ -135,7 +136,7 @@ impl Measurement {
     }
 }
 
-/// The medians of one row for both builds.
+/// The median results of one benchmark for both builds.
 #[derive(Serialize)]
 struct Comparison {
     id: String,
@@ -145,7 +146,7 @@ struct Comparison {
     new: Option<f64>,
     /// `new / baseline`.
     ratio: Option<f64>,
-    /// `None` if the row was not measured for both builds.
+    /// Whether the new build is worse by more than `TOLERANCE`, or `None` if a build has no result.
     is_worse: Option<bool>,
 }
 
@@ -154,7 +155,7 @@ fn is_higher_better(unit: &str) -> bool {
     unit.ends_with("/s")
 }
 
-/// Pairs the rows of both builds. Rows that differ only in their peer are merged into one.
+/// Pairs the results of both builds. Rows that compare the same Glimpse result with different systems become one.
 fn merge(baseline: &[Measurement], new: &[Measurement]) -> Vec<Comparison> {
     let (mut rows, mut seen) = (Vec::new(), Vec::new());
     for key @ (id, what, unit) in baseline.iter().chain(new).map(Measurement::key) {

@@ -121,8 +121,8 @@ fn configure_at(data: &Path, listen: Ipv4Addr, ports: [u16; 2], settings: &str) 
 /// Builds a command that runs the Glimpse binary with the arguments `words` and the given configuration file.
 pub(crate) fn command(options: &Options, words: &[&str], config: &Path) -> Command {
     let mut command = Command::new(&options.glimpse);
-    // The node rejects unknown `GLIMPSE_` variables, so remove them. Those that contain `__` override a configuration
-    // key and are meant for the node.
+    // The node rejects unknown `GLIMPSE_` variables, so remove them from its environment. Keep those that contain `__`,
+    // because they override a configuration key.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("GLIMPSE_") && !text.contains("__") {
@@ -154,8 +154,8 @@ pub(crate) fn filled_data_dir(options: &Options, count: usize) -> Result<PathBuf
 /// The default number of projects that own the images of a filled registry.
 pub(crate) const OWNERS: usize = 100;
 
-/// Returns a filled data directory with its own `name`, for a benchmark that modifies it or needs a different number of
-/// `owners`.
+/// Returns a data directory called `name` with `count` images. It is for a benchmark that cannot share the default
+/// directory, because it modifies the images or needs a different number of `owners`.
 pub(crate) fn named_filled_dir(
     options: &Options,
     name: &str,
@@ -237,8 +237,8 @@ pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
 /// Number of images that match all three filters of the `list-flat` benchmark.
 pub(crate) const IMAGES_MATCHING_ALL_FILTERS: usize = 30;
 
-/// Returns the attributes of image `i` of `count`. Each of the three filters matches about one image in 90, and
-/// [`IMAGES_MATCHING_ALL_FILTERS`] images match all of them.
+/// Returns the attributes of image `i` of `count`. Each of the `list-flat` benchmark's three filters matches about one
+/// image in 90, and [`IMAGES_MATCHING_ALL_FILTERS`] images match all of them.
 fn attributes(i: usize, count: usize, owners: usize) -> Attributes {
     let all = i.is_multiple_of(count / IMAGES_MATCHING_ALL_FILTERS)
         && i / (count / IMAGES_MATCHING_ALL_FILTERS) < IMAGES_MATCHING_ALL_FILTERS;
@@ -273,6 +273,6 @@ fn attributes(i: usize, count: usize, owners: usize) -> Attributes {
     }
 }
 
-/// A list query that combines all three filters.
+/// The image list query of the `list-flat` benchmark that filters by a tag and two properties at once.
 pub(crate) const THREE_PREDICATES: &str =
     "/v2/images?tag=golden&os_distro=debian&hw_disk_bus=scsi&limit=25";

@@ -148,12 +148,13 @@ impl Options {
         Ok(())
     }
 
-    /// Returns false when two builds are compared, which needs no peers.
+    /// Returns whether to run peers, the systems such as Glance that Glimpse is compared with. False when comparing
+    /// builds.
     fn has_peers(&self) -> bool {
         !self.take_turns
     }
 
-    /// Starts a peer. Returns `None` if the run has no peers or the peer does not start.
+    /// Starts a system to compare Glimpse with. Returns `None` if it fails to start or two builds are being compared.
     fn start_peer<T>(&self, name: &str, start: impl FnOnce() -> Result<T>) -> Option<T> {
         let started = self.has_peers().then(start)?;
         started
@@ -161,13 +162,13 @@ impl Options {
             .ok()
     }
 
-    /// Counts the rounds of one measurement.
+    /// Iterates over the round numbers of one measurement.
     fn each_round(&self) -> impl Iterator<Item = usize> {
         self.turns(self.rounds)
     }
 
-    /// Counts from 0 to `count`, exclusive. When two builds are compared, the other build gets its turn before each step and after
-    /// the last one.
+    /// Iterates over `0..count`. When two builds are compared, this process pauses before each item and after the last
+    /// one, so that the other build can run.
     fn turns(&self, count: usize) -> impl Iterator<Item = usize> {
         (0..=count).take_while(move |&turn| {
             if self.take_turns {

@@ -33,10 +33,11 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Builds a row from the median of each side's rounds. An empty slice means that the side did not run.
+    /// Builds a result row from the median of Glimpse's measurements and of the baseline's. An empty slice means that
+    /// the system did not run.
     ///
-    /// `--baseline` drops the last clause of `what`, which names the peer, and treats a `unit` that ends in `/s` as a
-    /// rate, for which higher is better.
+    /// A comparison of two builds (`--baseline`) drops the last clause of `what`, so that clause must name the other
+    /// system. It treats a `unit` that ends in `/s` as a rate, for which higher is better.
     pub(crate) fn new(
         id: &'static str,
         what: impl Into<String>,

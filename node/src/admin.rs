@@ -57,7 +57,7 @@ pub struct Admin {
     pub stopping: CancellationToken,
     /// Health checks for the disks that the node writes to.
     pub disks: Disks,
-    /// Held while a snapshot is written.
+    /// Held while `POST /snapshot` writes a registry backup, so that only one is written at a time.
     pub saving: tokio::sync::Mutex<()>,
     /// Limits how many `/doctor` checks run at the same time.
     pub examining: tokio::sync::Semaphore,
@@ -103,13 +103,13 @@ pub struct RegistryStatus {
     pub term: u64,
     /// The Raft ID of the leader, or 0 if no leader is known.
     pub leader: u64,
-    /// Last committed index.
+    /// The index of the last committed log entry.
     pub committed: u64,
-    /// Last applied index.
+    /// The index of the last log entry that was applied to the registry's tables.
     pub applied: u64,
-    /// The last index whose effects are durable in the tables.
+    /// The index of the last log entry whose effects are durable in the registry's tables.
     pub durable: u64,
-    /// First index in the log.
+    /// The index of the oldest entry still in the log.
     pub first: u64,
     /// The number of images.
     pub images: u64,
@@ -118,7 +118,7 @@ pub struct RegistryStatus {
 /// Disk cache statistics.
 #[derive(Debug, Clone, Serialize)]
 pub struct CacheStatus {
-    /// The total number of cache slots.
+    /// The total number of slots in the disk cache. Each slot holds one chunk.
     pub slots: u64,
     /// Slots in use.
     pub used_slots: u64,
@@ -164,7 +164,7 @@ impl Admin {
                 last_error.map_or(String::new(), |cause| format!("; last error: {cause}"));
             reasons.push(format!("the registry has no leader{last_error}"));
         } else if cluster.is_some() {
-            // A node that cannot keep up with its leader cannot serve reads.
+            // Require a recent successful registry read: a node that cannot keep up with its leader cannot serve reads.
             let max_age =
                 self.app.config.registry.timeout + membership_controller::FRESHNESS_INTERVAL * 2;
             let read = self.app.registry.last_read();

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 pub use glimpse_data::stores::named::{NamedStore, Stores};
 
-/// The components of a running node. Built once at startup and shared as `Arc<App>`. It dereferences
-/// to the state of the API, so the fields of the lower layers are fields of the node too.
+/// The components of a running node, built once at startup and shared as `Arc<App>`. It dereferences to `ApiState` and
+/// the layers inside that, so their fields, such as `registry`, can be used directly on an `App`.
 pub struct App {
     /// The state of the API, which holds the services and the data plane.
     pub(crate) state: Arc<ApiState>,
@@ -27,7 +27,8 @@ impl App {
         [self.advice(), self.outages(), self.torn_write_warnings()].concat()
     }
 
-    /// Returns a warning for each of the torn writes. The disk checks report a directory that cannot be read.
+    /// Returns a warning for each saved torn write: an incomplete or damaged write that was found at the end of the
+    /// Raft log. An error in listing them is ignored here, because the readiness checks report an unreadable directory.
     pub(crate) fn torn_write_warnings(&self) -> Vec<Problem> {
         let warning = |path: PathBuf| {
             let message = format!(

@@ -35,7 +35,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::migration::{self, ScratchDir, export};
 
-/// The name of the backup file that a running node writes to its data directory, from where `glimpse cluster` moves it.
+/// The name of the backup file that a running node writes to its data directory. `glimpse cluster snapshot` then moves
+/// the file to its destination.
 pub const MADE: &str = "SNAPSHOT";
 /// The format version of the header line.
 const VERSION: u32 = 1;
@@ -155,7 +156,7 @@ pub fn write(
         stores,
     };
     let mut options = OpenOptions::new();
-    // Locations may hold secrets.
+    // Make the file private, because image locations may contain credentials.
     options.write(true).create_new(true).mode(0o600);
     let file = options.open(path).map_err(io_error_at(path))?;
     let write = || {
@@ -263,7 +264,7 @@ pub async fn restore(
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
     let servers = open_remote_stores(config, &head.cluster_id, &cluster_id).await?;
-    // Each node may have used different store directories, so also collect them from the locations.
+    // Each node may have used different store directories, so also collect directories from the images' `file://` URLs.
     let mut roots = head.stores.clone();
     let mut seen = |location: &Location| {
         if let Some(path) = location.url.strip_prefix("file://") {
@@ -292,15 +293,15 @@ pub async fn restore(
         }
         None => {
             let made = DataDir::open_as(root, now, Some(founder))?;
-            // If the restore is interrupted after this point, the directory counts as missing its registry rather than
-            // as a new, empty node.
+            // Record that this directory has a registry before restoring it. If the restore is interrupted, a node
+            // started here then reports a missing registry instead of starting empty.
             made.keep_registry()?;
             let spared = restore(&made.registry())?;
             (made, spared)
         }
     };
     made.keep_store_roots(&roots)?;
-    // Fence last, because this locks out the old cluster.
+    // Fence the stores last, because from then on the old cluster cannot write to them.
     let unfenced = fence_remote_stores(&servers, &head.cluster_id, &cluster_id).await?;
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
@@ -341,8 +342,8 @@ async fn open_remote_stores(
     Ok(servers)
 }
 
-/// Fences the stores against the cluster `old`. Returns those that deny the write, as they do in a drill with read-only
-/// credentials.
+/// Fences the stores, so that the cluster `old` can no longer modify them. Returns the stores that could not be fenced
+/// for lack of write access, as in a restore drill with read-only credentials.
 async fn fence_remote_stores(
     servers: &[(String, Arc<dyn Store>)],
     old: &str,
@@ -366,8 +367,8 @@ async fn fence_remote_stores(
     Ok(unfenced)
 }
 
-/// Copies the registry that `restore` builds in a scratch directory into an empty database. The database stays closed
-/// to nodes until the caller opens the returned export.
+/// Has `restore` build a registry in a scratch directory, and copies that registry into an empty database. Nodes cannot
+/// use the database until the caller calls `open` on the returned export.
 async fn fill_database<T>(
     scratch: &ScratchDir,
     database: &glimpse_sql::Config,
@@ -394,7 +395,7 @@ pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, Backu
     salvage_with(config, path, now, open).map(|(size, ())| size)
 }
 
-/// Like [`salvage`], but leaves out the damaged rows of the tables, and returns what it left out. Blocks.
+/// Writes a backup from a stopped node as [`salvage`] does, but skips damaged table rows and reports them. Blocks.
 pub fn salvage_damaged(
     config: &Config,
     path: &Path,

@@ -10,7 +10,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc's options. They are set here so that they also apply with `cargo install`.
 ///
-/// By default, a thread trims its cache after every 64 KiB that it allocates, which is about once per request.
+/// By default, jemalloc trims a thread's allocation cache after every 64 KiB that the thread allocates, which is about
+/// once per request. This raises the interval to 1 MiB.
 // SAFETY: jemalloc declares this symbol weakly, as a pointer to a C string, for the program to define.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]

@@ -1,5 +1,6 @@
-//! The lifecycle of a node. This file starts it: it locks the data directory, binds the listeners, has `components`
-//! open the rest, and begins to serve. `shutdown` stops everything in reverse order, and `signals` decides when.
+//! The lifecycle of a node. This module starts it: it locks the data directory, binds the listeners, opens the
+//! registry, cache and stores (in `components`), and begins to serve. The `shutdown` module stops everything in reverse
+//! order, and `signals` decides when.
 
 mod backend;
 mod bootstrap;
@@ -110,7 +111,7 @@ impl Node {
         };
         let (mut opened, mut peers) = (None, None);
         if let Some(cluster) = cluster.as_ref().filter(|_| data_dir.identity().is_founding) {
-            // The registry is new, so this does not block for long.
+            // Opening the registry blocks, but only briefly here, because a founding node's registry is new.
             let registry = backend.open(&config, &data_dir, Some(cluster), clock)?;
             peers = serve_peers(&registry);
             let id = tokio::select! {

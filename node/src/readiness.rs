@@ -1,5 +1,5 @@
-//! Checks for `/ready` that the node's directories are writable and that the log has room. The check has a short
-//! timeout, so a hung disk cannot block it.
+//! Checks for `/ready` that the node's directories are writable and that the Raft log has disk space. The check has a
+//! short timeout, so a hung disk cannot block it.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The directories that a node writes to.
 pub struct Disks {
     watched: Arc<[WatchedDir]>,
-    /// The stores, which may report that they are closed.
+    /// The image stores. A store that reports a problem for the operator to fix makes the node not ready.
     stores: Stores,
     /// Allows one check at a time, so that a hung disk blocks one thread rather than one per request.
     check_limiter: Arc<Semaphore>,
@@ -23,7 +23,7 @@ pub struct Disks {
 struct WatchedDir {
     label: String,
     path: PathBuf,
-    /// Bytes that must be free in the directory, for the replicated log.
+    /// The free space that the directory must have. It is zero except for the directory of the Raft log.
     min_free_bytes: u64,
     /// Whether the node cannot serve without this directory.
     is_required: bool,
@@ -48,11 +48,11 @@ impl Disks {
             min_free_bytes: 0,
             is_required: true,
         };
-        // Each directory may be on a separate file system.
+        // Check each directory separately, because each may be on its own file system.
         let mut watched = vec![
             required("the data directory", data_dir.clone()),
-            // Uploads leave `node.keep_free` unused, so a disk that they filled does not affect readiness. A disk
-            // without room for the log's next segment does.
+            // Require room for the Raft log's next segment. Uploads alone cannot make the node unready in this way,
+            // because they leave `node.keep_free` unused.
             WatchedDir {
                 min_free_bytes: config.registry.segment_size,
                 ..required("the registry", data_dir.join("registry"))

@@ -37,7 +37,8 @@ pub enum ReloadError {
     /// The reloadable changes are valid only together with changes that need a restart.
     #[error("these changes are valid only after a restart: {_0}")]
     Together(Problem),
-    /// The limit on reloads is reached. It exists because each changed configuration stays in memory.
+    /// The configuration has been changed by too many reloads. The number is limited because every version stays in
+    /// memory.
     #[error("the configuration was reloaded too many times since startup: restart the node")]
     TooOften,
 }
@@ -84,7 +85,8 @@ fn try_reload(app: &App) -> Result<Reloaded, ReloadError> {
     let (applied, restart): (Vec<_>, Vec<_>) = changed.into_iter().partition(|key| is_live(key));
     let sources = Sources::of(&next.auth);
     if !applied.is_empty() {
-        // The configuration is replaced first because that can fail, so the policy has to be checked before.
+        // Validate the policy before replacing the configuration, so that a bad policy changes nothing. The policy
+        // itself is replaced last, because replacing the configuration can fail too.
         Rules::load(&sources)?;
         if !app.config.replace(next) {
             return Err(ReloadError::TooOften);

@@ -110,7 +110,7 @@ fn percent_change(before: f64, after: f64) -> f64 {
     (after / before.max(1e-3) - 1.0) * 100.0
 }
 
-/// The time slices of a latency histogram, prepared for repeated resampling.
+/// One operation's latencies, grouped by the time slice of the run in which they fell, for repeated resampling.
 struct Slices {
     /// Number of non-empty slices.
     count: usize,

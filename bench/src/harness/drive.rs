@@ -62,8 +62,8 @@ impl Load {
         begin: Instant,
         runtime: &Handle,
     ) {
-        // The last time at which all permits were in use. A request that was due before then counts as held back by
-        // other requests, even if it gets a permit immediately.
+        // The last time at which the in-flight limit was reached. A request that was due before then was delayed by
+        // that limit rather than by a slow generator, even if it gets a permit immediately.
         let mut full_until = begin;
         for (number, (after, ask)) in plan.iter().enumerate() {
             let due = begin + *after;

@@ -15,8 +15,8 @@ const TOLERATED_LAG_MS: f64 = 2.0;
 /// If the harness uses more than this fraction of all cores, responses are assumed to be waiting for it.
 const MAX_CPU_FRACTION: f64 = 0.9;
 
-/// Decides whether the load generator was the bottleneck, based on how late requests started and on the harness's CPU
-/// use during the first `seconds` seconds, when requests were due.
+/// Decides whether the load generator was the bottleneck. It looks at how late requests started, and at the harness's
+/// CPU use during the first `seconds` seconds, which is the period in which requests were scheduled.
 pub(crate) fn detect_bottleneck(
     lag: &LatencyHistogram,
     latencies: &BTreeMap<String, Latency>,

@@ -33,7 +33,7 @@ pub(crate) struct Origin {
     pub(crate) root: String,
     /// Total number of body bytes sent.
     sent: Arc<AtomicU64>,
-    /// All responses are delayed while this lock is held for writing.
+    /// A lock that simulates a server stall: all responses are delayed while it is held for writing.
     pub(crate) gate: Arc<RwLock<()>>,
 }
 
@@ -55,7 +55,7 @@ impl Origin {
         tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else {
-                    // For example, the process is out of file descriptors.
+                    // Accepting failed, for example for lack of file descriptors. Wait briefly and try again.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 };

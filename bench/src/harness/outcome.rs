@@ -147,7 +147,7 @@ pub(crate) struct Server {
     pub(crate) resident_bytes: Option<u64>,
 }
 
-/// How much the service read from the harness's origin server.
+/// How much the service read from the harness's origin server, the HTTP store that holds the test images.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Store {
     pub(crate) read_bytes: u64,

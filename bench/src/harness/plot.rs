@@ -42,7 +42,7 @@ const LABEL_ROW_HEIGHT: i32 = 14;
 /// A line with at most this many points also gets a marker at each point.
 const MAX_MARKED_POINTS: usize = 20;
 
-/// Percentiles are drawn up to 99.999.
+/// The highest percentile that is drawn, as its number of nines: 5 means 99.999.
 const MAX_NINES: f64 = 5.0;
 
 /// One data series of a plot.
@@ -67,7 +67,7 @@ pub(crate) struct Plot<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Axis {
     Seconds,
-    /// The percentile, scaled by its number of nines so that the slowest requests are not squeezed into the last pixel.
+    /// The percentile, on a scale where 90, 99 and 99.9 are evenly spaced, so that the slowest requests stay visible.
     Percentile,
 }
 

@@ -142,7 +142,7 @@ pub(crate) async fn count_leftovers(target: &Target) -> Result<usize> {
 /// Removes all images with `tag` and returns how many were removed.
 pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
     let mut removed = 0;
-    // Always fetch the first page: deleting its images makes room for the next ones.
+    // Always fetch the first page of the image list: once its images are deleted, the next ones move up to it.
     loop {
         let ids = list_tagged(target, tag).await?;
         if ids.is_empty() {
@@ -164,7 +164,7 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
         bar.finish_and_clear();
         let tried = outcomes.len();
         let failures: Vec<Failure> = outcomes.into_iter().flatten().collect();
-        // Failed deletions are retried with the next page, as long as some deletions succeed.
+        // Give up only if every deletion on this page failed. Otherwise the failed images are listed again and retried.
         if let Some(failure) = failures.first()
             && failures.len() == tried
         {

@@ -39,7 +39,7 @@ pub(crate) struct Measurements {
     times: BTreeMap<(&'static str, &'static str), Vec<LatencyHistogram>>,
     pub(crate) requests: Requests,
     pub(crate) failures: BTreeMap<String, u64>,
-    /// When a request last succeeded. `silence` is the longest gap between two successes.
+    /// When a request last succeeded. It is used to compute `longest_gap`, the longest time between two successes.
     last_success: Duration,
     pub(crate) longest_gap: Duration,
     /// The start delays of requests that were not held back by the in-flight limit.

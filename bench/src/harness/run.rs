@@ -66,7 +66,8 @@ impl Options {
         };
         let mut removed = Ok(());
         if !self.keep {
-            // A second signal aborts the cleanup. Wait a second first, because some senders deliver one signal twice.
+            // A second signal aborts the cleanup. Ignore signals for a second first, because one interrupt can arrive
+            // twice.
             let again = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 wait_for_interrupt().await;
@@ -96,7 +97,7 @@ impl Options {
             Some(address) => Some(Origin::start(address).await?),
             None => None,
         };
-        // Validate the boot trace and the usage sources before any image is created.
+        // Validate the boot trace and the sources of CPU and memory readings before any image is created.
         let boot = match &self.boot_trace {
             Some(file) => boot::load_reads(file, self.size)?,
             None => boot::synthetic_reads(self.size),

@@ -27,7 +27,7 @@ impl Sampler {
         }
     }
 
-    /// Takes a sample. The first sample is the baseline for the others.
+    /// Samples the current traffic and resource use. The first sample is the baseline for the others.
     pub(crate) async fn take(&mut self, load: &Load, begin: Instant) -> Sample {
         self.usage.refresh().await;
         if self.samples.is_empty() {

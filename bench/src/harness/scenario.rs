@@ -82,7 +82,7 @@ pub(crate) struct Scenario {
     pub(crate) images: Images,
     /// Whether every image is read once before the run, to warm the caches.
     pub(crate) warm: bool,
-    /// Whether a scan also reads every image once, in order, during the middle third of the run.
+    /// Whether an extra client downloads every image once, in order, during the middle third of the run.
     pub(crate) scan: bool,
     pub(crate) fault: Fault,
     choose: fn(&mut ChoiceInputs<'_>) -> Operation,

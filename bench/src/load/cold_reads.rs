@@ -1,7 +1,7 @@
-//! Loads that request each piece of data only once, for cold-cache measurements.
+//! Benchmark clients that request each piece of data only once, for cold-cache measurements.
 //!
-//! A load ends when every request has completed, and checks the length of each response. It uses one thread for each
-//! keep-alive connection.
+//! A measurement ends when every request has completed. The length of each response is checked, and each keep-alive
+//! connection has its own thread.
 
 use std::{
     io::Write,

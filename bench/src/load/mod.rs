@@ -18,7 +18,7 @@ use rustix::{event::epoll, net::RecvFlags};
 
 use crate::{api::Api, process};
 
-/// The request that a load sends repeatedly.
+/// The request that the load generator sends repeatedly.
 pub(crate) enum RequestPattern {
     /// `GET` of the same path every time.
     Same(String),
@@ -32,7 +32,7 @@ pub(crate) enum RequestPattern {
     Patch(Vec<String>),
 }
 
-/// The measurements from one load.
+/// The measurements from one run of the load generator.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LoadStats {
     /// CPU seconds that the servers used.
@@ -142,7 +142,7 @@ fn run(
     let mut asker = RequestGenerator {
         pattern: ask,
         apis: servers.iter().map(|(_, api)| *api).collect(),
-        // Use a new seed for each load, because an update that writes the existing value is cheaper.
+        // Use a new seed each time. Repeating an earlier run's updates would write unchanged values, which is cheaper.
         state: uuid::Uuid::new_v4().as_u64_pair().0 | 1,
     };
     let mut took = Vec::new();
@@ -150,8 +150,8 @@ fn run(
     let all = (0..connections).map(|index| open(&poll, index, &asker));
     let mut all = all.collect::<Result<Vec<_>>>()?;
     let (mut requests, mut bytes) = (0u64, 0u64);
-    // For a paced load: the idle connections and the number of requests sent so far. Starting on all connections at
-    // once would exceed the rate.
+    // The idle connections and the number of requests sent so far, used only with a fixed `rate`. All connections start
+    // idle then, because sending on all of them at once would exceed the rate.
     let (mut idle, mut come) = (VecDeque::from_iter(0..connections), 0);
     let (cpu, begin) = (cpu_of_all(servers), Instant::now());
     if rate.is_none() {

@@ -159,7 +159,7 @@ pub(crate) fn belady_optimal(trace: &Trace) -> usize {
     let mut again = vec![0; trace.reads.len()];
     let mut seen = HashMap::new();
     for (at, read) in trace.reads.iter().enumerate().rev() {
-        // A later next read gets a lower rank, and a chunk that is never read again gets 0.
+        // The lowest rank is evicted, so a later next read gets a lower rank, and a chunk never read again gets 0.
         let next = seen.insert(read.digest(), at);
         again[at] = next.map_or(0, |next| (trace.reads.len() - next) as u64);
     }

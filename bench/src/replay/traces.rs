@@ -1,5 +1,6 @@
-//! Generates the synthetic traces that are replayed: four kinds of day in a cloud, each determined by its parameters
-//! and a seed. The parameters were fixed before any policy was tuned against them.
+//! Generates synthetic traces of chunk reads for the eviction benchmark. Each of four workloads models a day in a
+//! cloud, and is determined by its parameters and a seed. The parameters were fixed before any policy was tuned against
+//! them.
 
 use glimpse_replication::random::Random;
 
@@ -148,7 +149,7 @@ impl Trace {
     }
 }
 
-/// Lets each active client at the front of the queue read one chunk, and removes the clients that have finished.
+/// Lets the first `CONCURRENT_CLIENTS` clients in the queue read one chunk each, and removes those that have finished.
 fn advance_clients(at_work: &mut Vec<SimulatedClient>, reads: &mut Vec<ChunkRead>) {
     for client in at_work.iter_mut().take(CONCURRENT_CLIENTS) {
         reads.push(ChunkRead {

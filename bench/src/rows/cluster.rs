@@ -132,7 +132,7 @@ fn small(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Makes at least as many writes as there are images, because etcd has already had one write per key.
+/// Makes at least as many updates in Glimpse as it has images, to match etcd, which was filled with one write per key.
 fn write_all(servers: &[(u32, Api)], paths: &[String]) -> Result<()> {
     let ask = RequestPattern::Patch(paths.to_vec());
     let mut written = 0;
@@ -142,7 +142,8 @@ fn write_all(servers: &[(u32, Api)], paths: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Measures the p99 latency of writes that arrive at a fixed rate: half of the slower side's peak throughput.
+/// Measures the p99 latency of writes at a fixed rate: half the peak throughput of Glimpse or etcd, whichever is
+/// slower.
 fn p99(
     options: &Options,
     servers: &[(u32, Api)],

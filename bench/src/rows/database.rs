@@ -17,8 +17,8 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 8;
-/// Minimum number of responses per client for a round to count. `MAX_ROUND_SECONDS` is the round length, in seconds, at which the
-/// benchmark gives up on reaching it.
+/// Minimum number of responses per client for a round of measurement to count. A round with fewer is repeated with a
+/// longer duration, up to `MAX_ROUND_SECONDS`.
 const MIN_RESPONSES: u64 = 3;
 const MAX_ROUND_SECONDS: f64 = 100.0;
 const PAGE: &str = "/v2/images?limit=25";

@@ -21,9 +21,9 @@ use crate::{
 /// Maximum time for a replacement node to catch up and become a voter.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Number of baseline measurements before each node loss. At this write rate, the tables are being written to disk
-/// about half of the time, for some 15 s at a stretch. Six measurements of 3 s include about the same share of that as
-/// those taken during the catch-up.
+/// Number of 3 s latency measurements taken as a baseline before each node loss. At this write rate, the registry's
+/// tables are being written to disk about half of the time, for some 15 s at a stretch. Six measurements overlap those
+/// writes about as much as the measurements during the catch-up do.
 const BASELINE_ROUNDS: u32 = 6;
 
 /// Runs both benchmarks on a dedicated cluster. `value` is the size of an etcd value in bytes.

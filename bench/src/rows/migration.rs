@@ -135,9 +135,9 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         site.wait_for_images(0)?;
         process::rss_anon(process.pid()) as f64 / f64::from(1 << 20)
     };
-    // The first import also adds Glimpse's records to the database. The second finds them there, as in a database that
-    // nodes have served. The first import's initial node remains a member in the database and keeps its name, so the
-    // second needs a different one.
+    // Measure two imports. The first also has to add Glimpse's own records to the database; the second finds them
+    // there, as in a database that nodes have served. The second needs a new node name, because the first import's node
+    // remains a member in the database.
     for (what, name) in [
         ("that no node has seen", "move-0"),
         ("that has its records", "move-3"),
@@ -156,7 +156,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             member("move-2", process::free_port()?)?,
         ];
         let (begun, most, own) = (Instant::now(), AtomicU64::new(0), std::process::id());
-        // Besides the database, the import is the only child process that is running.
+        // The import is the only other child process, so its memory is the process tree's total minus the database's.
         let sample = || {
             let import =
                 process::rss_anon(own).saturating_sub(process::rss_anon(database.process.pid()));
@@ -223,8 +223,8 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the longest time, in seconds, without an acknowledged write during `work`. The client writes to whichever
-/// side accepts the request.
+/// Returns the longest time, in seconds, without an acknowledged write while `work` runs. The client writes to
+/// whichever of the two APIs accepts the request.
 fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
     let write = || {

@@ -100,7 +100,7 @@ fn record_failure(failed: &mut Vec<&'static str>, id: &'static str, result: Resu
     }
 }
 
-/// The default number of images on each side.
+/// The default number of images that Glimpse and Glance each hold.
 const IMAGES: usize = 1000;
 
 fn fill(api: Api) -> Result<()> {

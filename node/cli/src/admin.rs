@@ -21,7 +21,7 @@ use crate::{
 /// The timeout for each step of an admin request: connecting, writing and, by default, reading.
 pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout of the request that only improves an error message.
+/// The timeout for probing whether `--endpoint` is an admin listener. The probe only improves an error message.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `registry.timeout` that is assumed for a node whose configuration is not available.
@@ -53,7 +53,8 @@ impl AdminOptions {
         self.select(ConfigFile::load)
     }
 
-    /// Like [`Self::listener`], but defaults to the configuration file that `glimpse edge up` wrote.
+    /// Returns the admin listener of an edge. Without `--endpoint` or `--config`, it is taken from the configuration
+    /// file that `glimpse edge up` wrote.
     pub(crate) fn edge_listener(&self) -> Result<AdminListener, CommandError> {
         self.select(ConfigFile::load_edge)
     }
@@ -71,9 +72,9 @@ impl AdminOptions {
 
 /// The admin listener of a node or an edge.
 pub struct AdminListener {
-    /// `None` if `admin.listen` is empty.
+    /// The listener's address, or `None` if `admin.listen` is empty.
     pub(crate) address: Option<SocketAddr>,
-    /// How messages refer to the listener.
+    /// The name of the listener in error messages.
     name: String,
     pub(crate) is_edge: bool,
     /// How long the node may wait for its registry before it responds.
@@ -120,7 +121,8 @@ impl AdminListener {
         }
     }
 
-    /// Sends a request using [`exchange`].
+    /// Sends one request (method and path) to the listener, and returns the status code and the JSON body. Fails
+    /// without sending if the listener is disabled, or if it belongs to an edge and only a node can answer.
     pub fn call(&self, request: &str, timeout: Duration) -> Result<(u16, Value), String> {
         let is_for_edge = request.contains("/status") || request.contains("/boot-sets");
         if self.is_edge && !is_for_edge {
@@ -153,7 +155,7 @@ fn listener_url(endpoint: &str) -> Option<Url> {
     })
 }
 
-/// Returns true if the Image API URL `endpoint` leads to an admin listener instead.
+/// Returns true if `endpoint`, which the user gave as an Image API URL, is really an admin listener.
 pub(crate) fn is_admin_listener(endpoint: &str) -> bool {
     let base = endpoint.trim_end_matches('/').trim_end_matches("/v2");
     listener_url(base).is_some_and(|url| {

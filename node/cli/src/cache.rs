@@ -172,7 +172,7 @@ impl CacheClient<'_> {
 
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
     async fn change(&self, method: Method, path: &str, image: &str) -> Result<String, String> {
-        // Do not look up an ID, because the cache may still hold data of a deleted image.
+        // Use an ID as given, without fetching the image's record: the image may be deleted but still have cached data.
         let id = match image.parse::<ImageId>() {
             Ok(id) => id.to_string(),
             Err(_) => id(&find(self.client, image).await?).to_owned(),
@@ -222,7 +222,7 @@ impl CacheClient<'_> {
     }
 }
 
-/// Formats what one node reports about the chunks of an image or a download.
+/// Formats one node's answer to `glimpse cache explain`, which describes the chunks of an image or a download.
 fn format_explanation(report: &Value) -> String {
     let field = |key: &str| escape_inline(text(&report[key]));
     let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));

@@ -69,7 +69,7 @@ pub struct ConflictArgs {
     overwrite: bool,
 }
 
-/// The result for one file or namespace.
+/// The result of loading or exporting one namespace file.
 #[derive(Debug, Serialize)]
 struct NamespaceResult {
     file: String,

@@ -141,7 +141,7 @@ pub fn table(status: &Value) -> String {
             .map(|(key, value)| (escape_inline(key), escape_inline(value))),
     );
     let widths = rows.iter().map(|(key, _)| key.chars().count());
-    // `format!` panics at a width above `u16::MAX`.
+    // Cap the width, because `format!` panics at a width above `u16::MAX`.
     let width = widths.max().unwrap_or(0).min(u16::MAX.into());
     rows.iter()
         .map(|(key, value)| format!("{key:width$}  {value}\n"))
@@ -196,7 +196,7 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> String {
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            // `format!` panics at a width above `u16::MAX`.
+            // Cap the width, because `format!` panics at a width above `u16::MAX`.
             *width = cell.chars().count().min(u16::MAX.into()).max(*width);
         }
     }
@@ -216,13 +216,13 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> String {
 pub fn print(text: &str, code: u8) -> ExitCode {
     match write(&mut io::stdout().lock(), text) {
         Ok(()) => ExitCode::from(code),
-        // The reader closed the pipe because it has read enough.
+        // A broken pipe is not a failure: the receiving program, such as `head`, has read all it wants.
         Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(code),
         Err(cause) => fail(1, &format!("stdout: {cause}")),
     }
 }
 
-/// Like [`print()`], but writes a value as JSON.
+/// Writes a value to standard output as JSON. Returns the exit code as [`print()`] does.
 pub fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
     match serde_json::to_string_pretty(value) {
         Ok(text) => print(&format!("{text}\n"), code),

@@ -148,7 +148,7 @@ fn rate(per_second: &Value) -> String {
     }
 }
 
-/// Formats a worker's full status, followed by its findings.
+/// Formats a worker's full status, followed by the problems that it has found.
 fn format_details(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
@@ -158,7 +158,7 @@ fn format_details(mut worker: Value) -> String {
     format!("{}\n{findings}", table(&worker))
 }
 
-/// Formats a table with one row per finding.
+/// Formats a table of the problems that a worker or a doctor check found, each with its subject and remedy.
 pub(crate) fn findings(all: &[Value]) -> String {
     let keys = ["subject", "wrong", "remedy"];
     let row = |finding: &Value| keys.map(|key| cell(&finding[key])).to_vec();

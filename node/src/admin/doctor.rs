@@ -25,7 +25,7 @@ use crate::readiness::Found;
 type CheckResult = Result<Vec<Finding>, StepError>;
 type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
 
-/// The name of the advisory check. Its findings do not mark the node as unhealthy.
+/// The name of the check that only gives configuration advice. Its findings do not mark the node as unhealthy.
 const ADVICE: &str = "configuration";
 
 /// All checks, by name. Worker-specific checks are implemented in the worker's own module.
@@ -152,7 +152,7 @@ async fn check_registry(admin: &Admin) -> CheckResult {
     Ok(found)
 }
 
-/// Reports the records and keys that the updater and the purger have not yet been able to process.
+/// Reports the image records and encryption keys that the updater and purger workers have so far failed to process.
 fn check_maintenance(admin: &Admin) -> Vec<Finding> {
     worker_findings(admin, &[Updater::NAME, Purger::NAME])
 }

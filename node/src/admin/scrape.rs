@@ -17,7 +17,7 @@ use glimpse_workers::{WorkerControl, framework::notes};
 
 use crate::app::App;
 
-/// The cap on counting pending deletions. A larger backlog is reported as this value.
+/// The most pending deletions that a scrape counts. A larger backlog is reported as this value.
 const MAX_PENDING: usize = 10_000;
 
 impl MetricsSource for App {

@@ -78,7 +78,8 @@ pub(super) async fn run_command(
         "resume" => notes::set_paused(registry, &name, false).await,
         "set" => {
             let query = request.uri().query().unwrap_or_default().to_owned();
-            // Catch up first, so that a setting made through another node is not overwritten.
+            // Bring the local registry up to date first, so that a setting changed through another node is not
+            // overwritten.
             if let Err(error) = registry.read().await {
                 return unavailable(error);
             }
@@ -117,7 +118,7 @@ fn apply_settings_query(
         ("dry_run", worker.can_dry_run),
     ];
     let supported = Vec::from_iter(keys.iter().filter(|(_, is)| *is).map(|(key, _)| *key));
-    // This is not form encoding: `glimpse worker set` also escapes the `=`, and `+` is not a space.
+    // Decode each pair before splitting it, because `glimpse worker set` also escapes the `=`. `+` is not a space.
     for pair in query.split('&') {
         let pair = percent_decode_str(pair).decode_utf8_lossy();
         let (key, value) = pair

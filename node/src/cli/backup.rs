@@ -108,7 +108,7 @@ fn saved_file(file: &Path) -> Value {
 }
 
 fn salvage_damaged(config: &Config, file: &Path, now: Duration, output: Output) -> CommandResult {
-    // redb may panic on a damaged page. The salvage continues without that page.
+    // redb may panic on a damaged page, and the salvage continues without that page. Print such a panic as a warning.
     std::panic::set_hook(Box::new(|panic| {
         let cause = panic.payload_as_str().unwrap_or_default();
         eprintln!("glimpse: a page of the tables cannot be read: {cause}");
@@ -164,7 +164,7 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
     }
     let path = answer["path"].as_str();
     let made = Path::new(path.ok_or("the node did not return the snapshot's path")?);
-    // Check the path, or any process listening on the admin address could make this command move an arbitrary file.
+    // Check the path in the response. Otherwise any process on the admin address could have us move an arbitrary file.
     let is_made = made.file_name().is_some_and(|name| name == backup::MADE)
         && made.with_file_name("FORMAT").is_file();
     if !is_made {

@@ -34,7 +34,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
         for (path, _) in store.places() {
             let place = check_directory(path, true);
             let message = place.or_else(|| {
-                // If the data directory is invalid, the store's expected owner is unknown.
+                // Skip the ownership check if the data directory is invalid, because the cluster ID is then unknown.
                 let data = data.as_ref().ok()?.as_ref();
                 let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());
                 let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
@@ -111,7 +111,7 @@ pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
     let existing = path.ancestors().find(|path| path.metadata().is_ok())?;
     let system = statvfs(existing).ok()?;
     let whole = system.f_blocks.saturating_mul(system.f_frsize);
-    // Some file systems report a size of zero.
+    // Skip the check on file systems that report a size of zero.
     (whole != 0 && pool > whole).then(|| {
         format!(
             "{} is more than the total size of the file system at {} ({})",

@@ -11,10 +11,10 @@ use glimpse_sql::{Export, Finding, Readiness};
 
 use super::{Error, Result, ScratchDir, fail_on_findings, socket::Client};
 
-/// A catch-up round shorter than this is close enough to cut over. Not configurable; writers are blocked for about one
-/// more such round.
+/// Once one round of copying recent changes takes less than this, the database is current enough to switch to. Writes
+/// are blocked for about one more such round during the switch. Not configurable.
 const CAUGHT_UP_ROUND_TIME: Duration = Duration::from_millis(100);
-/// Maximum number of catch-up rounds before the export proceeds anyway.
+/// Maximum number of rounds of copying recent changes. After that the export proceeds even if the rounds are slow.
 const MAX_CATCH_UP_ROUNDS: usize = 20;
 
 const REFUSED: &str = "the database rejected these records: fix them and run this command again; the registry is \
@@ -54,7 +54,8 @@ pub(crate) async fn run(
     node.follow()?;
     let (cluster_id, copy) = node.snapshot(scratch)?;
     let source = copy.view();
-    // Do not reword this text: a repeated export compares it with the note that an earlier version may have stored.
+    // Do not reword this text. It is stored in the registry as the reason for closing it, and a repeated export
+    // recognizes its earlier attempt, perhaps made by an older version, by comparing the text.
     let why = format!(
         "the registry has moved to {}: start this node on that (docs/migrate.md)",
         to.target
@@ -104,7 +105,8 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
     };
     node.set_closed(Some(why)).map_err(in_doubt)?;
     if let Err(error) = catch_up(&mut node, &mut export).await {
-        // Reopen the registry only if the database is certainly still closed. Another run may have opened it.
+        // Reopen the replicated registry only if the database is certainly not in use yet. Another export may have
+        // opened the database, and the two must never serve at the same time.
         let is_undone = export.is_still_held().await && node.set_closed(None).is_ok();
         return Err(if is_undone { error } else { in_doubt(error) });
     }

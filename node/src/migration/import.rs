@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 struct ImportState {
     /// A random ID that identifies the import in the database.
     name: u32,
-    /// Whether all rows have been compared with the copy once and found equal.
+    /// Whether all database rows have been compared with the local copy once and found equal.
     is_compared: bool,
 }
 
@@ -58,7 +58,8 @@ pub(crate) struct Imported {
     pub(crate) is_cut_over: bool,
 }
 
-/// Copies whatever the data directory is missing, and cuts over if requested. Blocks the thread on disk I/O.
+/// Copies the database records that the data directory does not have yet and, if requested, makes the data directory
+/// the live registry. Blocks the thread on disk I/O.
 pub(crate) async fn run(
     config: &Config,
     from: &glimpse_sql::Config,
@@ -66,18 +67,19 @@ pub(crate) async fn run(
 ) -> Result<Imported> {
     let (begun, mut done) = (Instant::now(), Imported::default());
     let (data_dir, mut state) = prepare(config, from).await?;
-    // Use only part of the cache budget. The disk never keeps up with an import, so the buffer of unwritten changes is
-    // always full.
+    // Use only two thirds of `registry.table_cache`, to leave memory for the buffer of unwritten changes. That buffer
+    // is always full, because the disk never keeps up with an import.
     let (name, memory) = (state.name.to_string(), config.registry.table_cache / 3 * 2);
     let raft_id = data_dir.identity().raft_id;
-    // Detect problems that would prevent the node from starting before the cut-over, not after it.
+    // Open the cluster membership now, so that anything that would keep the node from starting fails before the
+    // cut-over.
     let own_record = Cluster::open(config, &data_dir)?
         .as_ref()
         .and_then(membership_controller::own_record);
     let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
     let has_closed = Import::has_closed(from, &name).await?;
     if has_closed && tables.exists() {
-        // An earlier run was interrupted in its final step.
+        // An earlier import closed the database but was interrupted in its final step, so finish that step.
         let whole = Mirror::open(&tables, memory)?;
         done.counts = glimpse_sql::counts(&whole.view())?;
         whole.stand_alone(&tables, raft_id, rand::random())?;
@@ -170,8 +172,8 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
     })))
 }
 
-/// Installs the triggers in the database and opens the data directory, which must be new or belong to a node that uses
-/// this database.
+/// Installs Glimpse's triggers in the Glance database, and opens the data directory. The directory must be new or
+/// belong to a node that uses this database.
 async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, ImportState)> {
     let (root, now) = (&config.node.data_dir, SystemClock::default().wall());
     let refused = |what| {

@@ -44,7 +44,7 @@ const MAX_REQUEST_BYTES: u64 = 64 << 10;
 enum SocketRequest {
     /// Requests a snapshot. The response payload is the cluster ID.
     Snapshot,
-    /// Starts recording changes for this connection.
+    /// Makes the node start recording registry changes for this connection.
     Follow,
     /// Requests the next batch of recorded changes, returned as [`Records`].
     Changes,
@@ -111,7 +111,7 @@ async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: S
             runtime: Handle::current(),
             follower: None,
         };
-        // Use a plain thread, because the runtime would wait for its own threads at shutdown.
+        // Use a plain thread, because at shutdown Tokio would wait for a blocking task to finish serving its client.
         let thread = std::thread::Builder::new().name("registry-socket".to_owned());
         drop(thread.spawn(move || drop((session.serve_connection(&stream), permit))));
     }
@@ -240,12 +240,12 @@ impl Client {
         Ok((cluster_id, copy))
     }
 
-    /// Asks the node to start recording changes.
+    /// Asks the node to start recording registry changes, which `changes` then fetches.
     pub(super) fn follow(&mut self) -> Result<()> {
         self.send_request(&SocketRequest::Follow).map(drop)
     }
 
-    /// Fetches the next batch of recorded changes.
+    /// Fetches the next batch of the registry changes that the node has recorded since `follow`.
     pub(super) fn changes(&mut self) -> Result<Records> {
         let bytes = self.send_request(&SocketRequest::Changes)?;
         Ok(Records::decode(&bytes)?)

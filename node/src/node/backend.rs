@@ -73,7 +73,8 @@ impl MetadataBackend {
                     if DataDir::is_importing(data_dir.root()) && is_open(database).await? {
                         data_dir.forget_import()?;
                     }
-                    // This also converts the directory of a replicated registry that was exported to this database.
+                    // Mark the directory as using a database, even if it held a replicated registry that was exported
+                    // there.
                     return Ok(data_dir.keep_database()?);
                 }
             }
@@ -110,7 +111,8 @@ impl MetadataBackend {
             dir: data_dir.registry(),
             cause,
         })?;
-        // Record this before the first write is acknowledged. From then on, a missing registry means lost data.
+        // Record that the directory has a registry before any write is acknowledged. A later start that finds no
+        // registry then knows that data was lost.
         data_dir.keep_registry()?;
         Ok(registry)
     }

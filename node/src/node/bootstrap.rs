@@ -1,8 +1,8 @@
 //! The first start of a node that is listed in `cluster.bootstrap`.
 //!
-//! Two clusters may have the same list, so the cluster ID cannot be derived from it. Instead, the members agree on a
-//! random ID through the registry (`cluster::founders`). Until then, the node opens no store and runs no worker, and
-//! its listeners respond with 503.
+//! Two clusters may have the same `cluster.bootstrap` list, so the cluster ID cannot be derived from it. Instead, the
+//! members agree on a random ID through the registry (`cluster::founders`). Until then, the node opens no store and
+//! runs no worker, and its listeners respond with 503.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::StartError;
 
-/// How often the node polls for the agreed ID.
+/// How often the node checks whether the founding members have agreed on a cluster ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until a quorum of the first members has agreed on the id of the cluster, and returns it.

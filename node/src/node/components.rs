@@ -48,7 +48,8 @@ pub(super) fn build(
     let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
     let auth_client = auth.tokens().map(TokenValidator::keystone);
     let quotas = Quotas::new(&config, limits_client.as_ref().or(auth_client));
-    // Check before the log is touched, because a disk cache in another format aborts the start.
+    // Check the disk cache's format before opening the Raft log, so that a start that fails here leaves the log
+    // unchanged.
     glimpse_cache::check_pool(&data_dir.cache())?;
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
     let known_roots = data_dir.store_roots()?;

@@ -16,7 +16,7 @@ use http::Request;
 
 use crate::app::App;
 
-/// The node as its peers reach it.
+/// Handles the requests that other nodes send to this node's peer port.
 pub(super) struct NodePeerHandler {
     pub(super) app: Arc<App>,
     pub(super) api: Arc<ImageApi>,

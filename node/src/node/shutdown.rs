@@ -54,7 +54,7 @@ impl Node {
     pub(super) async fn stop(self) -> Result<(), RunError> {
         let max_wait = self.app.config.limits.drain_timeout;
         self.stopping.cancel();
-        // The socket task holds a reference to all components, which must be closed when this function returns.
+        // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
         self.transfer_leadership().await;
         let leaderless = AbortOnDropHandle::new(tokio::spawn(stop_if_leaderless(self.app.clone())));
@@ -76,7 +76,8 @@ impl Node {
         }
         let registry = self.app.registry.status();
         if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
-            // Nothing to release: the node runs alone, or the registry cannot take its leases back.
+            // Skip releasing the workers' leases: there is no other node to take them, or the registry cannot be
+            // written.
         } else if let Err(late) = timeout(half, glimpse_workers::release_leases(&self.app)).await {
             tracing::debug!(%late, "cannot release this node's singleton leases; they will expire");
         }
@@ -114,8 +115,9 @@ impl Node {
     }
 }
 
-/// During shutdown, stops the registry once no leader has been heard for two election timeouts, or for longer while an
-/// upload might still finish. Otherwise requests and workers would wait for a leader and time out one after another.
+/// During shutdown, stops the registry if there is no sign of a leader for about two election timeouts, or for half of
+/// `limits.drain_timeout` while an upload might still finish. Otherwise requests and workers would wait for a leader
+/// and time out one after another.
 async fn stop_if_leaderless(app: Arc<App>) {
     let config = &app.config;
     let max_wait = || match app.data.is_busy() {
@@ -132,7 +134,7 @@ async fn stop_if_leaderless(app: Arc<App>) {
         tokio::time::sleep(config.registry.tick).await;
     }
     tracing::info!("no leader is reachable; aborting requests that wait for the registry");
-    // The regular shutdown stops the registry again and reports any failure.
+    // Ignore the result: `Node::stop` stops the registry again and reports any failure.
     drop(app.registry.stop().await);
 }
 

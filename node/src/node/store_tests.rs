@@ -93,7 +93,7 @@ async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_served() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
-    // Otherwise a single download would not put the image in the disk cache.
+    // Force caching, because otherwise a single download would not put a local image in the disk cache.
     config.stores[0].cache = StoreCache::Pool;
     let images = config.stores[0].path.clone();
     let aside = temp.path().join("aside");
@@ -212,7 +212,8 @@ async fn files_that_a_store_found_in_its_directory_are_never_removed_as_leftover
         assert_status(&upload(api, &taken, "data").await, 409);
         let path = format!("/v2/images/{deleted}");
         assert_status(&call(api, "DELETE", &path, "").await, 204);
-        // The store does remove its own orphans. Doing this twice guarantees that a full scan has run in between.
+        // The reaper does remove this cluster's own orphans. Waiting for two removals guarantees a full scan in
+        // between.
         let own = image(api).await;
         let path = format!("/v2/images/{own}");
         assert_status(&call(api, "DELETE", &path, "").await, 204);

@@ -336,7 +336,7 @@ async fn a_page_of_large_images_ends_early_with_a_link_to_the_rest() {
             let made = call(api, "POST", "/v2/images", "application/json", &large).await;
             assert!(made.starts_with("HTTP/1.1 201"), "{made}");
         }
-        // Cover both ways of building a page: inline, and off the serving threads.
+        // Cover both ways of building a page of the image list: on the thread that serves the request, and on another.
         for order in ["", "&sort_key=name"] {
             let mut path = format!("/v2/images?limit=1000{order}");
             let mut seen = std::collections::BTreeSet::new();

@@ -50,7 +50,7 @@ fn the_units_patience_is_longer_than_the_longest_stop() {
 
 #[test]
 fn a_wrong_configuration_is_not_tried_again_and_nothing_overrides_the_file() {
-    // `RestartPreventExitStatus=` does not apply to the exit status of `ExecStartPre=`.
+    // The unit must have no `ExecStartPre=`, because `RestartPreventExitStatus=` does not apply to its exit status.
     assert_eq!(values("RestartPreventExitStatus"), ["2"]);
     assert!(values("ExecStartPre").is_empty());
     assert!(values("Environment").is_empty());

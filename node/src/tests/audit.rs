@@ -23,7 +23,7 @@ fn triggered_auditor(rig: &TestNode) -> StoreAuditor {
     auditor
 }
 
-/// Runs the pass to its end and returns the numbers of healthy and corrupt copies.
+/// Runs the auditor until it has checked the whole store, and returns the numbers of healthy and corrupt copies.
 async fn finish_pass(mut auditor: StoreAuditor) -> Value {
     while auditor.step().await.unwrap() != Progress::Idle {}
     let pass = &auditor.report().details["last_pass"];

@@ -29,12 +29,12 @@ use super::harness::{MIB, TestNode, bytes, expect_error, member, random};
 struct Faults {
     put: AtomicU32,
     write: AtomicU32,
-    /// Like `put` and `write`, but failing because the store is full.
+    /// How many more `put` calls (for `full_write`, `write` calls) fail because the store is full.
     full_put: AtomicU32,
     full_write: AtomicU32,
-    /// Fails before the object becomes visible.
+    /// How many more `finish` calls fail before the object becomes visible.
     finish: AtomicU32,
-    /// Fails after the object has become visible.
+    /// How many more `finish` calls fail after the object has become visible.
     finish_visible: AtomicU32,
     delete: AtomicU32,
     list: AtomicU32,
@@ -195,7 +195,7 @@ async fn data_that_cannot_be_removed_keeps_the_image_until_the_next_process_reap
     assert_eq!(expect_error(rig.put(id, "data").await).0, 503);
     assert_eq!(rig.status(id).await, Some(Status::Saving));
     assert_eq!(rig.files().len(), 1);
-    // The lease has not expired and its process is alive, so the reaper waits.
+    // The upload's lease has not expired and its process is alive, so the reaper leaves the upload alone.
     let mut reaper = rig.reaper();
     reaper.step().await.unwrap();
     assert_eq!(rig.status(id).await, Some(Status::Saving));

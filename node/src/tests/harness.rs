@@ -281,7 +281,7 @@ impl TestNode {
             self.get(id, &[]).await.unwrap().status(),
             StatusCode::NO_CONTENT
         );
-        // The task releases its slot only after it has responded.
+        // Wait, because the upload task releases its upload permit only after it has responded.
         self.wait_until(what, async || self.app.upload_slots.running() == 0)
             .await;
     }

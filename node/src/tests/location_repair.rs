@@ -31,7 +31,7 @@ fn assert_at(rig: &TestNode, id: ImageId, expected: &[(&str, &str)]) {
 
 async fn reap(rig: &TestNode) {
     for mut reaper in Reaper::all(&rig.app) {
-        // The orphan scan fails for a server that does not exist.
+        // Ignore errors: the scan for orphans fails for a store whose server does not exist.
         drop(reaper.step().await);
     }
 }
@@ -88,7 +88,7 @@ async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
             .await;
         repair_and_save(&rig.app, rig.record(id)).await;
         assert_at(&rig, id, &[("s3", "s3://127.0.0.1:1/b/x")]);
-        // No server is listening, so an attempted delete would still be queued.
+        // No server is listening, so a delete would fail and stay queued. An empty queue shows that none was requested.
         reap(&rig).await;
         assert_eq!(rig.queued_deletes(), 0);
     }

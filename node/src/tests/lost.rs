@@ -51,7 +51,7 @@ async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503
         pins.push(found);
     }
     let first = rig.get(id, &[]).await.unwrap();
-    // The first download holds all available memory until it is read.
+    // The first download holds all of `cache.overflow_memory` until its body is read, so a second one is refused.
     let (status, text) = expect_error(rig.get(id, &[("range", "bytes=2097152-")]).await);
     assert_eq!(status, 503, "{text}");
     let refusals = rig.app.metrics.encode();

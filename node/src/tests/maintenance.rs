@@ -247,7 +247,7 @@ async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
         .step()
         .await
         .unwrap();
-    // Reset the clock so that no new pass is due.
+    // Reset the clock, so that the new updater resumes the interrupted pass instead of finding a new one due.
     rig.jump.store(0, SeqCst);
     let mut next = Updater::from_services(Arc::clone(&rig.app));
     next.step().await.unwrap();

@@ -189,7 +189,7 @@ async fn no_manifest_is_made_from_data_that_is_not_the_images() {
     let mut content = std::fs::read(&object).unwrap();
     content[17] ^= 1;
     std::fs::write(&object, &content).unwrap();
-    // Even intact ranges are refused, and the requests share a single pass over the data.
+    // Even intact ranges are refused, and the node reads the image only once for all three requests.
     for _ in 0..3 {
         let (status, text) = expect_error(rig.get(id, &[("range", "bytes=4194304-")]).await);
         assert_eq!(status, 503, "{text}");
@@ -221,7 +221,7 @@ async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old
     let hour = Duration::from_secs(3600);
     let (mut eager, mut patient) = (reaper(Duration::ZERO), reaper(hour));
     let left_by = async |reaper: &mut Reaper| {
-        // Take enough steps to cover every page from any starting point.
+        // Run enough reaper steps to cover every page of the manifest list, whichever page it starts on.
         for _ in 0..4 {
             reaper.step().await.unwrap();
         }

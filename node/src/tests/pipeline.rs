@@ -420,7 +420,7 @@ async fn a_client_that_drips_is_cut() {
     assert_eq!(bytes, given.load(Ordering::SeqCst));
     assert!(time >= IDLE && bytes > 1000, "{bytes} in {time:?}");
 
-    // A burst counts only toward the period in which it arrives.
+    // Sending much data at once satisfies the minimum rate only for that period, so a later trickle is still rejected.
     let mut burst = PipelineRun::from_frames(vec![Bytes::from(vec![1; 64 << 20])]);
     burst.end = End::Drip;
     burst.idle = IDLE;
@@ -511,14 +511,14 @@ async fn a_slow_store_holds_the_client_back_within_the_window() {
     let waiting = Arc::clone(&run.store.waiting);
     let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);
-    // While the store is blocked, the pipeline reads until the window is full.
+    // While the store is blocked, the pipeline reads the body until it has buffered `DEFAULT_UPLOAD_WINDOW` bytes.
     while given.load(Ordering::SeqCst) < DEFAULT_UPLOAD_WINDOW as u64
         || waiting.load(Ordering::SeqCst) == 0
     {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
     }
-    // From then on it is never ahead of the store by more than the window plus the current frame.
+    // From then on, the pipeline is never ahead of the store by more than that amount plus the current body frame.
     for written in 1..=40u64 {
         gate.add_permits(1);
         while waiting.load(Ordering::SeqCst) as u64 <= written && written < 40 {

@@ -20,7 +20,7 @@ use self::{
     script::{ImageModel, Script},
 };
 
-/// Maximum number of process runs on one set of disks. Beyond that they fill up and become slow to open.
+/// Maximum number of process runs on one set of simulated disks. Beyond that the disks fill up and are slow to open.
 const MAX_PROCESS_RUNS: u64 = 40;
 
 /// The state that survives a power cut, and the model of what was acknowledged.
@@ -125,7 +125,8 @@ fn cut_at_random(points: u64, seed: u64) -> Reaped {
         left -= lives;
         for _ in 0..lives {
             let script = Script::new(rng.next_u64(), 8);
-            // The three limits aim the cut at startup, at the script and at its end.
+            // The three limits on the number of disk changes aim the cut at startup, at the script and at the script's
+            // end.
             let most = [40, 200, 400][rng.random_range(0..3)];
             machine.run_process(&script, Some(rng.random_range(0..most)));
             machine.lose_power(rng);
@@ -142,7 +143,7 @@ fn a_power_cut_anywhere_loses_nothing_acknowledged_and_leaves_nothing_else() {
     let points = crash_points(60);
     let seed = seed();
     let begun = std::time::Instant::now();
-    // An enumerated cut takes twice as long as a random one.
+    // Give `cut_at_every_change` a third of the cuts, because each takes twice as long as one in `cut_at_random`.
     let few = points / 3;
     let mut reaped = Reaped::default();
     std::thread::scope(|threads| {

@@ -1,5 +1,5 @@
-//! Tests that the reaper deletes an object that its image does not refer to only if the object is quarantined and no
-//! other image needs it.
+//! Tests how the reaper treats an object that is stored under an image's ID but is not one of its locations. It may
+//! delete the object only if the object is quarantined and no other image needs it.
 
 use std::{
     fs,

@@ -283,7 +283,7 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     reaper.step().await.unwrap();
     rig.assert_untouched(id, "after the reaper").await;
     assert_eq!(rig.put(id, "data").await.unwrap().status(), 204);
-    // A stale leftover report must not delete what has since become the image's data.
+    // An outdated report that a failed upload left an object must not delete what has since become the image's data.
     rig.app.data.report_leftover("local".to_owned(), id);
     reaper.step().await.unwrap();
     assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");

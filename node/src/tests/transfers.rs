@@ -63,7 +63,7 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         let whole = rig.get(id, &[]).await.unwrap();
         assert_eq!(whole.status(), StatusCode::OK);
         let mut headers = whole.headers().clone();
-        // This header differs in later responses, because the data is cached by then.
+        // Ignore `Cache-Status`, which differs in later responses because the data is cached by then.
         headers.remove("cache-status");
         assert_eq!(headers["content-type"], "application/octet-stream");
         assert_eq!(headers["content-md5"], md5.as_str());
@@ -377,7 +377,7 @@ async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
     assert_eq!(usage().await, ((accepted * data.len()) as u64, 0));
     assert_eq!(rig.files().len(), accepted);
 
-    // The last bytes of the quota are usable even though a full reservation step does not fit.
+    // The last bytes of the quota are usable even though they are fewer than `limits.reserve_step`.
     let left = quota - usage().await.0;
     let id = rig.image().await;
     let rest = random(6, usize::try_from(left).unwrap());

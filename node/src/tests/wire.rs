@@ -109,7 +109,7 @@ async fn a_connection_cut_within_a_body_leaves_nothing() {
     let data = random(2, 2 * MIB);
     for (more, prefix) in [
         ("Content-Length: 9999999\r\n", ""),
-        // The connection drops between two HTTP chunks, so only the missing final chunk reveals it.
+        // The connection drops between two HTTP chunks, so only the missing final chunk shows that the body is cut off.
         ("Transfer-Encoding: chunked\r\n", "200000\r\n"),
     ] {
         let mut stream = connect(address, &head(id, more)).await;

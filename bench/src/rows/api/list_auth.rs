@@ -11,7 +11,7 @@ use crate::{
     row::{PassCriterion, Row},
 };
 
-/// Number of images that the listing project owns.
+/// Number of images owned by the project whose image list is measured.
 const OWNED_IMAGES: usize = 1000;
 const CONNECTIONS: usize = 4;
 

@@ -49,7 +49,7 @@ fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
 fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     let mut alone = Vec::new();
     for count in [1, 3, 5] {
-        // The single node serves only as the peer of the clusters.
+        // The single node is only the reference for the clusters, and a comparison of two builds needs no reference.
         if count == 1 && !options.has_peers() {
             continue;
         }
@@ -65,7 +65,7 @@ fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<
             let before = origin.bytes_sent()?;
             let path = format!("/v2/images/{id}/file");
             let got = load::fan_in(&nodes.servers(), CLIENTS, &path, DEADLINE)?;
-            // The origin logs a response only after it has been sent completely.
+            // Wait for the origin's access log, which records a response only after it has been sent completely.
             std::thread::sleep(Duration::from_millis(300));
             read.push((origin.bytes_sent()? - before) as f64 / options.object_bytes() as f64);
             last.push(got.last);

@@ -43,7 +43,7 @@ impl Rounds {
         let before = stage.origin.bytes_sent()?;
         let path = &side.path;
         let got = load::fan_in(&[(side.pid, side.api)], clients, path, DEADLINE)?;
-        // The origin logs a response only after it has been sent completely.
+        // Wait for the origin's access log, which records a response only after it has been sent completely.
         std::thread::sleep(Duration::from_millis(300));
         let read = stage.origin.bytes_sent()? - before;
         self.read.push(read as f64 / options.object_bytes() as f64);

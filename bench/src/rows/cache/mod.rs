@@ -62,7 +62,8 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns whether to measure a row that runs the cache inside this process. Such a row cannot compare two builds.
+/// Returns whether to run a benchmark that uses the cache library inside this process. It is skipped when two builds
+/// are compared, because it would measure neither of them.
 fn is_measured_in_process(options: &Options, row: &str) -> bool {
     if options.take_turns {
         println!("{row}: left out, because it does not run the binary");

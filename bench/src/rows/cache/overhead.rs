@@ -48,7 +48,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
                 let (first, second) = (pass()?.server_cpu / gib, pass()?.server_cpu / gib);
                 println!("verify     first pass {first:.3}, second {second:.3} CPU s/GiB");
                 last_pass = Instant::now();
-                // A small difference is too noisy to compare between two builds.
+                // When comparing two builds, use the whole cost of the verifying download: the difference is too noisy.
                 costs.push(if options.has_peers() {
                     first - second
                 } else {

@@ -13,8 +13,8 @@ use crate::{
 
 const RANGE_CONNECTIONS: usize = 32;
 
-/// Returns the seconds of reading from each server before measurements start. A node rewrites a chunk to new pages once,
-/// after serving it 64 times, and that must not happen during a measurement.
+/// Returns how many seconds to read from each server before measurements start. After serving a chunk 64 times, a node
+/// moves it from the memory tier to the disk tier, and that must not happen during a measurement.
 fn warm_up_seconds(options: &Options) -> f64 {
     27.0 * options.object_bytes() as f64 / f64::from(1u32 << 30)
 }
@@ -34,7 +34,7 @@ impl ServerRounds {
         median(&self.all(figure)).unwrap_or(0.0)
     }
 
-    /// Returns a row without a peer.
+    /// Returns a result row with only this server's measurements, and no baseline to compare them with.
     fn row(
         &self,
         id: &'static str,
@@ -202,7 +202,8 @@ fn best(peers: &[ServerRounds], merit: impl Fn(&ServerRounds) -> f64) -> Option<
     peers.iter().max_by(|a, b| merit(a).total_cmp(&merit(b)))
 }
 
-/// Adds the rows for one connection. CPU cost and throughput are each compared with the server that is best at it.
+/// Adds the result rows for a single connection. Glimpse's CPU cost is compared with that of the cheapest other server,
+/// and its throughput with that of the fastest.
 fn single_connection_rows(
     id: &'static str,
     ours: &ServerRounds,

@@ -71,7 +71,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         network,
         trace: BootTrace::from_size(size),
     };
-    // Use two images, because the upstream shares a known boot set with every edge.
+    // Use two images, because once the upstream knows an image's boot set (the chunks read at boot), every edge gets
+    // it.
     let (unknown, known) = (stage.upstream.image(size)?, stage.upstream.image(size)?);
     stage.record_boot_set(&known)?;
     let sides = [

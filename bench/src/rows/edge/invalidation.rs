@@ -32,7 +32,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     for round in 0..4 * options.rounds as u64 {
         let image = upstream.image(MIB)?;
         edge.client()?.download(&image)?;
-        // Vary the delay so that deletions happen before, during and after the edge's resubscription.
+        // Vary the delay, so that deletions fall before, during and after the edge's renewal of its event subscription.
         std::thread::sleep(Duration::from_millis(round * 70 % 500));
         upstream.api.delete(&image.id)?;
         let begun = Instant::now();

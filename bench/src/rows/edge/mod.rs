@@ -88,8 +88,8 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     thread.join().map_err(|_| anyhow!("a thread panicked"))?
 }
 
-/// Measures every side in each round and returns the results by side. Every second round runs in reverse order, so that
-/// no side always follows the same one.
+/// Measures each compared system once per round, and returns the results by system. Every second round runs in reverse
+/// order, so that no system always follows the same one.
 fn measure_interleaved<S, T, const N: usize>(
     options: &Options,
     sides: &[S; N],

@@ -4,9 +4,9 @@
 //! responds under the offline rules. A second series on the connected edge is a control that shows the noise on this
 //! machine.
 //!
-//! The edges use one CPU and the clients the other. A run consists of short intervals in which the sides take turns.
-//! Disturbances on a shared machine last longer than one interval, so they affect all sides. Requests are sent once per
-//! millisecond, and that delay is included in every latency.
+//! The edges use one CPU and the clients the other. The three series take turns in short intervals. Disturbances on a
+//! shared machine last longer than one interval, so they affect all series alike. The client sends due requests only
+//! once per millisecond, and that delay is included in every latency.
 
 use anyhow::{Result, ensure};
 
@@ -26,8 +26,8 @@ use crate::{
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 
-/// Length of one interval in seconds. `INTERVALS_PER_SECOND` is the number of intervals for each second that other benchmarks
-/// measure.
+/// How long one series is measured before the next takes its turn, in seconds. The number of such intervals is
+/// `INTERVALS_PER_SECOND` times the seconds that one measurement lasts in other benchmarks.
 const INTERVAL_SECONDS: f64 = 0.2;
 const INTERVALS_PER_SECOND: f64 = 10.0;
 

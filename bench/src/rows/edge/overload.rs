@@ -38,7 +38,7 @@ const SIZE: u64 = 128 * MIB;
 const RANGE: u64 = 8 * MIB;
 const OVERLOAD_FACTOR: f64 = 3.0;
 
-/// Turns off `sendfile`. With it, the clients do more work than the edge, so the measured peak would be theirs.
+/// Turns off `sendfile`. With it, the clients need more CPU than the edge, so they would limit the measured peak rate.
 const NO_SENDFILE: &str = "[cache]\nsendfile = false\n";
 
 /// Number of closed-loop clients that measure the peak rate.

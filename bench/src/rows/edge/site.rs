@@ -31,7 +31,7 @@ const SITE_NAME: &str = "edge.site";
 #[derive(Clone, Copy, PartialEq)]
 enum SiteFault {
     None,
-    /// Each host's port is as slow as the site's link.
+    /// Each host's own network interface is as slow as the site's link to the upstream.
     Narrow,
     /// The link goes down halfway through the image, and stays down until every edge has noticed.
     Cut,
@@ -68,7 +68,7 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Re
         (false, SiteFault::None) => 1024 * MIB,
         (false, _) => 256 * MIB,
     };
-    // Data that is in flight during a failure is transferred again. That overhead does not depend on the image size.
+    // The allowed link traffic, as a multiple of the image size. A fault adds a fixed amount for data that is resent.
     let bar = match trouble {
         SiteFault::None | SiteFault::Narrow => 1.02,
         SiteFault::Cut | SiteFault::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
@@ -125,7 +125,7 @@ fn download_on_all(
 ) -> Result<Transfer> {
     let clients = edges.iter().map(Node::client);
     let clients = clients.collect::<Result<Vec<_>>>()?;
-    // Keep each host alive even if its edge is killed.
+    // Keep each host's network namespace alive even if its edge is killed.
     let _hosts = Vec::from_iter(edges.iter().map(|edge| edge.host.clone()));
     let before = site.received()?;
     scope(|threads| {

@@ -25,8 +25,8 @@ use crate::{
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 
-/// Seconds of reading from the edge before measurements start. The edge rewrites a chunk once, after serving it 64
-/// times, and that must not happen during a measurement.
+/// Seconds of reading from the edge before measurements start. After serving a chunk 64 times, the edge moves it from
+/// the memory tier to the disk tier, and that must not happen during a measurement.
 const WARM_UP: f64 = 27.0;
 
 /// Runs the `warm` benchmark on cached data. The edge has its upstream validate a token from a real Keystone, whereas

@@ -152,8 +152,8 @@ impl<'a> StoreFixture<'a> {
         if let Some(image) = self.images.borrow().get(&(api.port, store)) {
             return Ok(image.clone());
         }
-        // The origin is read alongside another store, so it needs different content. The cache would otherwise serve
-        // the same chunks for both.
+        // The HTTP store is read alongside another store in one benchmark, so its image needs different content. The
+        // cache would otherwise serve the same chunks for both.
         let name = if store == Store::Http {
             "other"
         } else {
@@ -171,8 +171,8 @@ impl<'a> StoreFixture<'a> {
             (id.clone(), id)
         };
         let path = format!("/v2/images/{id}/file");
-        // Read the image once. The node computes the chunk digests of data that it did not write, and no side later
-        // pays for the first read from the server's disk.
+        // Read the image once, so that no measurement includes one-time costs: the node's computing the chunk digests
+        // of data that it did not write, and the storage server's first read from its disk.
         let (head, data) = api.exchange("GET", &path, "", b"")?;
         ensure!(
             data == std::fs::read(file)?,

@@ -25,7 +25,7 @@ const CLIENTS: usize = 8;
 const MANY_CLIENTS: usize = 64;
 
 pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    // Read only half of the chunks, so that wasted read-ahead does not pay off later.
+    // Read only half of the chunks. If all were read, needless read-ahead would turn into cache hits and look useful.
     let count = chunks(stage) / 2;
     let mut rounds = TransferRounds::new(id, count * RANGE);
     for _ in 0..stage.options.rounds {
@@ -76,8 +76,8 @@ pub(super) fn first_byte(stage: &StoreFixture, id: &'static str, store: Store) -
     )])
 }
 
-/// Measures the read latency of one store while another, the HTTP origin, hangs. The baseline run does not read from
-/// the origin at all, because that would take CPU time away from it.
+/// Measures the read latency of one store while another, the HTTP origin, hangs. The baseline measurement does not read
+/// from the origin at all, because those reads would take CPU time away from the measured ones.
 pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let (api, origin) = (stage.node.api, &stage.containers.origin()?.process);
     let (healthy, other) = (stage.image(api, store)?, stage.image(api, Store::Http)?);

@@ -1,4 +1,5 @@
-//! Records the time and CPU that each side needs to transfer the same bytes, round by round.
+//! Records the time and CPU that Glimpse, Glance and each native client need to transfer the same bytes, round by
+//! round.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -12,7 +13,7 @@ use crate::{
 
 pub(super) const GIB: f64 = (1u64 << 30) as f64;
 
-/// The names of the two services. Every other side is a native client of a store.
+/// The names under which the results of Glimpse and Glance are recorded. Any other name is a store's native client.
 pub(super) const GLIMPSE: &str = "glimpse";
 pub(super) const GLANCE: &str = "reference";
 

@@ -14,7 +14,7 @@ use crate::{
     rows::object_file,
 };
 
-/// Ratio of a sparse image's size to the data in it. The data is stored in runs of [`DATA_RUN_BYTES`] bytes.
+/// Ratio of a sparse image's size to the data in it. The data lies in contiguous pieces of [`DATA_RUN_BYTES`] bytes.
 const SPARSE_RATIO: usize = 8;
 const DATA_RUN_BYTES: usize = 16 << 20;
 
@@ -44,7 +44,7 @@ pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
         file.write_all_at(run, (number * DATA_RUN_BYTES * SPARSE_RATIO) as u64)?;
     }
     file.sync_all()?;
-    // Read the file once. Even holes need pages on their first read, and the first side should not pay for that.
+    // Read the file into the page cache first, holes included, so that the first measured upload does not pay for that.
     std::io::copy(&mut File::open(&path)?, &mut std::io::sink())?;
     let (mut rounds, mut written) = (TransferRounds::new(id, size), Vec::new());
     for _ in 0..stage.options.rounds {
@@ -79,8 +79,8 @@ pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
     ])
 }
 
-/// Measures one upload to each service. `look` is called with the side's name and the image ID before the image is
-/// deleted.
+/// Measures one upload to Glimpse and one to Glance. `look` is called with the service's name and the image ID before
+/// the image is deleted.
 fn measure_both(
     stage: &StoreFixture,
     store: Store,

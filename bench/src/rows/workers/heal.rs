@@ -26,8 +26,8 @@ const SIZE: usize = 16 << 20;
 /// share.
 const RATE: usize = 200_000_000;
 
-/// The part of the guaranteed repair time that is spent waiting, in seconds: 1.25 `absence` + 2 `duty_lease` + 2
-/// `reaper.interval` + 4 `replicator.poll`.
+/// The part of the guaranteed repair time that is spent waiting, in seconds. In keys of `[workers]`, it is 1.25 ×
+/// `node_down_timeout` + 2 × `singleton_lease` + 2 × `reaper.interval` + 4 × `replicator.poll`.
 const WAIT_SECONDS: f64 = 1.25 * 16.0 + 2.0 * 16.0 + 2.0 + 4.0;
 
 const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\naccess = false

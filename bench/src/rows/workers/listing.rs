@@ -30,7 +30,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         fill(options, &data, count)?;
         fs::write(data.with_extension("filled"), b"")?;
     }
-    // Plant one orphan, to verify that the pass really searches the store.
+    // Plant one orphan, to verify that the reaper really searches the store.
     let orphan = stored_path(&data, &uuid::Uuid::new_v4().to_string());
     fs::write(&orphan, b"")?;
     let rows = measure(&Glimpse::start(options, &data)?, count);
@@ -38,7 +38,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     rows
 }
 
-/// Measures one pass of the reaper. All of the node's workers must be paused, and they are left paused.
+/// Measures one scan of the store by the reaper. All of the node's workers must be paused, and they are left paused.
 fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
     let (reaper, pid) = (WorkerHandle(node, REAPER), node.process.pid());
     let idle = process::rss(pid);

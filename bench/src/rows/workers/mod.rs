@@ -72,7 +72,8 @@ impl WorkerHandle<'_> {
         Ok(())
     }
 
-    /// Triggers a pass and returns the seconds until it finishes. Calls `meanwhile` repeatedly while it waits.
+    /// Triggers one full pass of the worker and returns the seconds it takes. Calls `meanwhile` repeatedly while it
+    /// waits.
     fn time_pass(self, mut meanwhile: impl FnMut()) -> Result<f64> {
         let before = self.count("/report/passes")?;
         self.send_command("run")?;

@@ -124,7 +124,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             let prepare = || {
                 set_worker_mode(&node, &names, workers)?;
                 if workers != WorkerMode::Paused {
-                    // This returns 404 if the copy does not exist yet.
+                    // Ignore errors: the request returns 404 if the copy does not exist yet.
                     let copy = format!("/v2/stores/second/{id}");
                     drop(node.api.exchange("DELETE", &copy, "", b""));
                 }
@@ -146,7 +146,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             speeds(&busy).iter().all(|speed| *speed > 0.0),
             "busy workers have not worked"
         );
-        // Allow a little work, because a step that was suspended may finish after the warm-up.
+        // Tolerate a little work by paused workers: a step that began before the pause may finish after the warm-up.
         ensure!(
             speeds(&paused).iter().sum::<f64>() < 0.5,
             "paused workers have worked"

@@ -32,11 +32,11 @@ use crate::{
     progress,
 };
 
-/// The maximum length of a progress line, in bytes.
+/// The maximum length of one line of the progress response that an edge streams during a prefetch, in bytes.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
-/// How often the clock is checked while waiting for the start time, since the clock may be adjusted or the machine
-/// suspended.
+/// How often the clock is checked while waiting for the time given with `--at`. A single long sleep would miss that
+/// time if the clock were adjusted or the machine suspended.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The arguments of `glimpse edge prefetch` and `glimpse edge bootset pin`.
@@ -109,7 +109,8 @@ impl Prefetch {
             edges.push(None);
         }
         let result = block_on(async {
-            // Log in first, so that bad credentials fail immediately instead of at the start time or in every round.
+            // Log in now, so that bad credentials fail immediately, not at the `--at` time or in every `--follow`
+            // round.
             if self.at.is_some() || self.follow.is_some() {
                 let first = self.edges.first().map(String::as_str);
                 self.server.client_at(first).await?;
@@ -157,8 +158,8 @@ impl Prefetch {
         }
     }
 
-    /// Fetches the selected images that are not in `done`. Images that the edge has since evicted are not fetched
-    /// again, because a selection larger than the cache would keep the link busy forever.
+    /// Has an edge fetch the selected images that are not in `done`. An image in `done` is skipped even if the edge has
+    /// since evicted it, because a selection larger than the cache would otherwise be fetched over and over.
     async fn run_round(
         &self,
         client: &Client,

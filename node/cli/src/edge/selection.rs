@@ -29,7 +29,7 @@ pub(crate) struct ImageSelection {
     all: bool,
 }
 
-/// An image lookup or listing that failed.
+/// A failed attempt to look up one image, or to list the images that match the filters.
 pub(crate) struct FailedLookup {
     /// The requested name or ID. Empty if the listing failed.
     pub(crate) name_or_id: String,
@@ -65,7 +65,8 @@ impl ImageSelection {
     }
 
     async fn matching(&self, client: &Client) -> Result<Vec<Value>, String> {
-        // An offline edge lists only the images it has cached, which would make it look as if nothing were missing.
+        // Fail if the edge is offline. It would list only the images it has cached, so none would seem to need
+        // fetching.
         let probe = format!("{ACTIVE}&limit=1");
         let probe = client.call(Method::GET, &probe, |request| request).await?;
         if probe.headers.contains_key("glimpse-offline") {

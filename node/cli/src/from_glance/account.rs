@@ -19,7 +19,7 @@ pub(super) const LOGIN_OPTIONS: &str = "auth_section auth_url username user_id p
     default_domain_id default_domain_name application_credential_id application_credential_name \
     application_credential_secret";
 
-/// Returns the groups that `auth_section` options name.
+/// Returns the names of the option groups to which the two service accounts' `auth_section` options point.
 pub(super) fn sections(options: &Options) -> Vec<String> {
     let groups = [AUTHTOKEN_GROUP, LIMITS_GROUP].into_iter();
     let named = groups.filter_map(|group| options.non_empty(group, "auth_section"));
@@ -91,7 +91,7 @@ pub(super) fn is_login_option(name: &str) -> bool {
     name == "auth_type" || LOGIN_OPTIONS.split(' ').any(|known| known == name)
 }
 
-/// Copies the credentials in `group` to the keys below `table`.
+/// Copies the Keystone credentials in Glance's option group `group` to the Glimpse configuration section `table`.
 fn add_login(options: &Options, group: &str, table: &str, has_project: bool, draft: &mut Draft) {
     let get = |name: &str| options.non_empty(group, name);
     let mut names = vec!["auth_url", "username", "user_id"];

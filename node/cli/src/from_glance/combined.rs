@@ -20,7 +20,7 @@ use super::{
 /// The path of the health check's disable file in Glance's stock paste file.
 const DEFAULT_DISABLE_FILE: &str = "/etc/glance/healthcheck_disable";
 
-/// Adds all of this module's settings to the draft.
+/// Converts all settings that depend on several Glance options, and adds them to the draft configuration.
 pub(super) fn add(options: &Options, files: &FileLocator, pipeline: Pipeline, draft: &mut Draft) {
     let address = convert_listen(options, draft);
     convert_auth(options, pipeline, address, draft);
@@ -85,8 +85,8 @@ fn convert_auth(
     account::add_tokens(options, draft);
 }
 
-/// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever the flavor.
-/// Glimpse always has a cache, so only the API switches and the size are converted.
+/// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever its paste
+/// flavor. Glimpse always has a cache, so only `cache.api`, `cache.legacy_api` and `cache.size` are set.
 fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = option_label(DEFAULT, "image_cache_dir");
     let is_enabled = options.non_empty(DEFAULT, "image_cache_dir").is_some();
@@ -153,7 +153,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
             draft.note(option_label(group, "policy_file"), why);
         }
         None => {
-            // Using a stale file could grant unintended access, because old files often have empty rules.
+            // Report an old `policy.json` but do not use it: such files often have empty rules, which allow everyone.
             if files.find("policy.json").is_some() {
                 let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
                            set [oslo_policy] policy_file = policy.json";
@@ -193,8 +193,8 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     }
 }
 
-/// Adds a note if locations are shown and the policy files define `get_image_location`. `glimpse check` reports policy
-/// files that cannot be loaded.
+/// Warns in the conversion report if the API shows image locations and the policy files override `get_image_location`,
+/// because Glimpse applies that rule where Glance does not. Unloadable policy files are left to `glimpse check`.
 fn note_location_rule(options: &Options, sources: &Sources, draft: &mut Draft) {
     const RULE: &str = "get_image_location";
     let switches = ["show_image_direct_url", "show_multiple_locations"];

@@ -57,7 +57,7 @@ struct StoreDraft {
     keys: Keys,
 }
 
-/// The converted keys and stores so far, and the report entries.
+/// The Glimpse configuration converted so far, and the entries of the conversion report.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     keys: Keys,
@@ -96,13 +96,13 @@ impl Draft {
         }
     }
 
-    /// Reports an option that is left out, where behaviour changes as a result.
+    /// Reports a Glance option that is not converted, and whose absence makes the node behave differently from Glance.
     pub(super) fn lost(&mut self, option: impl Into<String>, why: impl Into<String>) {
         self.report
             .insert((Severity::Lost, option.into(), why.into()));
     }
 
-    /// Reports an option that is left out with no effect visible to clients.
+    /// Reports a Glance option that is not converted, and whose absence clients will not notice.
     pub(super) fn dropped(&mut self, option: impl Into<String>, why: impl Into<String>) {
         self.report
             .insert((Severity::Dropped, option.into(), why.into()));
@@ -137,8 +137,8 @@ impl Draft {
             && let Some(store) = self.stores.get_mut(index)
         {
             let why = why(&format!("stores.{below}"));
-            // Using the default for one of these keys, or for a driver key, would select a different store, so drop
-            // the whole store instead.
+            // Removing one of these keys, or a driver key such as `rbd.pool`, would make it fall back to a default that
+            // points to a different store. In that case remove the whole store.
             let is_vital =
                 matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
@@ -214,7 +214,8 @@ impl Draft {
     pub(super) fn text(&self) -> Result<String, toml::ser::Error> {
         let table = self.table();
         let text = toml::to_string_pretty(&table)?;
-        // Printing escapes some characters, which would change a value in single quotes.
+        // Printing escapes some characters with a backslash, which TOML does not interpret in single-quoted strings. If
+        // the text has such characters, use double quotes throughout so that the values survive.
         Ok(match escape_output(&text) == text {
             true => text,
             false => assignments(&table).join("\n") + "\n",

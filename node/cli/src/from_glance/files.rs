@@ -35,16 +35,16 @@ pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Locates the files that options refer to, such as the policy file, the Swift references and the paste file.
 #[derive(Debug, Default)]
 pub(super) struct FileLocator {
-    /// The directories of the configuration files, in search order.
+    /// The directories that contain Glance's configuration files, in the order in which they are searched.
     folders: Vec<PathBuf>,
-    /// Arguments that are not oslo.config files.
+    /// The files on the command line that are not in oslo.config's format, such as a policy file.
     others: Vec<PathBuf>,
     used: RefCell<BTreeSet<PathBuf>>,
 }
 
 impl FileLocator {
-    /// Finds a file by its absolute path, relative to a configuration file's directory, or by file name among the
-    /// arguments.
+    /// Finds the file that an option names. `name` can be an absolute path, a path relative to the directory of a
+    /// configuration file, or the name of a file on the command line.
     pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
         let path = Path::new(name);
         let absolute = path.is_absolute().then(|| path.to_owned());
@@ -150,7 +150,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf
             draft.note(path.display().to_string(), why);
         }
     }
-    // A drop-in file that is named after the main file keeps its position, as with `--config-dir`.
+    // A drop-in file that follows `glance-api.conf` on the command line keeps that position, as with `--config-dir`.
     let later = Vec::from_iter(paths.iter().skip_while(|path| **path != main).cloned());
     drop_ins.retain(|path| !later.contains(path));
     paths.retain(|path| !drop_ins.contains(path));

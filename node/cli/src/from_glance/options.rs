@@ -18,7 +18,8 @@ struct OptionValues {
     is_literal: bool,
 }
 
-/// Options by group and name. Group names are [`normalize_group`], and options have their current names.
+/// Glance's options, by group and name. Group names are normalized with [`normalize_group`], and deprecated option
+/// names are replaced by the current ones.
 #[derive(Debug, Default)]
 pub(super) struct Options {
     groups: BTreeMap<String, BTreeMap<String, OptionValues>>,
@@ -56,7 +57,7 @@ impl Options {
         self.groups.get(&normalize_group(group))?.get(name)
     }
 
-    /// Replaces an option with a value that may refer to other options.
+    /// Replaces an option's values with one value, in which `$name` refers to another option.
     pub(super) fn set(&mut self, group: &str, name: &str, value: &str) {
         *self.entry(group, name) = OptionValues {
             values: vec![value.to_owned()],
@@ -87,7 +88,8 @@ impl Options {
         }
     }
 
-    /// Copies the wanted options of group `from` to `group`, unless they are set there. References resolve in `from`.
+    /// Copies the options of group `from` that `wanted` accepts to `group`, unless `group` already sets them. `$name`
+    /// references in their values are resolved in `from`.
     pub(super) fn inherit(&mut self, group: &str, from: &str, wanted: impl Fn(&str) -> bool) {
         for name in self.names(from) {
             if wanted(&name) && !self.has(group, &name) {

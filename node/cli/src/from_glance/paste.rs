@@ -1,4 +1,4 @@
-//! Reads the pipeline of the configured flavor from `glance-api-paste.ini`.
+//! Reads the WSGI middleware pipeline that `[paste_deploy] flavor` selects from `glance-api-paste.ini`.
 //!
 //! The pipeline determines whether tokens are required and whether responses are compressed. Settings in the sections
 //! of the CORS, health check, proxy and token middleware override `glance-api.conf`, as they do in Glance.
@@ -39,7 +39,7 @@ const PACKAGES: [&str; 5] = [
     "osprofiler",
 ];
 
-/// The function of a paste filter or application.
+/// What a filter or application in the paste file does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     /// Middleware with options in this group of `glance-api.conf`.
@@ -70,7 +70,7 @@ const ROLES: [(&str, Role); 15] = [
     ("versionnegotiation", Role::BuiltIn),
 ];
 
-/// The properties of the pipeline that affect how other options are converted.
+/// The properties of Glance's middleware pipeline that affect how other options are converted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pipeline {
     /// False only if the pipeline is known to allow unauthenticated requests.
@@ -118,7 +118,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
     assumed
 }
 
-/// Returns the sections of the filters and applications that requests can reach. Each section is visited once.
+/// Returns the paste file's sections for the filters and applications that a request can reach, each one once.
 fn reachable_sections(
     file: &Sections,
     flavor: &str,
@@ -175,7 +175,7 @@ fn is_factory_key(key: &str) -> bool {
     key == "use" || key.starts_with("paste.")
 }
 
-/// Returns the name of a section's factory, in lower case and without underscores.
+/// Returns the name of the Python factory that a paste section uses, in lower case and without underscores.
 fn factory(file: &Sections, section: &str) -> String {
     let keys = file.keys(section);
     let key = keys.iter().find(|key| is_factory_key(key));
@@ -234,7 +234,7 @@ fn apply(
     }
 }
 
-/// Overrides the options of `group` with the settings of a section and of the paste file's `[DEFAULT]`.
+/// Overrides Glance's options in `group` with the settings in one section of the paste file and in its `[DEFAULT]`.
 fn copy_settings(
     file: &Sections,
     section: &str,

@@ -106,8 +106,8 @@ fn store_type(name: &str) -> &str {
     }
 }
 
-/// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. If that group sets
-/// anything, the options are reported instead. Does nothing if `enabled_backends` is set.
+/// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. If `[glance_store]`
+/// is not empty, they go to the conversion report instead. Does nothing if `enabled_backends` is set.
 pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
     if options.non_empty(DEFAULT, "enabled_backends").is_some() {
         return;

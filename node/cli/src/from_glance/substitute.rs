@@ -86,7 +86,7 @@ impl Expansion<'_> {
     fn resolve(&mut self, group: &str, key: &str) -> Result<String, Error> {
         let options = self.options;
         let (groups, name) = match key.split_once('.') {
-            // oslo.config does not count DEFAULT as a group here.
+            // oslo.config does not accept `${DEFAULT.name}`, so reject it too.
             Some((DEFAULT, _)) => return Err(Error::Unknown),
             Some((group, name)) => ([group, group], name),
             None => ([group, DEFAULT], key),
@@ -130,7 +130,8 @@ fn split_reference(text: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Returns the row of an option that Glance defines in this group. Wildcard rows and removed options count only if they are set.
+/// Returns the conversion table's row for an option, or `None` if Glance does not define the option in this group. An
+/// option that Glance has removed, or that matches only a wildcard row, counts as defined only if it is set.
 fn definition(options: &Options, group: &str, name: &str) -> Option<&'static OptionRow> {
     let row = match group {
         stores::STORE_GROUP => table::find(group, name).or_else(|| store_table::find(name)),
@@ -150,8 +151,8 @@ fn is_collection(row: &OptionRow) -> bool {
     table::REPEATABLE.contains(&row.name) || OTHER_COLLECTIONS.contains(&row.name)
 }
 
-/// Returns Glance's default for an option, if known. The table omits the default of options that are always converted
-/// or always dropped.
+/// Returns Glance's default for an option, or `None` if it is unknown. Some defaults are spelled out here because the
+/// conversion table leaves out those of options that are always converted or always dropped.
 fn default_value(row: &OptionRow) -> Option<&'static str> {
     match (row.name, row.default) {
         ("filesystem_store_datadir", "") => Some(stores::DATADIR),

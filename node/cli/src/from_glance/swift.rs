@@ -16,7 +16,7 @@ const FILE: &str = "swift_store_config_file";
 const REFERENCE: &str = "default_swift_reference";
 const APPLICATION: [&str; 2] = ["application_credential_id", "application_credential_secret"];
 
-/// Tracks which Swift references were found and which are used by a store, each identified by file and name.
+/// The accounts found in Swift references files, and those that a store uses. Each is identified by file and section.
 #[derive(Default)]
 pub(super) struct Accounts {
     found: BTreeSet<(PathBuf, String)>,
@@ -24,7 +24,7 @@ pub(super) struct Accounts {
 }
 
 impl Accounts {
-    /// Adds the account that `group` names to the draft's most recent store.
+    /// Adds the Swift account that the options in `group` select to the store that was last added to the draft.
     pub(super) fn add(
         &mut self,
         options: &Options,
@@ -59,7 +59,7 @@ impl Accounts {
         add_login(lookup, group, draft);
     }
 
-    /// Reads a references file, and fails if it does not define `reference`.
+    /// Reads a Swift references file, and fails if it has no section for the account named `reference`.
     fn read(
         &mut self,
         files: &FileLocator,
@@ -81,8 +81,8 @@ impl Accounts {
         Ok(references)
     }
 
-    /// Reports references that no store uses. Glance can read images from every account in the file, but a Glimpse
-    /// store has only one account.
+    /// Reports the accounts in Swift references files that no store uses. Glance can read images from every account in
+    /// such a file, but a Glimpse store has only one account.
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
             let why = "no store uses this account; add a store for it to serve its images";
@@ -96,7 +96,7 @@ impl Accounts {
 fn add_login(lookup: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
     let source = option_label(group, REFERENCE);
     let address = lookup("auth_address").unwrap_or_default();
-    // Current Glance supports only version 3, so a file may have a stale version next to a `/v3` address.
+    // Ignore `auth_version` if the address ends in `/v3`. Current Glance supports only version 3, so it may be stale.
     if let Some(version) = lookup("auth_version")
         && !address.trim_end_matches('/').ends_with("/v3")
     {

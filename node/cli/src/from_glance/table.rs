@@ -24,9 +24,9 @@ pub(super) enum Conversion {
     Combined,
     /// The option has been removed from Glance.
     Removed,
-    /// The option is left out for the given reason, with no effect visible to clients.
+    /// The option is not converted, for the given reason, and clients will not notice.
     Dropped(&'static str),
-    /// The option is left out for the given reason, and behaviour changes as a result.
+    /// The option is not converted, for the given reason, so the node behaves differently from Glance.
     Lost(&'static str),
 }
 
@@ -75,7 +75,8 @@ impl OptionRow {
             Key(key, write) => match write(value) {
                 Ok(value) if write(self.default).is_ok_and(|default| default == value) => {}
                 Ok(value) => return Some((key, value)),
-                // Leaving out such a list would lift the restriction that it is meant to set.
+                // The list lacks its brackets. Convert it anyway, because dropping it would lift the restriction it
+                // sets.
                 Err(why) if why == types::NO_BRACKETS && !value.trim().is_empty() => {
                     let list = write(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
                     let why = match list.is_ok() {
@@ -132,8 +133,8 @@ pub(super) fn has_group(group: &str) -> bool {
     ROWS.iter().any(|row| row.group == group)
 }
 
-/// Resolves a possibly deprecated option name to a rank and the current group and name. The rank is 0 for a current
-/// name and higher for older ones.
+/// Returns a rank and the current group and name for an option that may be given by a deprecated name. The rank is 0 if
+/// the given name is current, and higher if it is deprecated.
 pub(super) fn current_name<'a>(group: &'a str, name: &'a str) -> (usize, &'a str, &'a str) {
     for (index, (old, new)) in RENAMED.iter().enumerate() {
         if old.1 == name && old.0 == group {
@@ -198,7 +199,8 @@ const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle client_socke
 const REMOVED_AUTHTOKEN_OPTIONS: &str = "identity_uri admin_* auth_host auth_port auth_protocol signing_dir check_revocations_for_cached \
     hash_algorithms";
 
-/// The rows for all options except per-store ones: `TABLE`, and the lists of options that are all converted alike.
+/// The conversion rows for all options except per-store ones. They come from `TABLE` and from the lists of option
+/// names, such as `LOG_OPTIONS`, whose members all share one conversion.
 static ROWS: LazyLock<Vec<OptionRow>> = LazyLock::new(|| {
     let mut rows = TABLE.to_vec();
     for (group, names, conversion) in [
@@ -216,7 +218,7 @@ static ROWS: LazyLock<Vec<OptionRow>> = LazyLock::new(|| {
     rows
 });
 
-/// The options that have a row of their own.
+/// The conversion rows for the options that are listed individually.
 // Keep each option on one line.
 #[rustfmt::skip]
 const TABLE: &[OptionRow] = &[

@@ -93,7 +93,8 @@ impl Download {
     fn check_target(&self) -> Result<(), CommandError> {
         let path = self.file.display();
         match std::fs::metadata(&self.file) {
-            // The rename would replace a device node instead of writing to it.
+            // Refuse, because the final rename of the partial file would replace a device node instead of writing to
+            // it.
             Ok(metadata) if !metadata.is_file() => Err(CommandError::Usage(format!(
                 "{path}: the path exists and is not a regular file"
             ))),
@@ -155,7 +156,7 @@ fn open(part: &Path) -> Result<File, String> {
             "{}: another command is writing to this file",
             part.display()
         )),
-        // Some file systems do not support locks.
+        // Continue without the lock if the file system does not support locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
 }

@@ -161,7 +161,7 @@ impl<'a> Resumable<'a> {
         }
         Err(match (TransferError::from_response(answer).await, status) {
             (error, _) if is_over => TransferError::Refused(error.cause()),
-            // Another request was in progress or the token expired, so query the offset and retry.
+            // Another request was in progress or the token expired. `Cut` makes the caller query the offset and retry.
             (error, StatusCode::CONFLICT | StatusCode::UNAUTHORIZED) => {
                 TransferError::Cut(error.cause())
             }

@@ -35,7 +35,7 @@ impl UploadSource {
         if metadata.is_dir() {
             return Err(format!("{}: it is a directory", path.display()));
         }
-        // The metadata of a device does not give its size.
+        // Only a regular file has a known size; the metadata of a device does not give one.
         let size = metadata.is_file().then_some(metadata.len());
         Ok(Self { file, size })
     }
@@ -78,15 +78,15 @@ impl UploadSource {
             }
         };
         if pumping {
-            // Stop the reader cooperatively instead of dropping it, so that no buffer is left partly hashed.
+            // Ask `pump` to stop and wait for it. Dropping it could leave a buffer partly hashed.
             stop.cancel();
             drop(pump.await);
         }
         answer
     }
 
-    /// Feeds a range into the request body until it ends or the receiver closes. Hashes any bytes that are not hashed
-    /// yet.
+    /// Feeds a byte range of the input into the request body, until the range ends or the body's receiver closes.
+    /// Hashes any bytes that are not hashed yet.
     async fn pump(
         &mut self,
         range: Range<u64>,

@@ -116,7 +116,8 @@ impl Upload {
         let store = self.store.as_deref();
         if let Some(size) = source.size {
             if marker.is_some() && image["status"] == "active" {
-                // An earlier run sent all the data, but was killed before it could verify it.
+                // An earlier run sent all the data but was killed before verifying it. Only hash the file for that
+                // check.
                 let hashed = source.hash_to(size, hashes, bar).await;
                 return hashed.map_err(TransferError::Refused);
             }
@@ -134,8 +135,8 @@ impl Upload {
         put(client, &format!("{path}/file"), store, source, hashes, bar).await
     }
 
-    /// Builds the key that identifies this upload across runs, from the file's path, size and modification time, the
-    /// destination and the image attributes.
+    /// Builds the key by which a rerun of the command recognizes this upload. It is made from the file's path, size and
+    /// modification time, the destination and the image attributes.
     fn key(&self, client: &Client) -> Option<String> {
         let path = self.file.canonicalize().ok()?;
         let metadata = path.metadata().ok().filter(|metadata| metadata.is_file())?;

@@ -1,5 +1,5 @@
-//! Records which image an upload is writing to in the user's state directory, so that rerunning the command resumes the
-//! upload after it was killed.
+//! Keeps a file in the user's state directory with the ID of the image that an upload is writing to. If the command is
+//! killed, running it again finds that image and resumes the upload.
 
 use std::{
     fs::{File, create_dir_all, remove_file},

@@ -46,7 +46,7 @@ fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
         .collect();
     let mut name = format!("{stem}.json");
     let mut number = 2;
-    // Some file systems are case-insensitive.
+    // Compare names in lower case, because some file systems are case-insensitive.
     while !taken.insert(name.to_ascii_lowercase()) {
         name = format!("{stem}-{number}.json");
         number += 1;

@@ -147,7 +147,7 @@ async fn merge(
         let item = text(&new["name"]);
         match find_named(&known["resource_type_associations"], item) {
             Some(old) if prefer_new && differs(old, new) => {
-                // An association cannot be updated, only deleted and recreated.
+                // An association cannot be updated, so delete and recreate it. Deleting needs an unprotected namespace.
                 if !unprotected {
                     unprotect(client, name, known).await?;
                     unprotected = true;
@@ -230,7 +230,8 @@ fn own_attributes(namespace: &Value) -> Value {
     Value::Object(names.into_iter().filter_map(attribute).collect())
 }
 
-/// Returns the attributes of `new`, with the owner of `known` if `new` names none.
+/// Returns the attributes with which namespace `new` replaces the existing `known`. The owner is kept if `new` has
+/// none.
 fn replacement_attributes(new: &Value, known: &Value) -> Value {
     let mut attributes = own_attributes(new);
     attributes["owner"] = new.get("owner").unwrap_or(&known["owner"]).clone();

@@ -150,8 +150,8 @@ async fn list_site(
         .await
 }
 
-/// Processes the images concurrently, oldest first. With `--members` and a live source, fetches each image's members
-/// first.
+/// Runs the subcommand on the images concurrently, oldest first. If `--members` is given and the source is a site
+/// rather than a dump, each image's members are fetched from it first.
 async fn process_images(
     mut images: Vec<Record>,
     source: Option<&Endpoint>,
@@ -200,7 +200,7 @@ fn is_failure(outcome: Outcome) -> bool {
     matches!(outcome, Outcome::Conflict | Outcome::Failed)
 }
 
-/// Prints the number of images per outcome, and lists those that were not already equal.
+/// Prints the number of images per outcome, and lists each image that was not already the same on both sides.
 fn report(
     mut lines: Vec<ImageReport>,
     moved: u64,

@@ -258,8 +258,8 @@ fn is_image_api(version: &Value) -> bool {
     text(&version["id"]).starts_with("v2.") && version.get("min_version").is_none()
 }
 
-/// Detects a Glimpse upstream by calling its events route, the only extension route that needs no token. With no
-/// tickets in the request, the response ends immediately.
+/// Returns true if the upstream is Glimpse and so offers the chunk extension. It probes the events route, the only
+/// extension route that needs no token. The request subscribes to nothing, so the response ends immediately.
 async fn offers_chunks(upstream: &Client) -> bool {
     let none = json!({"tickets": {}});
     let answer = upstream.call(Method::POST, "/v2/glimpse/v1/events", |request| {

@@ -17,7 +17,7 @@ fn now() -> Timestamp {
     Timestamp(0).plus(SystemClock::default().wall())
 }
 
-/// Reads a database into a local copy, and returns it with the findings about invalid rows.
+/// Copies the registry from a database into a local file, and returns the copy and a finding for each invalid row.
 pub(super) async fn read(
     database: &Database,
     scratch: &ScratchDir,
@@ -27,7 +27,7 @@ pub(super) async fn read(
     Ok((copy, flaws))
 }
 
-/// Reports a closed registry as a finding, because no node will serve it.
+/// Returns a finding if a migration has closed the registry for the reason `why`, because no node will serve it then.
 fn closed_finding(why: Option<String>) -> Option<Finding> {
     why.map(|why| Finding::new("the registry", format!("it is closed: {why}")))
 }
@@ -95,7 +95,7 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
     Ok(CommandOutput::Record(object(stats)))
 }
 
-/// One side of a comparison.
+/// One of the two registries that `glimpse registry compare` compares.
 enum Side {
     Database(Box<Database>),
     Copy(Mirror),

@@ -149,7 +149,7 @@ impl<'a> StoreCheck<'a> {
     async fn check_unfinished(&mut self, store: &dyn Store, probe: &mut ProbeObject<'_>) {
         let aborted = async {
             let write = probe.begin().await?;
-            // Other stores find their unfinished uploads without a separate listing call.
+            // Only stores backed by a network service need a separate listing call to find unfinished uploads.
             if store.capabilities().one_server {
                 let timeout = self.config.timeout.unwrap_or_default();
                 self.step(Step::ListUnfinished, probe.find_unfinished(timeout))

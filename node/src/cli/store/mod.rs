@@ -198,7 +198,7 @@ async fn find<'a>(
             Ok(store) => match stat(store.as_ref()).await {
                 Ok((size, clones)) => return Ok((place, store.as_ref(), size, clones)),
                 Err(StoreError::BadLocation) => {}
-                // Keep looking, because pools in two different clusters can have the same name.
+                // Try the other stores too, because two Ceph clusters can each have a pool of this name.
                 Err(error) => failed.push(format!("store {name:?}: {error}")),
             },
         }

@@ -1,5 +1,5 @@
-//! Opens the configured stores for `glimpse store`, whether or not a node is running. Opening creates, locks and marks
-//! nothing.
+//! Opens the configured stores for `glimpse store`, whether or not a node is running. Opening a store here creates no
+//! directory, takes no lock and writes no ownership marker.
 
 use std::{path::Path, sync::Arc};
 
@@ -12,7 +12,8 @@ use glimpse_store::{
     file::{self, FileStore},
 };
 
-/// The owner used instead of a cluster ID, so that no node mistakes objects written here for its own.
+/// The owner name under which `glimpse store` writes objects. A node uses its cluster ID, so it never mistakes these
+/// objects for its own.
 const OWNER: &str = "check";
 
 /// A store to inspect. A file store has one of these per directory, because each directory can fail independently.

@@ -8,7 +8,7 @@ use glimpse_store::{Result, Store, StoreError, Write, buffer::BLOCK, discard_att
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-/// The delay between polls of a listing, which can lag behind writes, as in Swift.
+/// The delay between attempts to find the test object in a store's listing, which can lag behind writes, as in Swift.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct ProbeObject<'a> {
@@ -27,8 +27,8 @@ fn mismatch_error(what: &str) -> StoreError {
 
 impl<'a> ProbeObject<'a> {
     pub(super) fn new(store: &'a dyn Store, data: Bytes) -> Self {
-        // The key is not a valid image ID, but starts with the lowest one, so it comes first in listings and lands in
-        // a container used for images.
+        // The key is not a valid image ID, but starts with the all-zero UUID. It therefore sorts first in the store's
+        // listings, and lands in a container that images also use.
         let key = format!("{}-check-{:016x}", Uuid::nil(), rand::random::<u64>());
         Self {
             store,
@@ -117,7 +117,7 @@ impl<'a> ProbeObject<'a> {
             return Ok(());
         }
         for url in self.store.urls(&self.key)? {
-            // Check first: a user without write access has left nothing, and the delete would be denied too.
+            // Delete only what exists. Without write access nothing was written, and a delete would fail as denied.
             if self.exists_at(&url).await? {
                 self.store.delete(&url).await?;
             }

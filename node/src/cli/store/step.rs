@@ -47,7 +47,7 @@ impl Step {
                 "one of Swift's operator_roles in the user's own project".to_owned()
             }
             "swift" => {
-                // An upload also queries its container and its object.
+                // A Swift upload also queries its container and its object, so writing needs the read ACL too.
                 let acl = match access {
                     "write" => "X-Container-Write and X-Container-Read",
                     _ => "X-Container-Read",
@@ -73,7 +73,7 @@ impl Step {
             Write if store.s3.create_bucket => {
                 "s3:PutObject, s3:GetObject and, for the first upload, s3:CreateBucket"
             }
-            // An upload ends by querying the stored object.
+            // An upload ends by querying the stored object, so it needs `s3:GetObject` too.
             Write | WriteParts => "s3:PutObject and s3:GetObject",
             Stat | Read | Range => "s3:GetObject",
             List => "s3:ListBucket",

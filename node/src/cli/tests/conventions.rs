@@ -61,7 +61,7 @@ fn every_help_page_has_an_example_that_parses() {
 
 #[test]
 fn every_command_takes_json_output_and_names_a_node_in_the_same_way() {
-    // docs/cli.md lists the same exceptions.
+    // The commands that are exempt from the conventions below. docs/cli.md lists the same ones.
     let without_result = ["serve", "completions"];
     let without_node = [
         "cluster snapshot inspect",

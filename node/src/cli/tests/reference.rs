@@ -141,7 +141,7 @@ fn document() -> String {
         page.heading(2, title);
         page.arguments(title, &options);
     }
-    // In a tree that is not built yet, a global option appears only on the group that defines it.
+    // Do not call `build` on the command tree, so that a global option appears only on the group that defines it.
     for (name, command) in walk("glimpse", &Cli::command()) {
         page.command(&name, command);
     }

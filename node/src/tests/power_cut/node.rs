@@ -78,7 +78,7 @@ impl SimProcess {
         })
     }
 
-    /// Hands the state on to the next process.
+    /// Hands the node's directory and the model of its images back to `machine`, for the next process.
     pub(super) fn end(self, machine: &mut Machine) {
         let counters = &self.rig.app.data.counters;
         machine.reaped.uploads += counters.uploads_reaped.get();
@@ -99,7 +99,7 @@ impl SimProcess {
 
     async fn work(&self, script: &Script) -> Result<(), PowerOff> {
         let mut reaper = self.rig.reaper();
-        // An orphan is removed only when a later pass sees it again.
+        // Run the reaper several times, because it removes an orphan only when a later scan sees it again.
         for _ in 0..3 {
             self.expect_ok("the reaper", reaper.step().await)?;
         }

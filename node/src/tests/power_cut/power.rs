@@ -1,4 +1,4 @@
-//! A simulated power supply shared by all disks of a node. It fails at the Nth change, whichever disk that is on.
+//! A simulated power supply shared by all disks of a node. It fails at the Nth disk change, counted across all disks.
 
 use std::{io, sync::Arc};
 
@@ -54,8 +54,8 @@ impl Power {
         self.gone.notified().await;
     }
 
-    /// Performs one disk change. If the power fails during it, `arm` tells that disk, and all later changes on any disk
-    /// fail. Changes are serialized so that all disks agree on their order.
+    /// Performs one disk change. If the power fails during it, `arm` is called to make that disk fail, and all later
+    /// changes on any disk fail too. Changes are serialized so that all disks agree on their order.
     fn change<T>(
         &self,
         arm: impl FnOnce(),

@@ -170,7 +170,8 @@ impl Script {
         Self { seed, waves }
     }
 
-    /// Generates the waves lazily. Each must be complete before the next is requested.
+    /// Lazily generates the waves, which are groups of concurrent actions. Each must finish before the next is
+    /// requested.
     pub(super) fn waves<'a>(
         &self,
         known: &'a ImageModel,
