@@ -58,16 +58,16 @@ pub struct Config {
     /// Serve frequently read chunks from the disk tier's pages, if `sendfile` can be used on them. This pays off when
     /// most traffic is unencrypted.
     pub hot_on_disk: bool,
-    /// Concurrency limit for writes from memory to disk and for chunks passed to [`Cache::keep`]. It also limits slot
-    /// verifications and fills for sources that have no permits of their own ([`Source::permit`]).
+    /// Concurrency limit for each of these: writes from memory to disk, slot verifications, and source reads together
+    /// with [`Cache::keep`] calls. A source can replace the last two with its own permits ([`Source::permit`]).
     pub max_fills: usize,
     /// A read verifies a chunk again if its last verification is older than this. Zero verifies on every read.
     pub audit_interval: Duration,
     /// How long a chunk's pages are assumed to stay in memory after they were seen there. Pages found missing are
     /// verified after they are read back. Zero checks residency on every read.
     pub residency_interval: Duration,
-    /// Limit, in bytes, on chunks served from heap memory because no slot was available (at least one chunk). The
-    /// buffers of fills in progress are not included.
+    /// Maximum bytes of "unpooled" chunks, which are served from heap memory because no slot was available. At least
+    /// one chunk is always allowed. The buffers of fills in progress do not count.
     pub unpooled_size: u64,
     /// How long a fill waits for room within `unpooled_size` before it fails with [`Error::NoRoom`].
     pub unpooled_wait: Duration,
@@ -103,13 +103,13 @@ pub enum Cause {
     /// The chunk was cached but had to be verified first: after a restart, because its pages had left memory, or
     /// because its last verification was too old.
     Check,
-    /// Another reader's fill of the chunk was in progress.
+    /// The read waited for another reader that was already fetching or verifying the chunk.
     Shared,
     /// The chunk was never cached, or was evicted too long ago to be remembered.
     Absent,
     /// The chunk was evicted recently.
     Evicted,
-    /// The chunk's slot held other data after an unclean shutdown.
+    /// The chunk's slot held other data, because an unclean shutdown had left the index out of date.
     Stale,
     /// The chunk's slot was corrupt.
     Damaged,
@@ -226,8 +226,8 @@ impl Cache {
         })
     }
 
-    /// Returns the verified bytes of a chunk, and the reason if they were not immediately available. Concurrent readers
-    /// of a missing chunk share one fill, which continues even if the caller that started it is cancelled.
+    /// Returns the verified bytes of a chunk, and why the read had to wait, if it did. On a miss, concurrent readers
+    /// share one fetch from a source (a "fill"), which continues even if the caller that started it is cancelled.
     pub async fn chunk<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
@@ -312,7 +312,7 @@ impl Cache {
                 return;
             };
             drop(permit);
-            // The receiver is gone if the read was cancelled.
+            // The send fails only if the caller has dropped the future and no longer wants the digest.
             let _ = named.send(chunk);
             if let Some(slot) = behind {
                 cache.write_behind(slot).await;
@@ -370,8 +370,8 @@ impl Cache {
     /// send finishes.
     pub fn forget(&self, names: impl IntoIterator<Item = ChunkName>) -> u64 {
         let forget = |name| {
-            // Memory first, then disk: a concurrent write to disk rechecks the memory tier afterwards and removes its
-            // copy if the chunk is gone.
+            // Drop from memory first. A concurrent write to disk checks the memory tier when it finishes, and removes
+            // its disk copy if the chunk is gone there.
             let in_memory = self.memory.forget(name);
             self.pool.forget(name).or(in_memory)
         };
@@ -433,7 +433,7 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        // A panic in either thread has already been reported.
+        // Ignore the join results: the panic hook has already reported a panic in either thread.
         self.pool.stop_shrinking();
         let _ = self.shrinker.take().map(JoinHandle::join);
         // Stop the index thread last, so that it records the final state.
@@ -442,8 +442,8 @@ impl Drop for Cache {
     }
 }
 
-/// Checks a result before it is returned to a reader. A length mismatch means that the digest does not describe the
-/// requested chunk. A prefetch never gets bytes held outside the tiers, even from a fill that other readers needed.
+/// Checks a chunk before it is returned to a reader. Fails if its length is not `len`, which means that the digest
+/// belongs to another chunk. Fails for a prefetch if neither tier stores the chunk, even if other readers get it.
 fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, Error> {
     if turn == Turn::Ahead && !found.pooled {
         return Err(Error::NoRoom);

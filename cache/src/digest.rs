@@ -11,8 +11,8 @@ pub struct ManifestBuilder {
     manifest: Manifest,
     /// Bytes of the current chunk received so far.
     filled: usize,
-    /// Hasher for the current chunk, created at its first nonzero piece. Leading zeros are only counted until then, so
-    /// a hole costs a comparison but no hashing.
+    /// Hasher for the current chunk, created at its first nonzero piece. Zeros before that are only counted, so a chunk
+    /// of all zeros is never hashed.
     hasher: Option<Box<blake3::Hasher>>,
 }
 

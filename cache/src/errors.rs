@@ -25,10 +25,10 @@ pub enum Error {
     /// The local disk is mounted read-only, which the kernel does after it detects a fault.
     #[error("cache disk: {0}")]
     ReadOnly(String),
-    /// Another process has the disk tier open, or its bytes are still being read.
+    /// Another process has the disk tier open, or readers still hold chunks from a cache that was opened there earlier.
     #[error("the disk cache is already in use")]
     InUse,
-    /// Every slot is being read and the budget for unpooled chunks is exhausted. Retry later.
+    /// Every slot is in use by readers, and the heap budget for chunks without a slot is exhausted. Retry later.
     #[error("the cache is full of data that is being sent")]
     NoRoom,
     /// Stored or received bytes are not a valid manifest with the expected digest, or the manifest file is unreadable.

@@ -23,7 +23,7 @@ const PROMOTE_USES: u8 = 1;
 /// The small queue's target size is the number of slots divided by this.
 const SMALL_QUEUE_DIVISOR: usize = 50;
 
-/// A queue entry: a slot number and a generation (`stay`), which changes with each new chunk in the slot.
+/// An entry of an eviction queue. The generation changes with each new chunk in the slot, which reveals stale entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct QueueEntry {
     pub(crate) slot: u32,
@@ -93,7 +93,7 @@ impl Eviction {
     /// Inserts a new entry: into the main queue if it is a ghost, otherwise into the small queue.
     pub(crate) fn insert(&mut self, ticket: QueueEntry, key: u64) {
         if self.ghost_keys.remove(&key) {
-            // Its entry in the ghost queue remains until it reaches the front.
+            // The key stays in the ghost queue until it reaches the front, although it is no longer a ghost.
             self.main.push_back(ticket);
         } else {
             self.small.push_back(ticket);
@@ -105,7 +105,7 @@ impl Eviction {
         self.ghost_keys.contains(&key)
     }
 
-    /// Returns true if `key` is not a ghost yet, and records it as one.
+    /// Records `key` as recently evicted (a "ghost"). Returns true if it was not recorded before.
     pub(crate) fn insert_ghost_if_new(&mut self, key: u64) -> bool {
         let first = !self.is_ghost(key);
         if first {
@@ -119,7 +119,7 @@ impl Eviction {
         self.main.push_back(ticket);
     }
 
-    /// Returns the number of queue entries, including stale ones.
+    /// Returns the number of entries in the small and main queues, including those whose chunk has been dropped.
     pub(crate) fn len(&self) -> usize {
         self.small.len() + self.main.len()
     }
@@ -130,15 +130,15 @@ impl Eviction {
         self.main.retain(|ticket| stays(*ticket));
     }
 
-    /// Chooses a victim, or returns `None` if all entries are pinned. `look` returns `None` for a stale entry. No reads
-    /// may be counted during the call.
+    /// Chooses the entry to evict, or returns `None` if every entry is pinned or being read. `look` returns an entry's
+    /// state, or `None` if its chunk is gone. The caller must keep read counts from rising during the call.
     pub(crate) fn choose_victim<'a>(
         &mut self,
         look: impl Fn(QueueEntry) -> Option<Candidate<'a>>,
     ) -> Option<QueueEntry> {
-        // Count the pinned entries seen in each queue since it last changed otherwise. Once the count reaches the
-        // queue's length, the queue has no victim. The loop ends because every other step consumes an entry, a
-        // promotion or a counted read.
+        // These count the entries of each queue that were skipped because they are pinned or being read. A queue has no
+        // victim once its count reaches its length. The loop ends because every step that does not skip an entry
+        // removes one, promotes one or lowers a read count.
         let (mut pinned_small, mut pinned_main) = (0, 0);
         loop {
             let small_has = pinned_small < self.small.len();
@@ -159,7 +159,7 @@ impl Eviction {
             };
             let uses = candidate.uses.get();
             if from_small && candidate.is_pinned {
-                // Move it out of the small queue, where it would take up the room for new entries.
+                // Move the pinned chunk to the main queue, so that it leaves the small queue's room to new entries.
                 self.main.push_back(ticket);
                 pinned_main += 1;
             } else if candidate.has_readers || candidate.is_pinned {
@@ -193,7 +193,7 @@ impl Eviction {
     /// Records `key` as a ghost, dropping the oldest ghost if the queue is full.
     fn add_ghost(&mut self, key: u64) {
         if self.max_ghosts == 0 {
-            // The pool has no slots when the cache runs without a disk.
+            // The cache runs without a disk, so the pool has no slots and keeps no ghosts.
             return;
         }
         while self.ghosts.len() >= self.max_ghosts {

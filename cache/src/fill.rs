@@ -1,4 +1,4 @@
-//! Single flight for cache misses: each missing chunk has one fill, shared by all readers that wait for it.
+//! Single flight for cache misses: each missing chunk is fetched once (a "fill") for all readers that wait for it.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -115,8 +115,8 @@ impl FillWaiter {
 }
 
 impl Fill {
-    /// Completes once the fill has no waiters, and removes it from the table so that no reader can join it. This is the
-    /// only reason to skip work that is still queued.
+    /// Completes once no reader waits for the fill, and removes the fill from the table so that no reader can join it.
+    /// A fill that is still waiting for a permit is cancelled only in this case.
     pub(crate) async fn abandoned(&self) {
         loop {
             self.shared.sender.closed().await;
@@ -133,8 +133,8 @@ impl Fill {
         self.shared.joined.notified().await;
     }
 
-    /// Returns true if all waiters are prefetching. In that case, also removes the fill from the table, so that no
-    /// urgent reader can join it afterwards.
+    /// Returns true if only prefetches wait for the fill. It is then also removed from the table, so that a reader who
+    /// needs the chunk now starts a new fill instead of joining this one.
     pub(crate) fn close_if_prefetch_only(&self) -> bool {
         let mut table = self.fills.table.lock();
         let ahead = !self.shared.is_urgent.load(Ordering::Relaxed);

@@ -44,12 +44,12 @@ pub struct Manifest {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Run {
-    /// Index of the first chunk after the run.
+    /// Index of the first chunk after this run of consecutive chunks.
     end: u32,
     kind: RunKind,
 }
 
-/// The contents of a run. The numbers are indexes into the manifest's list of digests.
+/// What a run of consecutive chunks holds: zeros, different chunks, or one repeated chunk. The numbers index `names`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RunKind {
     Zero,
@@ -184,14 +184,14 @@ impl Manifest {
         Some(())
     }
 
-    /// Returns the run to start for a zero chunk, or `None` if the last run can be extended.
+    /// Returns the kind of run that a chunk of zeros starts, or `None` if it extends the manifest's last run.
     fn push_zero(&self) -> Option<RunKind> {
         let kind = self.runs.last().map(|run| run.kind);
         (kind != Some(RunKind::Zero)).then_some(RunKind::Zero)
     }
 
-    /// Returns the run to start for a data chunk, or `None` if the last run can be extended. If the chunk repeats the
-    /// last chunk of an `Each` run, that chunk moves into the repeat run.
+    /// Returns the kind of run that a data chunk starts, or `None` if it extends the manifest's last run. If it equals
+    /// the last chunk of an `Each` run, that earlier chunk moves into the new `Repeat` run.
     fn push_data(&mut self, name: ChunkName, count: u32) -> Option<RunKind> {
         let last = self.runs.last().map(|run| run.kind);
         let same = self.names.last() == Some(&name);

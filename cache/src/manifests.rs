@@ -25,8 +25,8 @@ const TEMP_PREFIX: &str = "tmp-";
 pub struct Manifests {
     dir: PathBuf,
     next_temporary: AtomicU64,
-    /// Held while a file is renamed into place or removed, so that a manifest that was just rewritten is not removed as
-    /// old.
+    /// Held while a file is renamed into place or removed, so that `remove_older` cannot delete a manifest that `put`
+    /// has just stored again.
     rename_lock: Mutex<()>,
 }
 

@@ -48,7 +48,7 @@ impl Replay {
         found.inspect(|entry| entry.uses.increment()).is_some()
     }
 
-    /// Returns true if an uncached chunk has not been seen recently, and records it as seen.
+    /// Records an uncached chunk as recently seen. Returns true if it was not recorded before.
     pub fn is_first_sight(&mut self, name: u64) -> bool {
         self.eviction.insert_ghost_if_new(name)
     }

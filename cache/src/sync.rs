@@ -1,5 +1,5 @@
-//! The synchronization primitives used by the cache. Concurrency tests (`tests::schedules`) replace them with
-//! shuttle's, whose scheduler chooses which thread runs next at each one. All other builds use the real primitives.
+//! The synchronization primitives used by the cache. Concurrency tests (`tests::schedules`) replace them with those of
+//! the `shuttle` crate, which may switch threads at every use. All other builds use the real primitives.
 //!
 //! Channels and semaphores are tokio's even in those tests, so each call to them is a single step.
 

@@ -41,10 +41,10 @@ use crate::{
 
 /// Maximum bytes of entries in one append message to a lagging follower. A single larger entry is still sent. The limit
 /// is small because Raft resends the same entries after every heartbeat response until it knows the follower's
-/// position, and every read round sends a heartbeat.
+/// position, and every batch of linearizable reads sends a heartbeat.
 const MAX_APPEND_BYTES: u64 = 64 << 10;
-/// The largest accepted jump in the term, that is, the number of elections that a member may miss. A bogus term would
-/// spread to every member, and the maximum value would leave no term for the next election.
+/// The largest increase of the term that a peer's message may cause, so also the number of elections that a member may
+/// miss. A bogus term would spread to every member, and `u64::MAX` would leave no term for the next election.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// One member of a Raft group, driven by its caller.
@@ -65,7 +65,8 @@ pub struct Core<M: StateMachine> {
     checkpoint: Checkpoint,
     /// Whether the disk is almost full. See [`Status::tight`].
     is_disk_low: bool,
-    /// Whether a check of free disk space is due. Each tick sets this, and starting a new segment also causes a check.
+    /// Whether free disk space must be checked in the next step. Each tick sets this. Starting a new log segment also
+    /// causes a check.
     is_disk_check_due: bool,
     /// The snapshot that is ready to be sent: its log index, its data and the tick at which it was created.
     prepared_snapshot: Option<(LogIndex, Arc<dyn Snapshot>, u64)>,
@@ -80,7 +81,7 @@ pub struct Core<M: StateMachine> {
     /// The group's members as of the last tick.
     members: Arc<[Peer]>,
     is_changing_members: bool,
-    /// The value that [`Core::standalone_applied`] returns.
+    /// The applied index while this node is the group's only member, or 0. See [`Core::standalone_applied`].
     standalone_applied: Arc<AtomicU64>,
 }
 
@@ -96,9 +97,9 @@ struct SentSnapshot {
 /// Tracks when the last checkpoint began and when the next one is due.
 struct Checkpoint {
     tick: u64,
-    /// The number of log bytes written at which the next checkpoint is due.
+    /// The next checkpoint is due when the total bytes written to the log reach this number.
     next: u64,
-    /// The durable index at the last log compaction.
+    /// The state machine's durable index when the log was last compacted.
     durable: LogIndex,
 }
 
@@ -151,7 +152,8 @@ impl<M: StateMachine> Core<M> {
     pub(crate) fn publish_applied_index(&self) {
         let applied = self.machine.applied_index();
         let raft = &self.raw.raft;
-        // A node that has just become the only member may lag behind writes that others have acknowledged.
+        // A node that has just become the only member may still lack writes that the former members acknowledged.
+        // Publish 0 until it has applied them, so that reads go through Raft.
         let has_all = || raft.commit_to_current_term() && applied == raft.raft_log.committed;
         let applied = match self.is_sole_member() && self.is_leader() && has_all() {
             true => applied,
@@ -160,8 +162,8 @@ impl<M: StateMachine> Core<M> {
         self.standalone_applied.store(applied, Ordering::Release);
     }
 
-    /// Returns the shared applied index while this node is the only member, or 0 otherwise. No acknowledged write is
-    /// above a non-zero value, so a read needs no quorum round.
+    /// Returns a shared value that holds the applied index while this node is the only member, and 0 otherwise. A
+    /// non-zero index covers every acknowledged write, so a read can use it without asking a quorum.
     pub(crate) fn standalone_applied(&self) -> &Arc<AtomicU64> {
         &self.standalone_applied
     }

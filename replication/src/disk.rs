@@ -153,12 +153,12 @@ struct ZeroFiller {
     should_stop: Arc<AtomicBool>,
 }
 
-/// The zeros that are written and synced in one step. The block is small, so that it does not delay another file's sync
-/// or a caller that stops the thread for long.
+/// The block of zeros that the background thread writes and syncs in one step. It is small, so that a step only briefly
+/// delays the sync of another file, or a caller that is waiting for the thread to stop.
 const ZEROS: &[u8] = &[0; 256 << 10];
 
-/// Magic numbers of the file systems that overwrite in place: ext4 and XFS. Others would need new space for data
-/// written over the zeros.
+/// Magic numbers of ext4 and XFS, which overwrite data in place. Only there is it useful to fill a file with zeros in
+/// advance: other file systems would allocate new space for the data anyway.
 const IN_PLACE_FS_MAGICS: [u64; 2] = [0xef53, 0x5846_5342];
 
 fn write_zeros(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
@@ -224,7 +224,7 @@ impl File for RealFile {
         let until = Arc::clone(&is_over);
         let thread = std::thread::Builder::new().name("prefill".to_owned());
         let thread = thread.spawn(move || write_zeros(&file, len, &until));
-        // If the thread cannot be started, syncs are merely slower.
+        // Ignore a failure to start the thread. Without the zeros, syncs are merely slower.
         *self.zero_filler.lock() = thread.ok().map(|thread| ZeroFiller {
             thread,
             should_stop: is_over,

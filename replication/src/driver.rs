@@ -66,8 +66,8 @@ impl<M: StateMachine> Driver<M> {
     }
 
     fn advance_ticks(&mut self) {
-        // A stalled disk delays this thread. Counting all missed ticks at once would start an election although the
-        // leader's messages are waiting in the inbox.
+        // Limit the ticks per turn. After a stalled disk has delayed this thread, counting all missed ticks at once
+        // would start an election although the leader's messages are waiting in the inbox.
         let max_ticks = u32::try_from(self.core.config.election_ticks / 2)
             .unwrap_or(u32::MAX)
             .max(1);
@@ -114,7 +114,7 @@ pub(crate) fn run<M: StateMachine>(
 
 fn reject_input<O>(input: Input<O>, why: &Unavailable) {
     for (_, answer) in input.proposals {
-        // The caller may have stopped waiting.
+        // The send fails only if the caller has stopped waiting, which is harmless.
         let _ = answer.send(Err(why.clone()));
     }
     for answer in input.reads {

@@ -60,7 +60,7 @@ impl<O> Shared<O> {
             }
         };
         self.standalone_applied.store(0, Ordering::Release);
-        // After a panic the inbox is still open.
+        // Close the inbox here too, because after a panic the Raft loop has not done so.
         self.inbox.close(why.as_str().into());
         self.status.lock().stopped = Some(why);
         self.ended.send_replace(Some(result));
@@ -241,8 +241,8 @@ impl<O: Send + 'static> Handle<O> {
         self.wait(answered).await
     }
 
-    /// Wakes the Raft thread after the tasks that are currently runnable have queued their requests, so that they share
-    /// one wake-up and one round.
+    /// Wakes the Raft thread after the tasks that are currently runnable have queued their requests, so that it handles
+    /// them all in one batch.
     fn wake_soon(&self) {
         // Use a separate task: the caller could be polled again before the other tasks have run.
         let shared = self.0.shared.clone();

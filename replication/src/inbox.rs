@@ -17,7 +17,7 @@ const MAX_MESSAGES: usize = 4096;
 /// A peer message is dropped if the queued messages already have this many bytes.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// The input that the Raft thread takes in one turn.
+/// The queued input that the Raft thread takes in one iteration (turn) of its loop.
 pub(crate) struct Input<O> {
     pub(crate) proposals: Vec<(Proposal, Responder<O>)>,
     pub(crate) reads: Vec<Responder<LogIndex>>,
@@ -60,7 +60,7 @@ impl<O> Input<O> {
 
 struct State<O> {
     input: Input<O>,
-    /// Number of proposals and reads that the thread has taken but not completed, as of its last turn.
+    /// Number of proposals and reads that the Raft thread had taken but not completed when it last took input.
     in_flight: usize,
     /// Why the inbox is closed. It is set when the thread stops taking input.
     closed: Option<Arc<str>>,

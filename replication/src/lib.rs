@@ -160,7 +160,8 @@ pub enum Beginning {
     Group(Vec<u64>),
     /// Create an empty log, to be filled by the group that has added this node.
     Joining,
-    /// Refuse to start. The node had a log before, so the log and acknowledged writes have been lost.
+    /// Refuse to start. This is for a node that had a log before, so a missing log means that it has lost acknowledged
+    /// writes.
     Over,
 }
 
@@ -227,8 +228,8 @@ pub struct Config {
     pub checkpoint_bytes: u64,
     /// A checkpoint starts this long after the last one, if anything has been applied since.
     pub checkpoint_interval: Duration,
-    /// Maximum number of entries kept in the log below the durable index, for slow followers. A group whose only member
-    /// is this node keeps none.
+    /// Maximum number of entries that the log keeps for slow followers although the state machine has made them
+    /// durable. A group whose only member is this node keeps none.
     pub keep_entries: u64,
     /// Maximum total size in bytes of the entries kept for slow followers. They are also held in memory.
     pub keep_bytes: u64,
@@ -262,11 +263,12 @@ pub enum StartError {
     /// The log cannot be read or written.
     #[error("log: {0}")]
     Io(#[from] std::io::Error),
-    /// The log is damaged in a way that a power failure cannot explain. Acknowledged writes may be lost, so nothing was
-    /// changed.
+    /// The log is damaged in a way that a power failure cannot explain. A repair could lose acknowledged writes, so no
+    /// file was changed.
     #[error("the log is damaged: {0}")]
     Damaged(String),
-    /// The end of the log is damaged or missing, and the sync marker shows that it was durable. Nothing was changed.
+    /// The end of the log is damaged or missing, although the `synced` file shows that it had been durable. No file was
+    /// changed.
     #[error("the end of the log is damaged: {0}")]
     LostWrites(String),
     /// The log has a format that this version does not support. Nothing was changed.
@@ -294,7 +296,7 @@ pub struct Status {
     pub leader: u64,
     /// Whether this node is the leader.
     pub leads: bool,
-    /// All members, including this node, whose own entry shows the last index of its log.
+    /// All members of the group, including this node. For this node, `matched` is the last index of its log.
     pub members: Arc<[Peer]>,
     /// Whether a membership change is in progress.
     pub changing: bool,
@@ -309,8 +311,8 @@ pub struct Status {
     pub durable: LogIndex,
     /// The first index still in the log.
     pub first: LogIndex,
-    /// Whether the disk is almost full: the next segment cannot be preallocated, or the remaining space is less than a
-    /// segment or a checkpoint needs.
+    /// Whether the disk is almost full: the log's next segment file cannot be preallocated, or the free space is less
+    /// than a segment or a checkpoint needs.
     ///
     /// Callers should then propose only commands that free space. Once the current segment is nearly full, every
     /// command is rejected with [`Unavailable::Full`].

@@ -41,7 +41,7 @@ pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), 
         )));
     }
     if state.unfinished_install(applied).is_some() {
-        // The log's entries predate the snapshot that has replaced the state machine.
+        // Apply nothing: the log's entries predate the snapshot that has replaced the state machine.
         return Ok(());
     }
     let left: Vec<Committed> = state

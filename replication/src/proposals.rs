@@ -14,25 +14,26 @@ use crate::Unavailable;
 /// The channel for a request's response. A caller that stops waiting drops the receiver, which is harmless.
 pub(crate) type Responder<T> = oneshot::Sender<Result<T, Unavailable>>;
 
-/// Uniquely identifies one run of one node.
+/// Identifies the node that made a proposal or read, and which start (`run`) of that node it was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) raft_id: u64,
     pub(crate) run: u64,
 }
 
-/// Size of a ticket in bytes: Raft ID, run and number, 8 bytes each.
+/// Size in bytes of a ticket, the unique ID of a request: Raft ID, run ID and request number, 8 bytes each.
 const TICKET_BYTES: usize = 24;
 
 impl Origin {
-    /// Appends the ticket for `number` to `out`.
+    /// Appends to `out` the unique ID (ticket) of this node's request with this `number`.
     pub(crate) fn write_ticket(self, number: u64, out: &mut impl Extend<u8>) {
         for part in [self.raft_id, self.run, number] {
             out.extend(part.to_le_bytes());
         }
     }
 
-    /// Returns the number in `ticket`, or `None` if the ticket belongs to another node or run.
+    /// Returns the request number in `ticket`, or `None` if it was issued by another node or before this node
+    /// restarted.
     pub(crate) fn parse_ticket(self, ticket: &[u8]) -> Option<u64> {
         let ([raft_id, run, number], []) = ticket.as_chunks::<8>() else {
             return None;
@@ -64,7 +65,8 @@ pub(crate) struct Proposals<O> {
     queued: VecDeque<(u64, Proposal)>,
     /// The waiting callers by ticket number, which is also the order of their deadlines.
     waiting: BTreeMap<u64, PendingProposal<O>>,
-    /// The ticket number at each index of the local log. An entry may be replaced until it is committed.
+    /// The ticket numbers of this node's proposals, by their index in the local log. Until an entry is committed,
+    /// another leader's entry may replace it.
     tickets_by_index: BTreeMap<u64, u64>,
 }
 
@@ -137,21 +139,21 @@ impl<O> Proposals<O> {
         entries
     }
 
-    /// Fails the proposals with these contexts, which Raft has dropped. They are in no log.
+    /// Fails the proposals that Raft has dropped, given by their tickets (`contexts`). They will never be applied.
     pub(crate) fn fail_dropped(&mut self, contexts: impl IntoIterator<Item = Bytes>) {
         for context in contexts {
             self.respond(&context, || Err(Unavailable::NoLeader));
         }
     }
 
-    /// Records the log index of the entry with this context, if this node proposed it.
+    /// Records the log index of a proposal, if the entry's ticket (`context`) shows that this node proposed it.
     pub(crate) fn record_index(&mut self, index: u64, context: &[u8]) {
         if let Some(ticket) = self.origin.parse_ticket(context) {
             self.tickets_by_index.insert(index, ticket);
         }
     }
 
-    /// Responds to the proposal with this context, if this node proposed it and it is still pending.
+    /// Responds to the caller of the proposal whose ticket is `context`, if that caller is waiting on this node.
     pub(crate) fn respond(
         &mut self,
         context: &[u8],
@@ -160,13 +162,14 @@ impl<O> Proposals<O> {
         if let Some(ticket) = self.origin.parse_ticket(context)
             && let Some(waiting) = self.waiting.remove(&ticket)
         {
-            // The caller may have stopped waiting.
+            // The send fails only if the caller has stopped waiting, which is harmless.
             let _ = waiting.responder.send(answer());
         }
     }
 
-    /// Fails the pending proposals at indexes up to `index`, which is now applied. Another leader's entries have
-    /// replaced them, so they will never be applied. If a snapshot was installed instead, they may have been.
+    /// Fails the proposals that are still pending although the log is applied up to `index`, which includes their
+    /// position. Either another leader's entries replaced them, or a snapshot was installed, which may or may not
+    /// include them.
     pub(crate) fn fail_up_to(&mut self, index: u64, why: &Unavailable) {
         while let Some(first) = self.tickets_by_index.first_entry()
             && *first.key() <= index

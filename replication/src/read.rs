@@ -1,7 +1,8 @@
 //! Linearizable reads with Raft's ReadIndex.
 //!
-//! One round runs at a time, shared by all reads that were waiting when it began. A later read must wait for the next
-//! round, because a round's index does not cover writes acknowledged after the round began.
+//! In a *round*, the leader confirms with a quorum that it still leads, and reports its commit index. One round runs at
+//! a time, shared by all reads that were waiting when it began. A later read must wait for the next round, because a
+//! round's index does not cover writes acknowledged after the round began.
 
 use std::mem;
 
@@ -29,7 +30,8 @@ pub(crate) struct Reads {
     rounds: u64,
     waiting: Vec<PendingRead>,
     round: Option<Round>,
-    /// Finished rounds whose index this node has not applied yet.
+    /// The reads of finished ReadIndex rounds, each group with the log index that this node must apply before it
+    /// responds.
     awaiting_apply: Vec<(LogIndex, Vec<PendingRead>)>,
 }
 
@@ -59,7 +61,8 @@ impl Reads {
         });
     }
 
-    /// Begins a round if reads are waiting and no round is in progress. Returns the round's context for Raft.
+    /// Begins a ReadIndex round if reads are waiting and none is in progress. Returns the ID that Raft echoes with the
+    /// result.
     pub(crate) fn begin_round(&mut self, now: u64) -> Option<Vec<u8>> {
         if self.waiting.is_empty() || self.round.is_some() {
             return None;
@@ -75,7 +78,7 @@ impl Reads {
         Some(context)
     }
 
-    /// Finishes the round with this context. Its reads complete once `index` is applied.
+    /// Finishes the ReadIndex round whose ID is `context`. Its reads complete once `index` is applied.
     pub(crate) fn finish_round(&mut self, context: &[u8], index: LogIndex) {
         let number = self.origin.parse_ticket(context);
         if let Some(round) = self.round.take_if(|round| Some(round.number) == number) {
@@ -87,20 +90,20 @@ impl Reads {
     pub(crate) fn complete_up_to(&mut self, applied: LogIndex) {
         let done = self.awaiting_apply.extract_if(.., |it| it.0 <= applied);
         for reader in done.flat_map(|(_, readers)| readers) {
-            // The caller may have stopped waiting.
+            // The send fails only if the caller has stopped waiting, which is harmless.
             let _ = reader.responder.send(Ok(applied));
         }
     }
 
-    /// Abandons the current round and queues its reads for the next one. Used when a message may have been lost or the
-    /// leader has changed.
+    /// Abandons the current ReadIndex round and queues its reads for the next one. Used when a message may have been
+    /// lost or the leader has changed.
     pub(crate) fn restart(&mut self) {
         if let Some(round) = self.round.take() {
             self.waiting.extend(round.readers);
         }
     }
 
-    /// Abandons a round that is at least `patience` ticks old, and fails the reads whose deadline has passed.
+    /// Restarts a ReadIndex round that is at least `patience` ticks old, and fails the reads whose deadline has passed.
     pub(crate) fn tick(&mut self, now: u64, patience: u64, why: &Unavailable) {
         let is_stale = |round: &Round| now.saturating_sub(round.started_at) >= patience;
         if self.round.as_ref().is_some_and(is_stale) {

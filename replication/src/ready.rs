@@ -44,7 +44,7 @@ impl<M: StateMachine> Core<M> {
                 raft.leads = soft.raft_state == StateRole::Leader,
                 "the leader changed"
             );
-            // A read round does not survive a change of leader.
+            // Raft forgets a ReadIndex request when the leader changes, so queue its reads again.
             self.reads.restart();
         }
         for state in ready.take_read_states() {
@@ -99,7 +99,7 @@ impl<M: StateMachine> Core<M> {
             self.raw.mut_store().begin_install(snapshot)?;
         }
         self.machine.restore(index, data.snapshot.as_ref())?;
-        // The snapshot may include these proposals, but their outcomes are unknown.
+        // The snapshot may include pending proposals up to `index`. Their outcomes are unknown, so report a timeout.
         self.proposals.fail_up_to(index, &Unavailable::Timeout);
         Ok(())
     }
@@ -150,7 +150,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Applies a membership change and writes the new membership to the log. It must be durable before the state
-    /// machine passes the entry: after a checkpoint beyond it, the change would never be replayed.
+    /// machine applies the entry, because after a checkpoint beyond that entry a restart would never replay the change.
     fn apply_change(&mut self, entry: &Entry) -> Result<(), Fault> {
         let change = ConfChangeV2::parse_from_bytes(&entry.data)
             .map_err(|error| fault("reading a membership change", error))?;

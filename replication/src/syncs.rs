@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The slowest fsync is reported for between one and two windows of this length.
+/// The length of a measurement window. The slowest fsync is reported during its own window and the next one.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// Statistics of a log's fsyncs.

@@ -14,15 +14,15 @@ pub enum Reach {
 }
 
 impl Cache {
-    /// Returns the number of slot positions, across both tiers, that hold or once held a chunk. An audit iterates up to
-    /// this number.
+    /// Returns the number of slot positions across both tiers. To audit the whole cache, call `audit` for every
+    /// position below this number.
     pub fn places(&self) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let in_memory = u32::try_from(in_memory).unwrap_or(u32::MAX);
         in_memory.saturating_add(self.pool.slot_number_bound())
     }
 
-    /// Returns true if any fill is in progress.
+    /// Returns true if any chunk is being fetched or verified for a reader.
     pub fn is_waited_for(&self) -> bool {
         !self.fills.is_empty()
     }

@@ -1,5 +1,5 @@
-//! The task behind a fill. It first tries to verify a cached copy of the chunk, and reads the chunk from its source if
-//! there is no intact copy.
+//! The task that serves a cache miss (a "fill"). It first tries to verify a cached copy of the chunk, and reads the
+//! chunk from its source if there is no intact copy.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ impl Cache {
             if waited || !matches!(filled, Err(Error::NoRoom)) || fill.close_if_prefetch_only() {
                 break filled;
             }
-            // Wait for room without holding the chunk's bytes or a fill permit.
+            // Wait until the heap budget has room for the chunk, without holding its bytes or a fill permit.
             waited = true;
             let unpooled = Arc::clone(&self.unpooled_budget).acquire_many_owned(len);
             room = tokio::select! {
@@ -170,8 +170,8 @@ impl Cache {
         }
     }
 
-    /// Reads a chunk from its source, verifies it and stores it. If neither tier stores it, the bytes count against the
-    /// unpooled budget, using `room` if that was reserved in advance.
+    /// Reads a chunk from its source, verifies it and stores it. If neither tier stores it, the bytes are charged to
+    /// the heap budget (`unpooled_size`). `room` is the chunk's share of that budget, if the caller has reserved it.
     async fn fill_from_source<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
@@ -218,7 +218,8 @@ impl Cache {
         Err(Error::Damaged)
     }
 
-    /// Wraps bytes that neither tier stored, charging them to the unpooled budget. Fails if the budget is exhausted.
+    /// Charges a chunk that neither tier stored to the heap budget until its bytes are dropped. Fails if there is no
+    /// room.
     fn wrap_unpooled(
         &self,
         pieces: Vec<Bytes>,
@@ -243,7 +244,7 @@ impl Cache {
     }
 }
 
-/// Bytes held outside both tiers, with the permit that charges them to the unpooled budget.
+/// A chunk that neither tier stores, with the permit that charges it to the heap budget (`unpooled_size`).
 struct Unpooled {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use super::{Cache, stats::add_to_counter};
 use crate::{chunk::ChunkName, pool::Slot, sync::spawn_blocking};
 
-/// Number of reads after which a chunk is hot. Rewriting a chunk costs about as much as this many reads save, so a
-/// burst of a few dozen clients does not pay for a rewrite.
+/// Number of reads after which a chunk is "hot" and moves to the disk tier's page cache. The move costs about as much
+/// as `sendfile` saves on this many reads, so it is not worthwhile for a burst of a few dozen clients.
 const HOT_READ_THRESHOLD: u8 = 64;
 
 impl Cache {
@@ -36,11 +36,11 @@ impl Cache {
     /// Moves a hot chunk to the disk tier in the background, but only if a write permit is free.
     fn move_to_disk(self: &Arc<Self>, slot: Arc<Slot>, on_disk: Arc<Slot>) {
         let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned() else {
-            // The next read tries again.
+            // Set the count just below the threshold, so that the next read tries the move again.
             return slot.set_reads(HOT_READ_THRESHOLD - 1);
         };
         let cache = Arc::clone(self);
-        // A panic in the task is reported where it occurs.
+        // Detach the task. The panic hook reports a panic in it.
         drop(spawn_blocking(move || {
             let _permit = permit;
             // Verify first, so that corrupt data is never written.
@@ -51,7 +51,7 @@ impl Cache {
             // Rewrite the chunk through the page cache. Merely reading it in would give small folios.
             cache.pool.remove(&on_disk);
             match cache.pool.store(slot.name(), slice::from_ref(&bytes)) {
-                // The chunk was dropped concurrently (memory first, then disk), so remove the new copy too.
+                // The chunk was dropped from the cache during the write, so remove the new disk copy too.
                 Ok(Some(on_disk)) if !cache.memory.is_current(&slot) => cache.pool.remove(&on_disk),
                 Ok(Some(on_disk)) => {
                     on_disk.set_reads(HOT_READ_THRESHOLD);

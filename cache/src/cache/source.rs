@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-/// The origin that a fill reads a chunk from.
+/// Where the cache reads a chunk from on a miss. Fetching and storing one missing chunk is called a "fill".
 pub trait Source: Send + Sync + 'static {
     /// Waits for a permit to do `work` for this source. Returning `None` makes the cache use one of its own permits. A
     /// fill never requests a permit while it holds another.
@@ -10,10 +10,10 @@ pub trait Source: Send + Sync + 'static {
         std::future::ready(None)
     }
 
-    /// Called when another reader joins the fill while it waits for a permit.
+    /// Called when another reader starts waiting for the same chunk while the fill is still waiting for a permit.
     fn joined(&self) {}
 
-    /// Returns which tiers should store the data from the latest read.
+    /// Returns which cache tiers should store the chunk that the latest call to `read` returned.
     fn keep(&self) -> Keep {
         Keep::Both
     }
@@ -25,7 +25,7 @@ pub trait Source: Send + Sync + 'static {
     fn damaged(&self, _damage: Damage) {}
 }
 
-/// What a fill needs a permit for.
+/// The work for which the cache asks a source for a concurrency permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
     /// Verifying a cached chunk, which may need to read its pages from disk.
@@ -40,11 +40,11 @@ pub type Permit = Box<dyn Send>;
 /// Which tiers store a chunk that was read from a source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Keep {
-    /// Memory first, then disk in the background. For sources that are more expensive to read than the disk.
+    /// Store the chunk in memory, then on disk in the background. For sources that are slower to read than the disk.
     #[default]
     Both,
-    /// Memory, and disk only if the chunk is fetched again after it left memory. For sources that are as fast as the
-    /// disk.
+    /// Store the chunk in memory. Write it to disk only if it is fetched again after it has left memory. For sources
+    /// that are as fast as the disk.
     Again,
     /// Memory only, never disk.
     Memory,

@@ -9,11 +9,11 @@ use super::Cache;
 pub struct Stats {
     /// Chunks served from the cache.
     pub hits: u64,
-    /// Chunks that had to be filled.
+    /// Chunks that were not cached and had to be read from their source.
     pub misses: u64,
-    /// Reads that waited for another reader's fill.
+    /// Reads that waited for a chunk that another reader was already fetching.
     pub shared_fills: u64,
-    /// Total bytes of the chunks that were filled.
+    /// Total bytes of the chunks that were read from their source after a miss.
     pub fill_bytes: u64,
     /// Chunks served from heap memory because no slot was available or writable.
     pub unpooled: u64,
@@ -23,14 +23,14 @@ pub struct Stats {
     pub behind: u64,
     /// Failed writes to the disk tier, of chunks or of the index.
     pub failed_writes: u64,
-    /// Verifications of already filled slots that were triggered by reads.
+    /// Times that a read had to verify a cached chunk against its digest.
     pub checks: u64,
     /// Slots verified by an audit.
     pub audits: u64,
     /// Slots whose bytes did not match their digest. Their chunks are filled again.
     pub corrupt_slots: u64,
-    /// Slots that failed their first verification after an unclean shutdown. The index lacks the last changes in that
-    /// case, so a stale entry cannot be distinguished from corruption.
+    /// Slots that failed their first verification after an unclean shutdown. The index may then be out of date, so
+    /// these are not counted as corrupt.
     pub stale_slots: u64,
     /// Chunks read from a source that did not match their digest.
     pub corrupt_sources: u64,
@@ -42,7 +42,7 @@ pub struct Stats {
     pub evictions: u64,
     /// Times that the disk tier could not grow without using the space that must stay free.
     pub refused_growth: u64,
-    /// Slots that a fill skipped because the kernel was still sending their previous contents.
+    /// Times that a slot could not be reused yet, because the kernel was still sending its previous chunk to a client.
     pub busy_slots: u64,
     /// Slots of the disk tier in use.
     pub used_slots: u64,

@@ -11,7 +11,7 @@ use crate::{
     sync::spawn_blocking,
 };
 
-/// The result of a successful fill.
+/// A chunk that was read from its source and verified, and whether a tier stores it.
 pub(super) struct Filled {
     pub(super) bytes: Bytes,
     pub(super) pooled: bool,
@@ -87,14 +87,14 @@ impl Cache {
     pub(super) async fn write_behind(self: &Arc<Self>, slot: Arc<Slot>) {
         let cache = Arc::clone(self);
         let _permit = self.write_permits.acquire().await;
-        // A panic in the task has already been reported.
+        // Ignore the result: the panic hook has already reported a panic in the task.
         drop(spawn_blocking(move || cache.write_to_disk(&slot)).await);
     }
 
     /// Copies a slot of the memory tier to the disk tier. Blocks.
     pub(super) fn write_to_disk(&self, slot: &Arc<Slot>) {
         match self.pool.store_copy(slot) {
-            // The chunk was dropped concurrently (memory first, then disk), so remove the new copy too.
+            // The chunk was dropped from the cache during the write, so remove the new disk copy too.
             Ok(Some(copy)) if !self.memory.is_current(slot) => self.pool.remove(&copy),
             Ok(Some(_)) => {}
             Ok(None) => add_to_counter(&self.counters.unwritten, 1),

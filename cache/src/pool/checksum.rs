@@ -1,5 +1,5 @@
-//! A fast checksum of a chunk, taken when its bytes are known to match the digest. For the rest of the process's life,
-//! it shows whether they still do, at a fifth of the digest's cost.
+//! A fast checksum of a chunk, taken when its bytes are known to match the chunk's BLAKE3 digest. Until the process
+//! exits, verifications compare this checksum instead, at a fifth of the cost.
 //!
 //! The seed is random and private to the process, so that colliding data cannot be crafted.
 

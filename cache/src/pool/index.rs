@@ -23,7 +23,8 @@ use crate::{
     errors::{Error, if_exists, is_transient},
 };
 
-/// Maps a group number to [`SLOTS_PER_GROUP`] entries, each a digest and a length (u32, little-endian; 0 means an empty slot).
+/// The index's rows. Each covers a group of [`SLOTS_PER_GROUP`] consecutive slots, and holds for each slot its chunk's
+/// digest and length (u32, little-endian; 0 means an empty slot).
 const GROUPS: TableDefinition<u32, &[u8]> = TableDefinition::new("groups");
 /// Whether the last process to write the index shut down cleanly. A missing value means that it did not.
 const CLEAN_SHUTDOWN: TableDefinition<(), bool> = TableDefinition::new("clean");
@@ -65,7 +66,7 @@ pub(super) struct IndexEntry {
 /// The eviction priority that marks a pinned chunk.
 pub(super) const PINNED_PRIORITY: u8 = u8::MAX;
 
-/// The index file, and the groups that have changed since it was last written.
+/// The index file, and which of its rows (groups of slots) have changed since it was last written.
 pub(super) struct Index {
     db: Database,
     changes: Mutex<Changes>,
@@ -191,7 +192,7 @@ impl Index {
         if let Some(priorities) = priorities {
             let mut table = transaction.open_table(PRIORITIES)?;
             let mut all = priorities.to_vec();
-            // A pool that is still shrinking has slots beyond those in `priorities`. Keep their values.
+            // A pool that is still shrinking has slots beyond the end of `priorities`. Keep their stored priorities.
             if let Some(before) = table.get(())? {
                 all.extend(before.value().iter().skip(priorities.len()));
             }
@@ -228,7 +229,7 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
         .set_check_integrity_on_open(true)
         .create(path)?;
     let (entries, was_clean) = load(&db, slots)?;
-    // After a crash the flag is already false, so startup need not wait for a disk write.
+    // Clear the clean-shutdown flag. After a crash it is already clear, so startup need not wait for a disk write.
     if was_clean {
         let mut transaction = db.begin_write()?;
         transaction.set_quick_repair(true);
@@ -252,7 +253,7 @@ fn load(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), re
             let (group, row) = row?;
             let first = group.value().saturating_mul(SLOTS_PER_GROUP) as usize;
             let end = first.saturating_add(SLOTS_PER_GROUP as usize).min(slots);
-            // Rows are sorted by group number.
+            // Rows arrive in slot order, so extend the list to cover this row's slots.
             entries.resize(end.max(entries.len()), None);
             let (encoded, _) = row.value().as_chunks::<ENTRY_BYTES>();
             let slots = entries.iter_mut().enumerate().skip(first);

@@ -28,7 +28,7 @@ const QUARANTINE_PREFIX: &str = "lost-";
 const PROBE_FILE: &str = "probe";
 /// Slots per segment file. Space is thus reserved 256 MiB at a time.
 pub(super) const SEGMENT_SLOTS: u32 = 256;
-/// Size in bytes of every segment file except the last. Each segment is kept open.
+/// Size in bytes of every segment file of the disk cache except the last. The cache keeps each of these files open.
 pub const SEGMENT_SIZE: u64 = SEGMENT_SLOTS as u64 * CHUNK_SIZE as u64;
 /// Minimum number of slots in a pool. With fewer, two readers could block each other.
 const MIN_SLOTS: u32 = 4;
@@ -107,8 +107,8 @@ impl Layout {
         Ok(if_exists(fs::metadata(self.segment_path(segment)))?.map(|file| file.len()))
     }
 
-    /// Returns how many slots the segment can have now, given that its file has `found` bytes. This is its full number,
-    /// unless growing would use space that must stay free. In that case it is the number that the file already has.
+    /// Returns how many slots the segment can have now, given that its file has `found` bytes: all of its slots if the
+    /// file can grow without using the `keep_free` margin, and otherwise only those that the file already holds.
     pub(super) fn slots_that_fit(&self, segment: u32, found: Option<u64>) -> io::Result<u32> {
         let slots = self.segment_slots(segment);
         let found = found.unwrap_or(0);
@@ -179,7 +179,8 @@ impl Layout {
         }
     }
 
-    /// Removes all segment files numbered `first` or higher. Used for the segments that follow a gap.
+    /// Removes all segment files numbered `first` or higher. Used at startup for the files that follow a missing
+    /// segment.
     pub(super) fn remove_segments_from(&self, first: u32) -> io::Result<()> {
         for entry in fs::read_dir(self.dir.join("segments"))? {
             let entry = entry?;
@@ -281,7 +282,7 @@ fn clear(dir: &Path) -> io::Result<()> {
     if_exists(fs::remove_file(dir.join("index.redb"))).map(drop)
 }
 
-/// Removes the files that an earlier start set aside, since they use space beyond the size limit.
+/// Removes the unreadable segment files that an earlier start quarantined, since they use space beyond the size limit.
 fn remove_quarantined(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -108,7 +108,8 @@ pub(super) fn open_segment(
         if found < len {
             reserve(&file, len)?;
         }
-        // A slot whose pages may stay in the page cache must be written through the page cache. See `SlotHandle::let_go`.
+        // Allow direct writes only with `sendfile`. Only then does `prepare_overwrite` drop a slot's pages from the
+        // page cache, and a slot whose pages may still be there must be written through the page cache.
         let direct = shared.sendfile.then(|| {
             let mut options = OpenOptions::new();
             options.write(true).custom_flags(libc::O_DIRECT).open(path)
@@ -136,8 +137,9 @@ pub(super) fn open_segment(
 /// Creates an in-memory segment of `slots` slots and returns their handles. The memory is locked against swapping if
 /// the process's limit allows it.
 ///
-/// Its bytes are copied into sockets. With pages this small, `sendfile` would save nothing, and every fill would need
-/// new pages (see [`SlotHandle::prepare_overwrite`]), which cost six times as much as the fill itself.
+/// The memory tier's bytes are copied into sockets. Its pages are too small for `sendfile` to save anything, and with
+/// `sendfile` every fill would need new pages (see [`SlotHandle::prepare_overwrite`]), which cost six times as much as
+/// the fill.
 pub(super) fn open_memory(slots: u32) -> io::Result<Vec<SlotHandle>> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
     file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))?;
@@ -260,7 +262,7 @@ impl SlotHandle {
     /// Returns the first `len` bytes of the slot, limited to the slot size.
     pub(super) fn bytes(&self, len: u32) -> &[u8] {
         let len = (len as usize).min(SLOT_BYTES);
-        // SAFETY: `at` is less than the number of slots in the mapping, so the range is inside one mapping, which
+        // SAFETY: `index` is below the number of slots in the mapping, so the range is inside one mapping, which
         // `segment` keeps alive. The file covers the whole range and is not truncated while mapped. The bytes cannot
         // change while the slice exists: only this slot's single `SlotHandle` writes them, through `&mut self`, and the
         // slice borrows it.
@@ -302,7 +304,7 @@ impl SlotHandle {
             // This call is listed in ops/glimpse.service, whose system call filter would otherwise deny it.
             libc::mincore(address.cast(), len, pages.as_mut_ptr())
         };
-        // Only the lowest bit is defined.
+        // Only the lowest bit of each byte from `mincore` is defined. It is set if the page is resident.
         (result == 0).then(|| pages.iter().filter(|page| **page & 1 == 1).count())
     }
 
@@ -396,7 +398,7 @@ impl SlotHandle {
     /// Copies the first `len` bytes of `other` into this slot, bypassing the page cache if possible. The slot must have
     /// been prepared for overwriting. Returns whether the bytes are resident in memory afterwards.
     pub(super) fn copy_from(&mut self, other: &Self, len: u32) -> io::Result<bool> {
-        // Pad the last block with whatever follows in the source slot.
+        // A direct write needs whole blocks, so pad the last one with whatever follows in the source slot.
         let blocks = len.next_multiple_of(DIRECT_IO_ALIGNMENT);
         if let Some(direct) = &self.segment.direct {
             match direct.write_all_at(other.bytes(blocks), self.offset() as u64) {

@@ -68,7 +68,7 @@ pub(crate) struct Pool {
     mappings: Mappings,
     slot_table: SlotTable,
     growth: Mutex<Growth>,
-    /// What still exceeds the size limit after the limit was lowered.
+    /// The segments and chunks that still lie beyond the size limit after the limit was lowered.
     surplus: Mutex<Surplus>,
     stops_shrinking: AtomicBool,
     refused_growth: AtomicU64,
@@ -133,7 +133,8 @@ impl Pool {
             }));
         }
         let slot_table = SlotTable::new(slots, intervals, all);
-        // Compute this again, because segments that followed a gap have just been removed.
+        // List the oversized segments again, because `open_segments` may have removed files that followed a missing
+        // one.
         let excess = layout.excess_segments().map_err(unreadable)?;
         let surplus = Surplus::new(excess, slots, &entries);
         let pool = Self::from_parts(Some(Disk { layout, index }), slot_table, next_segment);
@@ -297,7 +298,7 @@ impl Pool {
 
     /// Returns what the index should record for a slot.
     fn slot_contents(&self, number: u32) -> Option<SlotContents> {
-        // A slot beyond the size limit may share its index row with slots within the limit.
+        // Also look among the slots beyond the size limit, or rewriting an index row would erase those that share it.
         let excess = || self.surplus.lock().slot_contents(number);
         self.slot_table.slot_contents(number).or_else(excess)
     }
@@ -365,12 +366,13 @@ impl Pool {
         !was_clean && !slot.has_checksum()
     }
 
-    /// Returns true if an uncached chunk has not been seen recently, and records it as seen.
+    /// Records an uncached chunk as recently seen (a "ghost"). Returns true if it was not recorded before.
     pub(crate) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
         self.slot_table.insert_ghost_if_new(name)
     }
 
-    /// Returns true if the chunk was recently evicted, or was seen but not admitted.
+    /// Returns true if the chunk was recently evicted from the disk tier, or was recently fetched but not written
+    /// there.
     pub(crate) fn was_evicted(&self, name: ChunkName) -> bool {
         self.slot_table.is_ghost(name)
     }
@@ -467,8 +469,8 @@ struct OpenedSegment {
     was_recreated: bool,
 }
 
-/// Opens the existing segments, up to the first that is missing or has no room. Removes the remaining ones, except
-/// those beyond the size limit. A transient error is returned, so that it never causes a segment to be discarded.
+/// Opens the existing segment files in order, and stops at the first that is missing or has no room for a slot. Removes
+/// the later files, except those beyond the size limit. Returns a transient error instead of discarding the segment.
 /// `open` is [`open_numbered_segment`] applied to `layout`.
 fn open_segments(
     layout: &Layout,

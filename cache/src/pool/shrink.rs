@@ -41,7 +41,7 @@ impl Surplus {
         }
         let entries = (0..).zip(entries);
         let entries = entries.filter_map(|(slot, entry)| Some((slot, (*entry)?)));
-        // A chunk that has already been moved has two index entries.
+        // Count each chunk once. One that was moved before a restart has index entries for its old and its new slot.
         let mut seen = HashSet::new();
         let mut all: Vec<_> = entries
             .filter(|(_, entry)| seen.insert(entry.contents.name))
@@ -137,7 +137,7 @@ impl Pool {
 
     fn move_chunk(&self, from: &SlotHandle, entry: IndexEntry) -> io::Result<()> {
         let IndexEntry { contents, priority } = entry;
-        // A reader may already have filled the chunk again.
+        // Skip the chunk if a reader's miss has already cached it again within the limit.
         if self.slot_table.missing(&[contents.name]).is_empty() {
             return Ok(());
         }
@@ -157,8 +157,8 @@ impl Pool {
 
     /// Releases the part of a segment that is beyond the size limit.
     fn truncate_segment(&self, disk: &Disk, segment: u32) -> io::Result<()> {
-        // First record the new locations of the moved chunks, or a crash would cost misses. Continue if that fails: on
-        // a full disk, releasing space is exactly what is needed.
+        // Save the moved chunks' new slots in the index first, or a crash would lose those chunks. Continue if that
+        // fails, because the disk may be full and truncating frees space.
         if let Err(error) = self.checkpoint() {
             tracing::warn!(%error, segment, "cannot save the cache index while shrinking the disk cache");
         }

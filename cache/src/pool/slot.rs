@@ -102,10 +102,11 @@ impl FreeList {
     }
 }
 
-/// Milliseconds since the pool was opened, plus one. 0 means never.
+/// A point in time: milliseconds since the pool was opened, plus one. 0 means never.
 type PoolMillis = u64;
 
-/// The audit and residency intervals of a tier, and the clock that they are measured with.
+/// How often a tier verifies a slot (`audit`) and checks that its pages are in memory (`residency`), and the clock for
+/// both.
 pub(crate) struct VerifyIntervals {
     opened: Instant,
     audit: PoolMillis,
@@ -232,8 +233,8 @@ impl Slot {
         if resident != 0 && now.saturating_sub(resident) < checks.residency {
             return true;
         }
-        // The pages may be resident only because another reader has just started to verify them. That reader clears
-        // `verified` first, so read it again after the residency check.
+        // The pages may be resident only because another reader has just loaded them to verify them. That reader clears
+        // `verified_at` first, so read it again after the residency check.
         if self.residency() != Residency::All
             || self.verified_at.load(Ordering::Acquire) != verified
         {
@@ -243,7 +244,7 @@ impl Slot {
         true
     }
 
-    /// Counts a read, up to `hot`. Returns true for the read that reaches `hot`.
+    /// Increments the read count unless it has reached the threshold `hot`. Returns true for the read that reaches it.
     pub(crate) fn count_read(&self, hot: u8) -> bool {
         let reads = self.reads.load(Ordering::Relaxed);
         if reads >= hot {

@@ -111,7 +111,7 @@ impl SlotTable {
 
     /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Blocks.
     pub(super) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        // Keep other readers from trusting the pages that this brings into memory before they are verified.
+        // Verifying loads the slot's pages into memory. Mark it first, so that no other reader serves them unverified.
         slot.mark_unverified();
         matches_digest(slot).then(|| {
             slot.mark_verified(self.intervals.now());
@@ -138,7 +138,7 @@ impl SlotTable {
             Residency::All => true,
         };
         if !all {
-            // Keep readers from trusting the pages that this brings into memory before they are verified.
+            // The audit loads the missing pages. Mark the slot first, so that no reader serves them unverified.
             slot.mark_unverified();
         }
         let good = matches_digest(slot);
@@ -262,7 +262,7 @@ impl SlotTable {
         self.free.lock().extend(handles.into_iter().rev());
     }
 
-    /// Returns a slot that could not be used to the free list, where it is tried last.
+    /// Puts a slot that the caller could not write back on the free list, where it is tried last.
     pub(super) fn return_unused(&self, handle: SlotHandle) {
         self.free.lock().push_front(handle);
     }
@@ -298,7 +298,7 @@ impl SlotTable {
         self.state.read().by_name.keys().copied().collect()
     }
 
-    /// Returns true if the chunk has not been seen recently, and records it as recently evicted.
+    /// Records the chunk as recently evicted (a "ghost"). Returns true if it was not recorded before.
     pub(super) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
         let mut state = self.state.write();
         state.eviction.insert_ghost_if_new(name.short_digest())
@@ -335,8 +335,8 @@ impl SlotTable {
 fn matches_digest(slot: &Slot) -> bool {
     let compare = || {
         let bytes = slot.bytes();
-        // Compute the checksum first. If the bytes change between the two steps, this order never records a checksum
-        // of bytes that did not match the digest.
+        // Compute the checksum before the digest. If the bytes change between the two steps, this order never records a
+        // checksum of bytes that did not match the digest.
         let sum = checksum::compute_checksum(&[bytes]);
         let good = sum == slot.checksum() || ChunkName::of([bytes]) == slot.contents().name;
         if good {
@@ -357,7 +357,7 @@ fn eviction_candidate(by_number: &[Option<Arc<Slot>>], entry: QueueEntry) -> Opt
     let slot = by_number.get(entry.slot as usize)?.as_ref()?;
     (slot.generation() == entry.generation).then(|| Candidate {
         uses: slot.uses(),
-        // No other handle can be taken while we hold the lock.
+        // The count cannot rise meanwhile, because a new reader needs the table's lock, which the caller holds.
         has_readers: Arc::strong_count(slot) > 1,
         is_pinned: false,
         key: slot.contents().name.short_digest(),
@@ -390,7 +390,8 @@ impl State {
             generation,
         };
         self.eviction.insert(entry, contents.name.short_digest());
-        // Chunks that were dropped rather than evicted leave stale queue entries behind.
+        // Chunks that were dropped rather than evicted leave stale entries in the eviction queues, so purge them at
+        // times.
         if self.eviction.len() > 2 * self.by_number.len() {
             let is_current = |entry| eviction_candidate(&self.by_number, entry).is_some();
             self.eviction.remove_stale(is_current);

@@ -100,7 +100,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     source.gate.add_permits(1);
     assert!(due.await.unwrap().unwrap().bytes == data);
     assert_eq!(ahead.await.unwrap(), Err(Error::NoRoom));
-    // A prefetch does not wait either while another reader holds the unpooled budget, which has just been released.
+    // Another reader takes the heap budget that was just released. A prefetch does not wait for it in this case either.
     let beside = fill(&cache, 8).await;
     let source = CountingSource::new(data);
     let refused = cache.chunk(name, CHUNK_SIZE, source, Turn::Ahead).await;
@@ -191,7 +191,7 @@ async fn a_segment_that_cannot_be_opened_is_set_aside_and_costs_misses_only() {
     assert_eq!(cache.stats().corrupt_slots, 0);
     assert!(segment.is_file());
     assert!(dir.path().join("pool/lost-00000000/note").exists());
-    // The set-aside entry does not stop the directory from being recognized as a pool.
+    // The quarantined segment does not stop the directory from being recognized as a pool.
     drop(cache);
     fs::write(dir.path().join("pool/FORMAT"), "?").unwrap();
     fill(&Cache::open(config(dir.path(), 4)).unwrap(), 1).await;

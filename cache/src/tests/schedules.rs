@@ -21,7 +21,7 @@ use super::*;
 /// Default number of schedules, used if `GLIMPSE_SCHEDULES` is not set.
 const SCHEDULES: u64 = 200;
 
-/// Depth of the PCT scheduler, which limits how many threads a schedule delays for a long time.
+/// Depth of shuttle's PCT (probabilistic concurrency testing) scheduler. It limits the preemptions in one schedule.
 const DEPTH: usize = 3;
 
 /// Runs a test under many schedules. In half of them, any thread may run at each step. In the other half (PCT), a

@@ -1,7 +1,7 @@
 //! The SQL implementation of the metadata backend trait [`SqlBackend`].
 //!
-//! One thread owns two database connections, one for transactions and one for read checks. Callers reach it through two
-//! bounded queues.
+//! One thread owns two database connections: one for transactions, and one that checks before each read whether the
+//! node's local copy of the records (the mirror) is current. Callers reach the thread through two bounded queues.
 
 use std::{
     fs,
@@ -35,7 +35,7 @@ use crate::{
     writes::{self, PendingWrite, SessionRequest},
 };
 
-/// The mirror's file name in the registry directory.
+/// The file name, in the registry directory, of the mirror: this node's local copy of the database's records.
 pub const MIRROR: &str = "mirror.redb";
 
 /// State shared between the database thread and its callers.
@@ -86,8 +86,8 @@ impl Shared {
         Ok(result)
     }
 
-    /// Returns true if the database was last found to have lost commits or to have the wrong schema or identity. A read
-    /// replica cannot confirm that this has been fixed.
+    /// Returns true if the database was last found to have lost commits, or to have the wrong schema or cluster ID. A
+    /// read replica cannot confirm that this has been fixed, so reads must then be checked against the primary.
     pub(crate) fn is_invalid(&self) -> bool {
         self.is_invalid.load(Ordering::Relaxed)
     }
@@ -219,7 +219,7 @@ impl SqlBackend {
     ) -> Result<A, Unavailable> {
         let (timeout, (answer, answered)) = (self.shared.limits.timeout, oneshot::channel());
         let stopped = || Unavailable::Stopped("the database is closed".into());
-        // The request's deadline is earlier than the caller's timeout, so that the caller gets the real error.
+        // Give the request three quarters of the timeout, so that the caller gets the database's error, not a timeout.
         match queue.try_send(question(Instant::now() + timeout * 3 / 4, answer)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return Err(Unavailable::Overloaded),
@@ -271,7 +271,8 @@ impl glimpse_registry::home::Home for SqlBackend {
         self.send_request(&self.shared.reads, read).await?
     }
 
-    /// Returns the status in the form of a Raft group in which every node reports itself as leader.
+    /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
+    /// leader.
     fn status(&self) -> Status {
         let (shared, view) = (&self.shared, self.reader.view());
         let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());

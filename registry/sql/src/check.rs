@@ -29,13 +29,14 @@ use crate::{
 /// The problems that a consistency check has found.
 #[derive(Default)]
 pub(crate) struct CheckReport {
-    /// Records that disagree with their rows although the inbox has no pending entry for them.
+    /// Registry records that differ from Glance's rows, although no change to those rows is waiting in `glimpse_inbox`.
     pub(crate) stale_records: Vec<Finding>,
     /// Rows that are invalid or inconsistent.
     pub(crate) inconsistencies: Vec<Finding>,
 }
 
-/// Finds inconsistent rows, and records that disagree with their rows although the inbox has no pending entry for them.
+/// Finds inconsistent rows in Glance's tables, and registry records that differ from those rows although no change to
+/// them is waiting in `glimpse_inbox`.
 ///
 /// `scratch` must be an empty mirror. This function does blocking I/O on the mirror's file.
 pub async fn check(
@@ -66,8 +67,8 @@ impl Session {
     /// Brings the mirror up to date and compares it with all rows.
     ///
     /// The rows are split between two connections, because the server uses only one core per connection. Each half is
-    /// read from one snapshot. After a lost connection or a conflict the check restarts, at most `retries` times, and a
-    /// lost connection also reduces the page size. Progress of the mirror does not reset that count.
+    /// read from one snapshot. After a lost connection or a conflict the check restarts, at most `retries` times in
+    /// total, even if the mirror made progress in between. A lost connection also reduces the page size.
     pub(crate) async fn check(&mut self) -> Result<CheckReport> {
         for _ in 0..self.config.retries {
             match self.check_once().await {
@@ -99,8 +100,8 @@ impl Session {
         Ok(checked)
     }
 
-    /// Starts a snapshot and brings the mirror up to it. The result takes over the session's connection, and the
-    /// session gets a new one.
+    /// Starts a snapshot transaction and updates the mirror to the state that it sees. The returned value takes over
+    /// the session's connection, and the session gets a new one.
     async fn start_snapshot(&mut self) -> Result<CheckSnapshot> {
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
@@ -149,7 +150,8 @@ impl CheckSnapshot {
     }
 }
 
-/// Finds child rows whose image has no row. Foreign keys prevent these only where they are enforced.
+/// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
+/// enforced.
 pub(crate) async fn orphans(db: &mut Connection, share: &IdRange) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let children = GLANCE_TABLES

@@ -1,7 +1,7 @@
 //! Compares a registry with another registry or with the rows of a database. The database does not need Glimpse's own
 //! tables for this.
 //!
-//! Rows are compared by applying them to a draft that is then discarded: every record that would change is a
+//! To compare, the rows are applied to a scratch copy of the registry (a draft): every record that would change is a
 //! difference. Data that rows cannot represent (versions, manifests, fractions of a second) therefore never counts as a
 //! difference.
 
@@ -59,7 +59,7 @@ impl Finding {
     }
 }
 
-/// A scan that compares all rows with the records, one ID range at a time.
+/// A scan that compares all of Glance's rows with the registry's records, one ID range at a time.
 pub(crate) struct RowScan<'c> {
     config: &'c Config,
     /// Number of images or tasks fetched per query.
@@ -79,8 +79,8 @@ impl<'c> RowScan<'c> {
         }
     }
 
-    /// Calls `found` for each record in the ID range `share` that the rows would change. `db` must already be in a
-    /// snapshot transaction.
+    /// Calls `found` for each record of `view` in the ID range `share` that differs from Glance's rows. `db` must
+    /// already be in a snapshot transaction.
     pub(crate) async fn scan_range(
         &self,
         share: &IdRange,
@@ -165,8 +165,8 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     Ok((db, is_migrated))
 }
 
-/// Fills an empty mirror from one snapshot of a database, without modifying the database. Returns the inconsistent
-/// rows. Does blocking I/O on the mirror's file.
+/// Fills an empty mirror (a local copy of the registry) from one snapshot of a database, without modifying the
+/// database. Returns the inconsistent rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = snapshot(config).await?;
     let (cipher, mut way) = (config.cipher.as_ref(), ScanOrder::OldestFirst);
@@ -210,7 +210,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     Ok(findings)
 }
 
-/// Returns the inconsistent rows that the registry has recorded in its internal key-value records.
+/// Returns the inconsistencies that were found in Glance's rows when they were loaded. The registry stores that list.
 pub(crate) fn recorded_inconsistencies(view: &View) -> Result<Vec<Finding>> {
     let notes = view.notes_under(FLAW, MAX_FINDINGS)?.into_iter();
     Ok(notes.map(|(row, wrong)| Finding::new(row, wrong)).collect())
@@ -221,8 +221,7 @@ pub(crate) fn cache_notes(view: &View) -> Result<CacheNotes> {
     Ok(notes.into_iter().collect())
 }
 
-/// Returns the changes that make the registry's internal key-value records match `rows`, the contents of Glance's cache
-/// tables.
+/// Returns the record changes that make the registry's saved copy of Glance's cache tables equal to `rows`.
 pub(crate) fn cache_changes(view: &View, rows: &CacheNotes) -> Result<Vec<(Key, Option<Record>)>> {
     let known = cache_notes(view)?;
     let gone = known.keys().filter(|key| !rows.contains_key(*key));
@@ -260,8 +259,8 @@ pub async fn compare(
         let before = view.record_of(&key)?;
         RecordChange { key, before, after }.report_difference(names, &mut findings);
     }
-    // Soft-deleted rows are compared in one direction only: a database also keeps rows for things that a registry has
-    // deleted without a trace.
+    // Report only the soft-deleted rows that the database lacks. Extra ones are normal, because a database keeps rows
+    // for things of which a registry keeps nothing after a delete.
     let mut page = soft_deleted::page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
         let room = MAX_FINDINGS.saturating_sub(findings.len());
@@ -299,7 +298,8 @@ impl RecordChange {
         }
     }
 
-    /// Applies this change to `flaws` if it concerns the internal key-value record of an inconsistent row.
+    /// Updates `flaws`, the inconsistencies by subject, if this change adds, replaces or removes a stored
+    /// inconsistency.
     pub(crate) fn track_inconsistency(self, flaws: &mut BTreeMap<String, String>) {
         let Key::Note(key) = &self.key else { return };
         let Some(subject) = key.strip_prefix(FLAW) else {

@@ -18,7 +18,7 @@ use crate::{
     value::{Cell, Row, cells, sql_placeholders},
 };
 
-/// Limit on bound values per statement. SQLite allows 32,766 and MySQL 65,535.
+/// Maximum number of bind parameters per statement. SQLite allows 32,766 and MySQL 65,535.
 const MAX_BOUND_VALUES: usize = 8192;
 /// Size in bytes at which a multi-row statement is split.
 const MAX_STATEMENT_BYTES: usize = 1 << 20;
@@ -81,8 +81,8 @@ pub(crate) struct Connection {
     is_galera: bool,
     /// Whether a transaction with the [`ROLLBACK_GUARD_SAVEPOINT`] savepoint is in progress.
     has_rollback_guard: bool,
-    /// The server's last [`STALE_TRIGGER_ERROR`] error message about a trigger. It is kept until the server is asked to reload that
-    /// trigger.
+    /// The server's last error message that contained [`STALE_TRIGGER_ERROR`]. It is kept until the next rollback,
+    /// which asks the server to reload the trigger that the message names.
     stale_trigger_error: Option<String>,
 }
 
@@ -133,8 +133,8 @@ impl Connection {
         }
     }
 
-    /// Returns a condition for queries that page by ID. SQLite accepts a blob as an ID. Blobs sort after all text, so
-    /// reading one as text would move the cursor backwards.
+    /// Returns an SQL condition that excludes rows whose ID is a blob, which SQLite allows. Queries that page by ID
+    /// need it: blobs sort after all text, so using one as a text cursor would move the cursor backwards.
     pub(crate) const fn non_blob_id_condition(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "typeof(id) <> 'blob'",
@@ -172,9 +172,9 @@ impl Connection {
         if self.dialect() == Dialect::Sqlite {
             return Ok(());
         }
-        // `wait_timeout` ends the session of a node that hangs in a transaction, which releases its locks. The
-        // triggers ignore sessions that set `@glimpse`. `lock_wait_timeout` is short because all of Glance queues
-        // behind a session that waits for a table lock.
+        // `wait_timeout` ends the session of a node that hangs in a transaction, which releases its locks. The triggers
+        // ignore sessions that set `@glimpse`. `lock_wait_timeout` is short because all of Glance's queries on a table
+        // wait behind a session that waits to lock that table.
         let seconds = self.timeout.as_secs().max(2);
         let (lock, idle) = (seconds / 2, seconds * 3);
         self.execute_script(&format!(
@@ -314,8 +314,8 @@ impl Connection {
         let is_final =
             |error: &Error| error.is_caused_by_values() || matches!(error, Error::Refused(_));
         if done.as_ref().is_err_and(is_final) {
-            // The error is not final if the transaction was silently rolled back: a duplicate key may then belong to
-            // the transaction that won, and a row may have lost its parent.
+            // Report a conflict instead if Galera silently rolled the transaction back, so that the caller retries. A
+            // duplicate key may then come from the winning transaction, and a parent row may have been rolled back.
             self.check_not_rolled_back().await?;
         }
         self.handle_result(done)
@@ -390,8 +390,8 @@ impl Connection {
         self.open.as_mut().ok_or_else(lost)
     }
 
-    /// Updates the connection's state from a statement's result. A lost or read-only connection is dropped: after a
-    /// failover the same address leads to another server, which only a new connection reaches.
+    /// Updates the connection's state from a statement's result. Drops the connection if it is lost or the server is
+    /// read-only, because after a failover only a new connection to the same address reaches the new primary.
     fn handle_result<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
             self.disconnect();

@@ -42,7 +42,7 @@ pub enum Error {
         /// The version that this node has seen.
         seen: u64,
     },
-    /// This node is further behind than the database's change history reaches.
+    /// This node has missed more commits than the database's change history keeps, so it must rebuild its mirror.
     #[error(
         "this node has missed more changes than the database keeps (registry.history); restart the node to rebuild \
          its local mirror"
@@ -51,13 +51,13 @@ pub enum Error {
     /// An import or export would lose or duplicate data. The message says what to do.
     #[error("{0}")]
     InTheWay(String),
-    /// The inbox has a backlog of external changes that are still being applied.
+    /// Changes by other writers, such as Glance, were still being applied when the request's deadline passed.
     #[error("changes that other services wrote to the database are still being loaded")]
     Busy,
     /// Any other error from the server, such as a wrong password or a missing privilege.
     #[error("the database rejected the request: {0}")]
     Refused(String),
-    /// The node's local mirror has failed.
+    /// The mirror, which is this node's local copy of the database's records, has failed.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
@@ -131,7 +131,7 @@ fn classify_mysql(number: u16, message: &str) -> fn(String) -> Error {
         1305 => Error::Conflict,
         1064 if message.contains(STALE_TRIGGER_ERROR) => Error::Conflict,
         1021 | 1114 => Error::Full,
-        // These numbers wrap errors of the operating system.
+        // These MySQL errors wrap an error of the operating system, so only the message shows a full disk.
         3 | 1026 | 1030 | 1180 if message.contains("No space left") => Error::Full,
         1040 | 1047 | 1053 | 1158..=1161 | 1180 | 1317 | 1927 | 4031 => Error::Lost,
         1290 | 1792 | 1836 => Error::ReadOnly,

@@ -40,8 +40,8 @@ use crate::{
     writes::retry_transaction,
 };
 
-/// Prefix of the internal key-value record that closes the database during an export. A random suffix identifies the
-/// run.
+/// Prefix of the reason that an export records when it closes the target database. A random suffix identifies the
+/// export.
 pub(crate) const EXPORT_IN_PROGRESS: &str = "an export into this database has not ended";
 
 /// The state of a database as the target of an export.
@@ -49,18 +49,18 @@ pub(crate) const EXPORT_IN_PROGRESS: &str = "an export into this database has no
 pub enum Readiness {
     /// The database has no images and no tasks, or does not exist yet.
     Empty,
-    /// The database is closed, because the registry was imported from it or an export to it has begun.
+    /// The database is closed to writes, because the registry was imported from it or an export to it has begun.
     Closed,
-    /// The database is in use by the same cluster.
+    /// The database is open for writes, and belongs to the same cluster as the registry to export.
     Open,
 }
 
-/// An export in progress.
+/// An export of a registry into a database, while it is in progress.
 pub struct Export {
     session: Session,
-    /// The value of the internal key-value record with which this export has closed the database.
+    /// The reason that this export recorded when it closed the database. If it changes, another run has taken over.
     close_reason: String,
-    /// The latest position of the source from which records were stored.
+    /// The source registry's version and counters as of the last batch of records stored.
     source: Mark,
     /// Records that the database has rejected, with the reasons.
     refused: BTreeMap<Key, String>,
@@ -140,8 +140,8 @@ impl Export {
         let mut session = match is_empty {
             true => {
                 claim_database(config, cluster_id, source).await?;
-                // Apply existing rows only after the database is closed. Otherwise an interrupted export would leave
-                // it looking in use.
+                // Do not load the existing rows until the database is closed. Otherwise an interrupted export would
+                // leave a database that looks as if it were in use.
                 Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
             }
             false => open_session(config, cluster_id, scratch, memory, clock).await?,
@@ -169,8 +169,8 @@ impl Export {
         })
     }
 
-    /// Lets Glance write to a database that is [`Readiness::Open`]. This completes an export that was interrupted at
-    /// its last step.
+    /// Lets Glance write again to a database that is [`Readiness::Open`]. This completes an export that was interrupted
+    /// after it had opened the database to the nodes.
     pub async fn conclude(config: &Config) -> Result<()> {
         let mut db = connect(config).await?;
         retry_on_conflict(&mut db, config, fence::drop_fence).await?;
@@ -194,8 +194,8 @@ impl Export {
         &self.left_out
     }
 
-    /// Makes all records equal to those of `source`. Also restores the soft-deleted rows and the rows of Glance's cache
-    /// tables that the source has kept for this purpose.
+    /// Makes the database's records equal to those of `source`. Also restores the soft-deleted rows and the rows of
+    /// Glance's cache tables that the source registry saved when it was imported.
     pub async fn copy(&mut self, source: &View) -> Result<()> {
         let (own, page) = (self.session.mirror.view(), self.session.config.page);
         let is_metadef = |key: &Key| matches!(key, Key::Namespace(_) | Key::ResourceType(_));
@@ -321,7 +321,7 @@ impl Export {
 async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
     let mut db = connect(config).await?;
     retry_on_conflict(&mut db, config, fence::create_fence).await?;
-    // Check again, because Glance could write until the fence was raised.
+    // Check again that the database is empty, because Glance could write until the fence trigger was created.
     if let Err(error) = Export::look(config, cluster_id, source).await {
         retry_on_conflict(&mut db, config, fence::drop_fence).await?;
         return Err(error);

@@ -38,8 +38,8 @@ pub(crate) async fn drop_fence(db: &mut Connection) -> Result<()> {
 
 /// Fails if the server would refuse to create or drop a trigger for this user.
 ///
-/// The probe asks for a trigger on a table that does not exist. The server checks privileges first and then reports the missing
-/// table, so nothing is changed or locked.
+/// It tries to create a trigger on a table that does not exist. The server checks privileges first and then reports the
+/// missing table, so nothing is changed or locked.
 pub(crate) async fn probe(db: &mut Connection) -> Result<()> {
     if db.dialect() == Dialect::Sqlite {
         return Ok(());

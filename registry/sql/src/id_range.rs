@@ -17,7 +17,8 @@ impl IdRange {
         self.0.clone().map(|digit| Self(digit..digit + 1))
     }
 
-    /// Returns true for the first range, which also covers the records that have no ID.
+    /// Returns true for the range that starts at digit 0. Its scan also covers the metadata definitions, which have no
+    /// UUID.
     pub(crate) const fn is_first(&self) -> bool {
         self.0.start == 0
     }

@@ -1,4 +1,4 @@
-//! Pages through the IDs of all images and tasks that have rows, and optionally those that have only a record.
+//! Pages through the IDs of the images and tasks in Glance's tables, and optionally those only in `glimpse_records`.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ use crate::{
     value::cells,
 };
 
-/// The phases of the scan, in order: the inbox kind, the table, and whether the phase reads records instead of rows.
+/// The phases of the scan, in order. Each has the kind of ID that it returns, Glance's table for that kind, and whether
+/// it reads `glimpse_records` instead of that table.
 const PHASES: [(&str, &str, bool); 4] = [
     (IMAGE, "images", false),
     (IMAGE, "images", true),
@@ -52,7 +53,7 @@ impl IdScan {
         }
     }
 
-    /// Returns the next page of IDs with their inbox kind, or `None` at the end.
+    /// Returns the next page of IDs with their kind (`image` or `task`), or `None` at the end.
     pub(crate) async fn next(
         &mut self,
         db: &mut Connection,
@@ -104,7 +105,7 @@ impl IdScan {
             self.after = (row.text_or_empty(), row.text_or_empty());
             ids.push(self.after.1.clone());
         }
-        // Stop if the cursor has not moved. It may never get past text that is not valid UTF-8.
+        // Stop if the cursor has not moved, or the scan could loop forever on a value that is not valid UTF-8.
         Ok((self.after != (time, id)).then_some(ids))
     }
 

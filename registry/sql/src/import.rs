@@ -1,7 +1,7 @@
 //! Imports a registry from a database.
 //!
-//! A mirror follows the database just as a node's mirror does. At the cut-over the database is closed, and the mirror
-//! then holds the complete registry.
+//! The import keeps a local copy of the database's records (a mirror) up to date, just as a node does. At the cut-over
+//! it closes the database to writes, and the mirror then holds the complete registry.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -36,17 +36,18 @@ use crate::{
 /// record, and uses it to recognize its original database.
 pub(crate) const IMPORTED_BY: &str = "imported-by";
 
-/// Key of an internal key-value record that exists only in the mirror. Its value is the first version whose
-/// soft-deleted rows may not have been copied yet.
+/// Key under which the mirror saves how far the import has copied soft-deleted rows. The value is the first database
+/// version whose rows may not have been copied yet. This record is never written to the database.
 const FOLLOWED: &str = "remains-followed";
 
-/// A catch-up round shorter than this means that the mirror is as close as it can get. This is not configurable: it is
-/// only the time that writers wait for one more round.
+/// Catching up with the database stops once a round of fetching changes takes less than this. It is not configurable,
+/// because it only sets how long writers wait for the last round at the cut-over.
 const CAUGHT_UP_THRESHOLD: Duration = Duration::from_millis(50);
-/// Maximum number of catch-up rounds. More would not bring the mirror closer.
+/// Maximum number of rounds of fetching changes while catching up. More would not bring the mirror closer to the
+/// database.
 const MAX_CATCH_UP_ROUNDS: usize = 20;
 
-/// An import in progress.
+/// An import of a registry from a database, while it is in progress.
 pub struct Import {
     session: Session,
     name: String,
@@ -64,8 +65,8 @@ impl Import {
     ) -> Result<Self> {
         let has_closed = Self::has_closed(config, name).await?;
         if !has_closed {
-            // Check the privilege early: the operator stops Glance after this run, and the cut-over then needs a
-            // trigger.
+            // Check the trigger privilege now, so that the cut-over does not fail on it after the operator has stopped
+            // Glance.
             require_trigger_privilege(config).await?;
         }
         let session = open_session(config, &identify(config).await?, path, memory, clock).await?;
@@ -76,7 +77,8 @@ impl Import {
         };
         let followed = import.view().note(FOLLOWED)?.filter(|_| has_closed);
         match followed.and_then(|version| version.parse().ok()) {
-            // Skip the full scan: all writers are waiting, and the run that closed the database has already done it.
+            // An earlier run scanned all soft-deleted rows and closed the database. Skip the scan, since writers are
+            // waiting.
             Some(version) => import.soft_deleted.cursor = (version, String::new()),
             None => import.scan_soft_deleted().await?,
         }
@@ -119,7 +121,7 @@ impl Import {
         recorded_inconsistencies(&self.view())
     }
 
-    /// Follows the database until almost nothing is left to fetch or to write to disk.
+    /// Fetches the database's changes into the mirror until almost nothing is left to fetch or to write to disk.
     pub async fn catch_up(&mut self) -> Result<()> {
         let session = &mut self.session;
         let guard = |view: &View| check_can_close(view, &self.name);
@@ -199,7 +201,7 @@ impl Import {
         })
         .await?;
         let why = match outcomes.first() {
-            // The rejection's own message is worded for a node that joins a cluster.
+            // Use a different message here, because the rejection's own is worded for a node that joins a cluster.
             Some(Outcome::Rejected(Rejection::NodeNameTaken)) => {
                 "another node has the same name; choose a different node.name".to_owned()
             }
@@ -211,12 +213,13 @@ impl Import {
         )))
     }
 
-    /// Closes the database and fetches its last commits. `why` is the reason that its nodes will report.
+    /// Closes the database to writes and fetches its last commits. `why` is the reason that its nodes will report.
     pub async fn close(&mut self, why: &str) -> Result<()> {
         let session = &mut self.session;
         let guard = |view: &View| check_can_close(view, &self.name);
         if session.db.dialect() == Dialect::MySql {
-            // Fence Glance off first, so that its last writes are applied while the nodes can still write.
+            // Block Glance's writes first. Its last changes must be applied to the records before the database is
+            // closed.
             session.fence().await?;
             session.catch_up().await?;
         }

@@ -23,7 +23,7 @@ use crate::{
     value::{Cell, Row, cells, sql_placeholders},
 };
 
-/// The row of `glimpse_head`.
+/// The only row of `glimpse_head`, which describes the database's last commit.
 #[derive(Debug, Clone)]
 pub(crate) struct Head {
     /// The schema revision of Glimpse's own tables.
@@ -31,13 +31,14 @@ pub(crate) struct Head {
     pub(crate) cluster_id: String,
     /// The encryption key's [`Cipher::fingerprint`], or empty if there is no key.
     pub(crate) key_fingerprint: String,
-    /// The start of the history. Earlier commits have been pruned, along with the markers of the records that they
-    /// removed.
+    /// The oldest version in the history. Earlier commits have been pruned, along with the tombstones of the records
+    /// that they removed.
     pub(crate) history_start: u64,
     pub(crate) mark: Mark,
 }
 
-/// A row of `glimpse_inbox`.
+/// A row of `glimpse_inbox`, in which a trigger reports that another writer changed an image, task or metadata
+/// definition.
 pub(crate) struct InboxEntry {
     pub(crate) id: i64,
     pub(crate) kind: String,
@@ -93,11 +94,12 @@ pub(crate) async fn head_if_any(
     }
 }
 
-/// The state that a read needs in order to know whether the mirror is current. It comes from a single statement.
+/// What a read needs to know about the database to decide whether the mirror is current. One statement fetches all of
+/// it.
 pub(crate) struct HeadStatus {
-    /// Version and stamp of the head.
+    /// The version of the database's last commit, and its stamp: a random number that tells equal versions apart.
     pub(crate) at: (u64, i64),
-    /// Whether the inbox has pending entries.
+    /// Whether `glimpse_inbox` lists changes by other writers that no node has applied yet.
     pub(crate) has_pending_inbox: bool,
     pub(crate) is_read_only: bool,
 }
@@ -137,8 +139,8 @@ pub(crate) async fn inbox(db: &mut Connection, limit: usize) -> Result<Vec<Inbox
     Ok(rows.into_iter().map(touch).collect())
 }
 
-/// Deletes these entries from the inbox. They are deleted by exact ID, because an entry with a lower ID may have been
-/// committed since they were read.
+/// Deletes these entries from the inbox by their exact IDs. Deleting a range could remove an unprocessed entry with a
+/// lower ID that was committed after these were read.
 pub(crate) async fn delete_inbox_entries(
     db: &mut Connection,
     entries: &[InboxEntry],
@@ -291,8 +293,8 @@ pub(crate) async fn write_commit(
     db.execute(history, &cells![version, stamp]).await.map(drop)
 }
 
-/// Prunes history and removal markers that are more than `keep` versions old. Does nothing until enough have
-/// accumulated to be worth the statements.
+/// Prunes the history entries and the tombstones of removed records that are more than `keep` versions old. Does
+/// nothing until enough have accumulated to be worth the statements.
 pub(crate) async fn prune_history(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
     let (from, step) = (head.history_start, keep.div_ceil(64));
     if head.mark.version.saturating_sub(keep) < from + step {

@@ -66,7 +66,8 @@ pub type Progress = Arc<dyn Fn(&str, u64) + Send + Sync>;
 pub struct Config {
     /// The database to connect to.
     pub target: Target,
-    /// A read replica that reads check instead of the primary. Reads can then be stale by the replication lag.
+    /// A read replica that the node asks, instead of the primary, whether its local copy is current before it serves a
+    /// read. Reads can then be stale by the replication lag.
     pub replica: Option<Target>,
     /// The cipher for Glance's `metadata_encryption_key`, if that is set.
     pub cipher: Option<Cipher>,
@@ -78,14 +79,14 @@ pub struct Config {
     pub retries: u32,
     /// The maximum backoff between two attempts.
     pub retry_interval: Duration,
-    /// How often a node polls for changes when no client read triggers a check.
+    /// How often a node polls the database for changes while no client read makes it check.
     pub poll_interval: Duration,
-    /// Number of records that are read or updated from their rows in one batch.
+    /// Number of records per batch, when they are fetched from the database or rebuilt from Glance's rows.
     pub page: usize,
-    /// Number of changes that a node may fall behind before it must rebuild its mirror.
+    /// Number of changes that a node may fall behind before it must rebuild its local copy of the records (the mirror).
     pub history: u64,
     /// The URL at which Glance reaches this node, to forward import requests for data staged here.
     pub self_url: Option<String>,
-    /// Called frequently during long operations.
+    /// The callback through which long operations, such as an import or a check, report their progress.
     pub progress: Progress,
 }

@@ -35,7 +35,8 @@ pub struct Migrated {
     pub made_schema: bool,
     /// Number of missing triggers that were created.
     pub triggers: usize,
-    /// Number of images and tasks queued for the nodes to read, or `None` if the records were already up to date.
+    /// Number of images and tasks whose rows the nodes were told to reread, or `None` if the records were already up to
+    /// date.
     pub to_adopt: Option<u64>,
 }
 
@@ -74,8 +75,9 @@ pub async fn closed(config: &Config) -> Result<Option<String>> {
     why
 }
 
-/// Runs a schema operation and retries it after a conflict. Short attempts let other users of a table proceed in
-/// between. Retries are also needed because Galera aborts statements during any schema change.
+/// Runs a schema operation and retries it after a conflict. Each attempt waits only briefly for a table lock, so other
+/// users of the table proceed in between. Galera also makes retries necessary: it aborts statements during schema
+/// changes.
 pub(crate) async fn retry_on_conflict<T>(
     db: &mut Connection,
     config: &Config,
@@ -247,8 +249,8 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
     let (tables, dialect) = (schema_object_names(db, "table").await?, db.dialect());
     let head = ledger::head_if_any(db, &tables).await?;
-    // Glimpse's tables are created first. This distinguishes a partial Glance schema that this function began from one
-    // that another tool left behind.
+    // A migration creates Glimpse's tables before Glance's. If Glance's schema is incomplete, the head row therefore
+    // shows that this function began it and may complete it. One that another tool left behind is rejected.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
     let has_revision = tables.contains("alembic_version")
         && db.has_row("SELECT 1 FROM alembic_version", &[]).await?;
@@ -306,8 +308,8 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     })
 }
 
-/// Verifies that the newest active location yields a URL with the configured key, or without decryption if there is no
-/// key.
+/// Verifies the configured `metadata_encryption_key`: the newest active location must decrypt to a URL. Without a key,
+/// it must already be a URL.
 pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
     let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
     let Some(mut row) = db.query_row(sql, &[]).await? else {

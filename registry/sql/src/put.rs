@@ -1,5 +1,5 @@
-//! Stores whole records directly, bypassing the state machine. This is used for the records of another registry, and
-//! for the internal key-value record that closes this one.
+//! Stores whole records in the database directly, bypassing the state machine. An export stores another registry's
+//! records this way. Imports and exports also use it for the record that closes the database to writes.
 
 use glimpse_registry::{
     View,
@@ -26,8 +26,8 @@ use crate::{
 /// A key and the record to store under it. `None` deletes the record.
 pub(crate) type Put = (Key, Option<Record>);
 
-/// A check that runs under the head lock and fails if the registry must not be changed. Another import or export may
-/// have taken the database over in the meantime.
+/// A check that runs while `glimpse_head` is locked, and fails if the registry must not be changed, as when another
+/// import or export has taken the database over.
 pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
 
 /// Builds the entry that sets an internal key-value record, or deletes it if `text` is `None`.
@@ -39,8 +39,8 @@ pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
 impl Session {
     /// Stores `records` and updates their rows in one transaction. Returns the number of records that changed.
     ///
-    /// `of` is the position of the registry that the records come from. This registry's version, row numbers and
-    /// sequence numbers continue after it.
+    /// `of` holds the version and counters of the registry that the records come from. This registry's version, row
+    /// numbers and sequence numbers continue from there.
     pub(crate) async fn put(
         &mut self,
         records: &[Put],
@@ -80,7 +80,8 @@ impl Session {
         for change in &changes {
             draft.put(&change.key, change.after.clone(), mark.version)?;
         }
-        // Do not prune the history here: versions jump, so a node that follows would appear to be far behind.
+        // Do not prune the history here. The version can jump by a large step, so pruning would make a node that is
+        // following the database appear too far behind.
         let records = changes.iter().map(|it| (&it.key, it.after.clone()));
         ledger::write_commit(&mut self.db, cipher, records, mark).await?;
         self.restore_fence(last_inbox_id, &draft.view()).await?;

@@ -1,4 +1,4 @@
-//! Checks whether the mirror is up to date before reads are served from it.
+//! Checks whether the mirror, the node's local copy of the database's records, is current before it serves reads.
 //!
 //! One statement serves all waiting reads. It runs on a dedicated connection, so that the check never waits for a
 //! write. If the mirror is behind, the reads are handed to the session, which catches up first.
@@ -53,7 +53,7 @@ pub(crate) async fn run(
         }
         let before = *mark.lock();
         let found = poll_head(&mut db, config.replica.is_some()).await;
-        // A write by this node may have finished in the meantime.
+        // Read the mirror's position again, because a write by this node may have finished during the query.
         let now = *mark.lock();
         let has = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
@@ -66,11 +66,11 @@ pub(crate) async fn run(
                 .for_each(|read| read.respond(Ok(now.version)));
             continue;
         }
-        // The server is behind the mirror, so this connection may lead to a server that is no longer the primary.
+        // Reconnect if the server is behind the mirror, because it may no longer be the primary.
         if found.is_ok_and(|at| at.is_some_and(|at| at.0 < before.version)) {
             db.disconnect();
         }
-        // Leave it to the session to fetch the changes or to diagnose the error.
+        // Pass the reads to the session that runs transactions. It fetches the changes or diagnoses the error.
         if let Err(full) = shared.requests.try_send(SessionRequest::Refresh(waiting))
             && let SessionRequest::Refresh(waiting) = full.into_inner()
         {
@@ -81,7 +81,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the head's version and stamp, or `None` if the inbox has pending entries.
+/// Returns the version and stamp of the database's last commit, or `None` if changes by other writers await applying.
 pub(crate) async fn poll_head(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
     db.connect().await?;
     let mut found = ledger::head_status(db).await?;

@@ -26,12 +26,12 @@ pub(crate) struct Table {
     constraints: &'static [&'static str],
     /// The name and the columns of each index.
     indexes: &'static [(&'static str, &'static str)],
-    /// How a change to a row is logged in the inbox: the entry's kind, and the column that holds the subject's ID.
-    /// `None` if the table has no triggers.
+    /// What the table's triggers write to `glimpse_inbox`: the kind of object that changed, and the column that holds
+    /// that object's ID. `None` if the table has no triggers.
     pub(crate) inbox_subject: Option<(&'static str, Option<&'static str>)>,
 }
 
-/// The kinds of inbox entries.
+/// The kinds of object whose changes `glimpse_inbox` reports.
 pub(crate) const IMAGE: &str = "image";
 pub(crate) const TASK: &str = "task";
 pub(crate) const METADEFS: &str = "metadefs";
@@ -303,7 +303,7 @@ impl Table {
         };
         let trigger = |(event, mut body): (&str, String)| {
             let (table, lower) = (self.name, event.to_lowercase());
-            // If an operator moves a row to another image, both images change.
+            // If an operator moves a row to another image, both images change, so log the old image too.
             if let ("UPDATE", Some(column)) = (event, column) {
                 let (moved, old) = (format!("OLD.{column} <> NEW.{column}"), note("OLD"));
                 body += &match dialect {

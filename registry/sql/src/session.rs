@@ -1,8 +1,8 @@
-//! The three transactions of a node: one brings the mirror up to date, one applies external changes from the inbox, and
-//! one writes.
+//! The three transactions of a node: one updates the mirror (the node's local copy of the records), one applies the
+//! changes by other writers that `glimpse_inbox` lists, and one writes.
 //!
-//! Only the holder of the lock on the head row changes records. Changes are made in a draft, which is published to the
-//! mirror after the commit.
+//! Only the node that has locked the row of `glimpse_head` changes records. It makes the changes in a private copy of
+//! the mirror (a draft), which it publishes after the commit.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -27,14 +27,15 @@ use crate::{
     reads,
 };
 
-/// Maximum number of times that a batch is evaluated when rows turn out to differ from the mirror. Each round locks
-/// more of the rows.
+/// Maximum number of times that a batch of commands is evaluated. It is evaluated again when the rows that it affects
+/// turn out to differ from the mirror, and each round locks more rows.
 const MAX_EVALUATION_ROUNDS: usize = 8;
 
-/// Number of inbox pages per transaction. Each page's rows are fetched while the previous page is being applied.
+/// Number of pages of inbox entries applied per transaction. A page's rows are fetched while the previous page is
+/// applied.
 const PAGES_PER_TRANSACTION: usize = 6;
 
-/// A mirror and the connection that keeps it up to date.
+/// A node's local copy of the database's records (the mirror), and the connection that keeps it up to date.
 pub(crate) struct Session {
     pub(crate) config: Config,
     pub(crate) db: Connection,
@@ -42,7 +43,7 @@ pub(crate) struct Session {
     clock: Arc<dyn Clock>,
     /// The cluster that the database must belong to.
     cluster_id: String,
-    /// The mirror's position, shared with the task that serves reads.
+    /// The database version that the mirror has reached, shared with the task that serves reads.
     pub(crate) mark: Arc<Mutex<Mark>>,
     /// Number of records fetched per query. It shrinks after a lost connection, because the records may be too large to
     /// arrive within the timeout.
@@ -54,7 +55,8 @@ pub(crate) struct Batch<'e> {
     commands: &'e [Envelope],
     /// Whether to look for existing rows of new records too. See [`Subjects::from_changes`].
     checks_new_rows: bool,
-    /// Commits whose result is unknown, each with its outcomes. At most one of them has succeeded.
+    /// Earlier attempts to commit this batch whose result is unknown, each with the outcomes of the commands. At most
+    /// one of them has succeeded.
     uncertain_commits: Vec<(Mark, Vec<Outcome>)>,
 }
 
@@ -119,14 +121,15 @@ impl Session {
     /// Applies all inbox entries to the records, several pages per transaction. Entries that remain at the deadline
     /// `until` are left for the next call.
     ///
-    /// This locks none of Glance's rows, because Glance responds to most deadlocks with status 500.
+    /// This locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
     async fn apply_inbox(&mut self, until: Option<Instant>) -> Result<()> {
         loop {
             self.db.begin(Isolation::RepeatableRead).await?;
             // The snapshot starts at the first read after this lock is taken.
             let head = ledger::head(&mut self.db, true).await?;
             self.sync_mirror(&head).await?;
-            // Stay within the history's length, or the other nodes could not follow the commit.
+            // Keep one commit within `registry.history` changes, or the other nodes would have to rebuild their
+            // mirrors.
             let limit = (self.page_size * PAGES_PER_TRANSACTION)
                 .min(self.page_size.max(self.config.history as usize));
             let entries = ledger::inbox(&mut self.db, limit).await?;
@@ -174,7 +177,7 @@ impl Session {
     ) -> Result<Vec<Outcome>> {
         let mut head = self.lock().await?;
         let mut last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
-        // Drain the inbox only once: later entries are concurrent with this call.
+        // Apply the inbox only once. Entries that arrive later are concurrent with this write, which need not see them.
         if last_inbox_id.is_some() && !batch.may_have_committed() {
             self.db.roll_back().await;
             self.apply_inbox(until).await?;
@@ -213,8 +216,8 @@ impl Session {
         Ok(head)
     }
 
-    /// Stores the draft's changed records as a new commit and returns its position. If nothing changed, returns the
-    /// head's position.
+    /// Stores the draft's changed records as a new commit, and returns the database's new version and counters. If
+    /// nothing changed, returns those of `head`.
     async fn write_commit(
         &mut self,
         head: &Head,
@@ -257,7 +260,8 @@ impl Session {
             let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
             let subjects = Subjects::from_changes(&changes, batch.checks_new_rows);
             let rows = self.load(subjects, true).await?;
-            // An external writer may have committed since the inbox was read.
+            // Another writer may have changed these rows since the inbox was read. If so, take its changes and start
+            // over.
             let newer = rows.adopt(draft, self.now())?;
             if !newer.is_empty() {
                 changed.extend(newer);
@@ -279,8 +283,8 @@ impl Session {
         LoadedRows::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
     }
 
-    /// Brings the mirror up to `head`, which must be held stable by its lock or by a snapshot. Readers see the whole
-    /// update at once. The history's length limits its size.
+    /// Updates the mirror to the commit `head`. The caller must hold the head row's lock or be in a snapshot
+    /// transaction. Readers see the whole update at once. `registry.history` limits its size.
     pub(crate) async fn sync_mirror(&mut self, head: &Head) -> Result<()> {
         if head.cluster_id != self.cluster_id {
             let cause = "the database belongs to a different cluster than when this node started";
@@ -296,7 +300,7 @@ impl Session {
         }
         self.check_history(head, own.version, own).await?;
         let (mut draft, mut place) = (self.mirror.draft()?, (own.version + 1, String::new()));
-        // Limit the number of records too, because an export stores more records than it creates versions.
+        // Limit the number of records as well as versions, because an export stores many records in one version.
         let mut left = self.config.history.saturating_mul(2);
         while self.read_page(&mut draft, &mut place).await? {
             left = left
@@ -336,7 +340,8 @@ impl Session {
             return Err(Error::Forgotten);
         }
         if !ledger::history_contains(&mut self.db, seen).await? {
-            // Reconnect next time, because the address may lead to the right server again.
+            // The server lacks a commit that this node has seen. Disconnect, since a new connection may reach the right
+            // one.
             self.db.disconnect();
             let (has, seen) = (head.mark.version, seen.version);
             return Err(Error::WentBack { has, seen });

@@ -1,4 +1,4 @@
-//! Carries soft-deleted rows (`glance::remains`) out of a database during an import, and back during an export.
+//! Carries soft-deleted rows (`glance::soft_deleted`) out of a database during an import, and back during an export.
 //!
 //! An imported registry keeps them in one internal key-value record per image or task. These records are never stored
 //! in a database, which has the rows themselves.
@@ -25,8 +25,8 @@ use crate::{
 /// The label under which the number of soft-deleted rows is reported.
 pub(crate) const COUNT_LABEL: &str = "deleted_rows";
 
-/// A page ends once its records exceed this many bytes. This is not configurable, because it only shortens pages of
-/// `registry.page` entries when rows are huge.
+/// A page of saved soft-deleted rows ends once it exceeds this many bytes. This is not configurable, because it takes
+/// effect before the `registry.page` limit only when rows are huge.
 const PAGE_BYTES: usize = 4 << 20;
 
 /// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those
@@ -77,10 +77,11 @@ pub(crate) fn page(
 /// The position of a full scan of the soft-deleted rows.
 #[derive(Clone)]
 pub(crate) enum ScanPosition {
-    /// Rechecking the rows already preserved, after the image or task with this key.
+    /// First phase: comparing the rows that the mirror has saved with the database, after the image or task with this
+    /// key.
     Notes(Option<Key>),
-    /// Searching for rows whose image or task has none preserved yet. Holds an index into [`TABLES`] and the last row
-    /// ID seen.
+    /// Second phase: searching the database for soft-deleted rows of images and tasks that have none saved yet. Holds
+    /// an index into [`TABLES`] and the last row ID seen.
     Rows(usize, String),
 }
 
@@ -95,9 +96,9 @@ impl ScanPosition {
 /// Keeps a mirror's copy of the soft-deleted rows in sync with the database. Every call can be retried after an error.
 pub(crate) struct SoftDeletedTracker {
     config: Config,
-    /// The cursor up to which changed records have been processed.
+    /// The position in `glimpse_records` up to which the soft-deleted rows of changed records have been copied.
     pub(crate) cursor: RecordCursor,
-    /// Total number of preserved rows.
+    /// Total number of soft-deleted rows saved in the mirror.
     pub(crate) rows: u64,
     /// Number of images and tasks that full scans have visited.
     seen: u64,

@@ -47,7 +47,8 @@ impl Target {
         if !matches!(url.scheme().split('+').next(), Some("mysql" | "mariadb")) {
             return Err("must begin with sqlite:/// or mysql://".to_owned());
         }
-        // In `user:a@b/c@host/name`, parts of the password would be shown as the host and the name.
+        // Reject a password with an unencoded `@`, as in `user:a@b/c@host/name`. Parts of it would be parsed, and later
+        // shown, as the host and the database name.
         let has_host = |part: &str| {
             part.split_once('@')
                 .is_some_and(|(_, rest)| rest.contains('/'))
@@ -104,7 +105,7 @@ fn split_login(url: &str) -> Option<(&str, &str, &str)> {
     if user.contains('/') || is_parameter {
         return None;
     }
-    // A host name has no `@`, so any before it belongs to the password.
+    // A host name contains no `@`, so every `@` before the last one belongs to the password.
     let host = after.split(['/', '?', '#']).next()?;
     let more = host.rfind('@').map_or(0, |index| index + 1);
     let (login, rest) = rest.split_at_checked(user.len() + 1 + password.len() + more)?;
@@ -143,7 +144,7 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             "unix_socket" => options.socket(&*value),
             // These options matter only to the Python driver.
             "charset" | "plugin" => options,
-            // The key may be part of a password.
+            // Do not quote the parameter's name in the error, because it may be part of a password.
             _ if url.query().is_some_and(|query| query.contains('@')) => {
                 return Err(format!("has an unknown parameter, or {UNENCODED_AT}"));
             }
@@ -161,8 +162,8 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
     })))
 }
 
-/// Returns the text of a PEM file that has a byte-order mark, which sqlx cannot read. Any other file is passed by its path,
-/// so that each new connection sees a renewed certificate. Connecting reports a file that cannot be opened.
+/// Returns the decoded text of a PEM file that has a byte-order mark, which sqlx cannot read. Returns `None` for any
+/// other file, which sqlx then reads at each connect, so it sees a renewed certificate and reports a missing file.
 fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
     let text = match glimpse_text::read_pem(path) {
         Ok(text) => text,

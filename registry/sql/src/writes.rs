@@ -64,7 +64,7 @@ pub(crate) async fn run(
                 next = requests.try_recv().ok();
             }
         }
-        // A successful write has already brought the mirror up to date.
+        // Refresh the mirror for the waiting reads, unless a successful write has just done so.
         if !write_all(session, writes, shared).await? && !reads.is_empty() {
             let until = reads.iter().map(|read| read.deadline).max();
             let fresh = retry_transaction(session, until, async |it| it.refresh(until).await).await;

@@ -21,7 +21,8 @@ impl<M: StateMachine> Core<M> {
             self.submit_commands();
         }
         self.broadcast_commit(last);
-        // A leader that has committed nothing in its term would silently drop the read.
+        // A new leader holds reads back until it has committed an entry in its term, because Raft would silently drop
+        // them.
         if (!self.is_leader() || self.raw.raft.commit_to_current_term())
             && let Some(context) = self.reads.begin_round(self.now)
         {
@@ -44,8 +45,8 @@ impl<M: StateMachine> Core<M> {
             && forwarded.sum::<usize>() + self.proposals.queued_len() < MIN_PIPELINED_BATCH
     }
 
-    /// Sends a new commit index to the followers. No extra message is needed if entries were appended after `last`,
-    /// because those carry the index.
+    /// Sends a new commit index to the followers. `last` is the log's last index before the queued commands were
+    /// submitted. If the log has grown since, the append messages already carry the commit index.
     fn broadcast_commit(&mut self, last: LogIndex) {
         let log = &self.raw.raft.raft_log;
         let committed = log.committed;

@@ -12,7 +12,8 @@ impl<M: StateMachine> Core<M> {
         let news = self.machine.applied_index() > self.checkpoint.durable;
         if news && (is_due || age >= interval) {
             if self.is_disk_low {
-                // Checkpoint synchronously, so that the space the log releases stays free until the checkpoint is
+                // The disk is almost full, so the log gives up its preallocated segment to make room for the
+                // checkpoint. Checkpoint synchronously, or the log would take that space back before the checkpoint is
                 // done.
                 return self.checkpoint();
             }
@@ -34,7 +35,7 @@ impl<M: StateMachine> Core<M> {
     /// Records that a checkpoint is starting, and schedules the next one.
     fn record_checkpoint(&mut self) -> Result<(), Fault> {
         if self.is_disk_low {
-            // The state machine needs space for the checkpoint. The log reclaims what is left afterwards.
+            // Delete the log's preallocated segment to make room for the checkpoint. The log allocates it again later.
             self.raw.mut_store().release_spare()?;
         }
         self.checkpoint.tick = self.now;
@@ -60,8 +61,8 @@ impl<M: StateMachine> Core<M> {
             let state = self.raw.store().state();
             state.compaction_index(durable, entries, bytes)
         };
-        // Keep the entries that follow a snapshot being sent. If the disk is almost full, the follower gets another
-        // snapshot instead.
+        // Keep the entries after a snapshot that is being sent, because the follower needs them next. If the disk is
+        // almost full, discard them anyway; the follower then gets another snapshot.
         let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
         let target = match needed.filter(|_| !self.is_disk_low) {
             Some(needed) => target.min(needed),
@@ -90,7 +91,7 @@ impl<M: StateMachine> Core<M> {
                 tracing::warn!(
                     "the registry's disk is full, so only writes that free space are accepted; free disk space"
                 );
-                // A leader with free space can accept all commands, including those from this node.
+                // Hand over leadership: a leader with free space can accept all commands, including this node's.
                 self.hand_over(None);
             }
             (true, false) => tracing::info!("the registry's disk has free space again"),

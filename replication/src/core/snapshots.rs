@@ -10,8 +10,8 @@ use raft::{
 use super::{Core, SentSnapshot};
 use crate::{Fault, StateMachine, transport::Attached};
 
-/// Number of election timeouts for which a snapshot is kept for followers. A sent snapshot also counts as lost this
-/// long after its transfer has ended.
+/// How long the leader keeps a snapshot for followers, in election timeouts. A sent snapshot also counts as lost if the
+/// follower has not confirmed it this long after the transfer ended.
 const SNAPSHOT_TTL_ELECTIONS: u64 = 3;
 
 impl<M: StateMachine> Core<M> {

@@ -44,7 +44,7 @@ pub(crate) struct Log {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     id: u64,
-    /// The sequence number of the next frame.
+    /// The sequence number of the next frame, which is one checksummed write of a batch of records.
     sequence: u64,
     state: State,
     /// All segments, oldest first. New frames go to the last one.
@@ -54,7 +54,7 @@ pub(crate) struct Log {
     end: u64,
     /// The size of the current segment in bytes.
     capacity: u64,
-    /// The preallocated next segment. It reveals a full disk while the current segment still has space.
+    /// The next segment file, preallocated so that a full disk is noticed while the current segment still has space.
     spare: Option<Box<dyn File>>,
     marker: MarkerWriter,
     /// The buffer in which frames are built, kept to reuse its allocation.
@@ -69,7 +69,8 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Returns the sequence number of the frame written when the log was opened, which uniquely identifies this run.
+    /// Returns an ID for this start of the node: the sequence number of the frame that was written when the log was
+    /// opened.
     pub(crate) fn run_id(&self) -> u64 {
         self.run_id
     }
@@ -84,8 +85,8 @@ impl Log {
         &self.state
     }
 
-    /// Sets the hard state in memory only. It is written with the next frame, which is enough if only the commit index
-    /// has changed.
+    /// Sets Raft's hard state (term, vote, commit index) in memory only. It reaches the disk with the next frame, which
+    /// is soon enough if only the commit index has changed.
     pub(crate) fn set_hard_state(&mut self, hard: HardState) {
         self.state.hard = hard;
     }
@@ -149,8 +150,8 @@ impl Log {
         Ok(())
     }
 
-    /// Starts the next segment and builds its first frame, which repeats the state and also holds `records`. Returns
-    /// the frame's size.
+    /// Starts the next segment file and builds its first frame, which holds the membership, the compaction point, the
+    /// hard state and `records`. Returns the frame's size.
     fn roll_segment(&mut self, records: &[Record]) -> std::io::Result<u64> {
         format::begin_frame(&mut self.buffer);
         for record in self.state.segment_prelude() {
@@ -228,7 +229,8 @@ impl Log {
         removed.map_err(|error| self.poison("removing a segment of the log", &error))
     }
 
-    /// Returns the bytes left in the current segment, or `None` if the next segment is preallocated.
+    /// Returns the bytes left in the current segment, or `None` if they are no limit because the next one is
+    /// preallocated.
     pub(crate) fn remaining_bytes(&self) -> Option<u64> {
         let remaining = self.capacity.saturating_sub(self.end);
         self.spare.is_none().then_some(remaining)

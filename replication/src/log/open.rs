@@ -68,7 +68,8 @@ impl Log {
             log.state.hard.term = at.term;
             log.state.hard.vote = 0;
         }
-        // This frame verifies that the disk is writable, and its sequence number uniquely identifies this run.
+        // Always write a frame. That proves the disk writable, and its sequence number identifies this start of the
+        // node.
         let records = unfinished.map(|(at, members)| Record::Snapshot(at, members));
         log.append(records.into_iter().collect())?;
         log.initial_members = log.state.members_at(applied);
@@ -85,7 +86,7 @@ impl Log {
         let Some(current) = scanned.segments.last() else {
             return Err(StartError::Damaged("the log has no segment".to_owned()));
         };
-        // The spare segment may hold part of a frame, and the replay may need its space.
+        // Remove the preallocated next segment. It may hold part of a frame, and replaying the log may need its space.
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
         if let Some((segment, offset)) = scanned.torn {
             let file = torn::save(disk.as_ref(), segment, offset, scanned.sequence)?;

@@ -295,7 +295,8 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
     let synced = marker::read(disk)?;
     if let Some(synced) = synced.filter(|synced| synced.log == log && synced.sequence >= sequence) {
         let last = segments.last().map_or(first, |segment| segment.number);
-        // The node cannot start without entries that its tables already hold.
+        // If the state machine has applied entries that the log has lost, the node cannot start from what is left of
+        // the log, so report it as damaged. Otherwise only the end of the log is lost.
         let error = match applied > state.last().index {
             true => StartError::Damaged,
             false => StartError::LostWrites,

@@ -22,7 +22,8 @@ pub(crate) struct State {
     pub(crate) members: Vec<(u64, ConfState)>,
     /// A snapshot whose installation has started but not finished.
     pub(crate) installing: Option<(Position, ConfState)>,
-    /// Entries up to this index were in removed segments. A compaction record must cover them.
+    /// Entries up to this index are absent because their segments were removed. The log is valid only if a compaction
+    /// record covers them.
     missing_up_to: u64,
     /// The highest compaction point seen.
     compacted: u64,
@@ -57,8 +58,8 @@ impl State {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// Returns the compaction index that keeps the newest entries up to `durable`, limited to `entries` entries and
-    /// `bytes` bytes.
+    /// Returns the index up to which the log can be compacted. Of the entries up to `durable`, this keeps the newest
+    /// that fit within `entries` entries and `bytes` bytes.
     pub(crate) fn compaction_index(&self, durable: u64, entries: u64, bytes: u64) -> u64 {
         let (mut index, mut room) = (durable, bytes);
         while durable - index < entries
@@ -169,7 +170,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the snapshot that replaced the state machine without the log recording the completion.
+    /// Returns the snapshot whose installation a crash interrupted after it had replaced the state machine, but before
+    /// the log recorded that.
     ///
     /// That is the case if the state machine is at the snapshot's index and the log lacks that entry. If the log has
     /// the entry, it arrived by replication after the installation was abandoned.

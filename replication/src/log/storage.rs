@@ -11,7 +11,7 @@ use super::Log;
 use crate::planted::is_planted;
 
 /// Passes a snapshot from the state machine to Raft. Raft asks for one in the middle of a step, when the state machine
-/// is not accessible. It is told to retry, and the snapshot is put here in the meantime.
+/// is not accessible. The log tells Raft to retry, and the core puts the snapshot here in the meantime.
 #[derive(Default)]
 pub(crate) struct SnapshotSlot {
     wanted: Cell<bool>,

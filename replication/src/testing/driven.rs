@@ -1,4 +1,4 @@
-//! A Raft group with the normal handle but without a thread. It works only when the test runs a turn.
+//! A Raft group with the normal handle but without a thread. It makes progress only when the test calls `turn`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,8 +28,8 @@ impl<M: StateMachine> DrivenGroup<M> {
         Ok((handle, Self { driver, shared }))
     }
 
-    /// Runs one turn if there is input or a tick is due, and returns whether it did. After a fault the group must be
-    /// dropped.
+    /// Runs one iteration of the Raft loop if there is input or a tick is due, and returns whether it did. After a
+    /// fault the group must be dropped.
     pub fn turn(&mut self) -> Result<bool, Fault> {
         if self.shared.inbox.is_empty() && !self.driver.time_until_tick().is_zero() {
             return Ok(false);

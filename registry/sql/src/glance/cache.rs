@@ -1,4 +1,4 @@
-//! Preserves the tables that list the contents of the caches of Glance's workers.
+//! Preserves the tables in which each Glance API worker lists the images in its local cache.
 //!
 //! The rows describe those workers' disks and are of no use to a node. Each is kept as an internal key-value record
 //! only so that an export can restore it. No trigger watches these tables.
@@ -14,7 +14,8 @@ use crate::{
 /// worker>`.
 pub(crate) const CACHE_NOTE_PREFIX: &str = "glance-cache/";
 
-/// The key-value records for Glance's cache rows, keyed without their common prefix.
+/// The registry's saved copy of the rows of Glance's cache tables: JSON values keyed by
+/// `<image id> <URL of the worker>`.
 pub(crate) type CacheNotes = BTreeMap<String, String>;
 
 /// The JSON value of a cache row's record: last access and last modification in whole seconds, size, hits, checksum.

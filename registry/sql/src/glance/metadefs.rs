@@ -1,8 +1,8 @@
 //! Maps metadata definitions between Glance's rows and registry records.
 //!
-//! The rows are few and rarely change, so all of them are read whenever one is touched. Namespaces are matched by name.
-//! Reading takes no row locks, because Glance changes these rows in many separate transactions and does not retry any
-//! of them.
+//! The rows are few and rarely change, so all of them are read whenever one changes. Namespaces are matched by name.
+//! Reading takes no row locks: Glance changes these rows in many separate transactions, and would not retry one that
+//! failed on a lock conflict.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +80,8 @@ fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
     Some(Value::Object(body).to_string())
 }
 
-/// All metadata definition rows, as records that do not yet have the IDs and versions known to the registry.
+/// All metadata definitions as loaded from Glance's rows. They still lack the IDs and versions that the registry
+/// assigns.
 #[derive(Default)]
 pub(super) struct MetadefRows {
     types: Vec<ResourceType>,

@@ -55,12 +55,12 @@ pub(crate) struct Subjects {
 }
 
 impl Subjects {
-    /// Returns the subjects that these inbox entries name.
+    /// Returns the images, tasks and metadata definitions whose changes these inbox entries report.
     pub(crate) fn from_inbox(entries: &[InboxEntry]) -> Self {
         Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)))
     }
 
-    /// Collects subjects from pairs of kind and ID, skipping duplicates.
+    /// Builds the set to load from pairs of kind (image, task or metadata definitions) and ID, skipping duplicates.
     fn from_names<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
         let (mut subjects, mut seen) = (Self::default(), HashSet::new());
         for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
@@ -73,12 +73,12 @@ impl Subjects {
         subjects
     }
 
-    /// Returns the subjects with these IDs, all of one kind.
+    /// Builds the set to load from IDs that are all of one kind, such as images.
     pub(crate) fn from_ids(kind: &str, ids: &[String]) -> Self {
         Self::from_names(ids.iter().map(|id| (kind, id.as_str())))
     }
 
-    /// Returns the subjects for one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
+    /// Builds the set to load from one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
     pub(crate) fn from_consecutive_ids(kind: &str, ids: &[String]) -> Self {
         Self {
             are_consecutive: true,
@@ -86,7 +86,7 @@ impl Subjects {
         }
     }
 
-    /// Returns the subjects whose rows must be checked before `changes` are stored.
+    /// Returns the images, tasks and metadata definitions whose rows must be checked before `changes` are stored.
     ///
     /// New records are included only if `thorough` is set. They have no rows unless another writer created them first,
     /// and the database then reports a duplicate key.
@@ -187,8 +187,8 @@ impl LoadedRows {
         Ok(adopter.changed)
     }
 
-    /// Returns the tasks whose status in the row differs from that in the record. [`LoadedRows::adopt`] ignores this
-    /// difference for tasks that a node runs.
+    /// Returns the Glimpse tasks whose row has a different status than their record. [`LoadedRows::adopt`] does not
+    /// report these, because it keeps the record's status for a task that a node runs.
     pub(crate) fn tasks_with_mismatched_status(&self, view: &View) -> Result<Vec<Key>> {
         let mut mismatched = Vec::new();
         for (id, row) in &self.tasks {

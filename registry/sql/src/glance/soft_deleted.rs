@@ -1,4 +1,4 @@
-//! Reads and restores the *remains* of an image or task: its soft-deleted rows that have not been purged yet.
+//! Reads and restores the soft-deleted rows of an image or task that have not been purged yet.
 //!
 //! The registry never interprets these rows, so they are copied column by column. Only their own row IDs and fractions
 //! of a second are dropped.
@@ -28,8 +28,8 @@ pub(crate) struct SoftDeleteTable {
     pub(crate) name: &'static str,
     /// The parent table (`images` or `tasks`), and the column of this table that holds the parent's ID.
     owner: (&'static str, &'static str),
-    /// An SQL condition that matches every row that may be soft-deleted. `None` if the rows are found through their
-    /// parent row.
+    /// An SQL condition with which a scan finds every row that may be soft-deleted. `None` if the table is not scanned,
+    /// because its rows are found through their parent row.
     candidate_condition: Option<&'static str>,
     /// The copied columns. Registries store values in this order, so it must never change. `deleted_at` and `deleted`
     /// come last.
@@ -37,8 +37,8 @@ pub(crate) struct SoftDeleteTable {
     /// An SQL condition that selects the soft-deleted rows that no record represents. `t` is the row and `o` is its
     /// parent row.
     condition: &'static str,
-    /// The number of leading columns that stay the same when a soft-deleted row is restored or deleted again. `None` if
-    /// rows of this table are never reused.
+    /// How many leading columns identify a row, in that they stay the same when it is restored or deleted again. `None`
+    /// if rows of this table are never reused.
     identity_columns: Option<usize>,
 }
 
@@ -125,7 +125,7 @@ pub(crate) const TABLES: &[SoftDeleteTable] = &[
 /// A cursor value that sorts before every row ID, whether numeric or UUID.
 pub(crate) const START_CURSOR: &str = "0";
 
-/// A preserved soft-deleted row that is missing from a database.
+/// A soft-deleted row that the registry saved during an import, and that the database lacks.
 pub(crate) struct MissingRow<'r> {
     pub(crate) owner: &'r Key,
     pub(crate) table: &'static SoftDeleteTable,
@@ -136,15 +136,15 @@ fn is_time(column: &str) -> bool {
     column.ends_with("_at")
 }
 
-/// Returns true if `text` looks like a URL. A location that does not is encrypted with an earlier key, and is copied
+/// Returns true if `text` looks like a URL. Any other location value is encrypted with an earlier key, so it is copied
 /// unchanged.
 fn is_url(text: &str) -> bool {
     text.contains("://")
 }
 
 impl SoftDeleteTable {
-    /// Returns the parents of up to `limit` soft-deleted rows after the row ID `after`, and advances `after`. Returns
-    /// `None` when no rows are left.
+    /// Scans up to `limit` soft-deleted rows after the row ID `after`, and returns the images or tasks that they belong
+    /// to. Advances `after`. Returns `None` when no rows are left.
     pub(crate) async fn owners(
         &self,
         db: &mut Connection,
@@ -173,7 +173,7 @@ impl SoftDeleteTable {
         }
     }
 
-    /// Returns the ID in `key` if the key is of this table's parent kind.
+    /// Returns the ID in `key`, or `None` if this table's rows do not belong to that kind of record (image or task).
     fn id(&self, key: &Key) -> Option<String> {
         match (self.owner.0, key) {
             (IMAGES, Key::Image(id)) => Some(id.to_string()),
@@ -237,8 +237,8 @@ impl SoftDeleteTable {
         self.columns.iter().map(value).collect()
     }
 
-    /// Returns true if the preserved row `kept` has since been restored or deleted again, so that it appears in
-    /// `others` with a different deletion state.
+    /// Returns true if the database's rows (`others`) show that the saved row `kept` has since been restored or deleted
+    /// again.
     fn is_superseded(&self, kept: &Values, others: &BTreeMap<Values, usize>) -> bool {
         let Some(identity) = self.identity_columns.and_then(|count| kept.get(..count)) else {
             return false;
@@ -288,8 +288,8 @@ pub(crate) async fn load(
     Ok(all)
 }
 
-/// Returns the rows in `kept` that the database lacks, table by table. An image that has no row in the database is
-/// skipped, because comparing its record reports that.
+/// Returns the saved soft-deleted rows (`kept`) that the database lacks, table by table. Skips an image that has no row
+/// at all, because the comparison of the records already reports it.
 pub(crate) async fn missing_rows<'r>(
     db: &mut Connection,
     cipher: Option<&Cipher>,

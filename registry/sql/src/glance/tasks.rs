@@ -89,7 +89,8 @@ pub(super) fn record(
     });
     let has_ended = matches!(status, TaskStatus::Success | TaskStatus::Failure);
     let own = known.filter(|known| !known.is_foreign());
-    // The only change that Glance makes to a Glimpse task is to end it, when Glance takes over its import lock.
+    // For a task that Glimpse runs, ignore the row unless Glance has ended the task. That is the only change that
+    // Glance makes to such a task, and it happens when Glance takes over the image's import lock.
     if let Some(own) = own.filter(|own| !(own.is_open() && has_ended)) {
         return Some(own.clone());
     }
@@ -111,7 +112,7 @@ pub(super) fn record(
     })
 }
 
-/// Returns the task's image. Old tasks name it only in their result.
+/// Returns the ID of the task's image. Older task rows have it only in their `result` JSON.
 fn image(row: &TaskRow) -> Option<ImageId> {
     if let Some(id) = &row.image_id {
         return id.parse().ok();

@@ -26,7 +26,7 @@ use crate::{Committed, LogIndex, StateMachine, core::Core, log::state::State};
 /// Checks all invariants for one cluster, and panics on a violation.
 #[derive(Debug, Default)]
 pub struct Invariants {
-    /// The last commit index seen, keyed by node and run.
+    /// The last commit index seen, keyed by node and by the ID of that node's start (its run).
     committed: BTreeMap<(u64, u64), LogIndex>,
     pre_vote: PreVote,
     election_safety: ElectionSafety,

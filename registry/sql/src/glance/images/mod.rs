@@ -87,8 +87,8 @@ const TIMES: &str = "CAST(created_at AS CHAR), CAST(updated_at AS CHAR)";
 
 /// Returns the key under which the rows of `id` are grouped, normally the ID in lower case.
 ///
-/// In SQLite, clients of Glance can create one row for each case variant of another image's ID. Only the all-lower-case
-/// and all-upper-case variants can be looked up, so a mixed-case ID is its own key.
+/// In SQLite, a client of Glance can create an image whose ID differs from another's only in case. Glimpse looks up
+/// only the all-lower-case and all-upper-case spellings, so a mixed-case ID is its own key.
 pub(super) fn lookup_key(dialect: Dialect, id: &str) -> String {
     match dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
         true => id.to_ascii_lowercase(),
@@ -109,7 +109,7 @@ pub(super) async fn load(
     let mut all = BTreeMap::<_, ImageRows>::new();
     let (list, values) = match &*subjects.images {
         [] => return Ok(all),
-        // A range works only on MySQL. In SQLite the upper-case variant of an ID sorts elsewhere.
+        // Select by ID range only on MySQL. In SQLite the range would miss the upper-case spellings of these IDs.
         [first, .., last] if subjects.are_consecutive && db.dialect() == Dialect::MySql => {
             ("BETWEEN ? AND ?".to_owned(), cells![&**first, &**last])
         }
@@ -123,7 +123,7 @@ pub(super) async fn load(
     let dialect = db.dialect();
     let found = db.query(&sql, &values).await?;
     let mut found: Vec<_> = found.into_iter().map(parse_image_row).collect();
-    // If two IDs differ only in case, the older row is the image.
+    // If two IDs differ only in case, the older row counts as the image and the newer one as a collision.
     found.sort_by_key(|rows| rows.created_at);
     for rows in found {
         match all.entry(lookup_key(dialect, &rows.id)) {
@@ -152,7 +152,7 @@ pub(super) async fn load(
                 place(rows).push(parse_child_row(row));
             }
         }
-        // Sort here: with ORDER BY the server might scan the whole table.
+        // Sort in Rust, because with ORDER BY the server might scan the whole table.
         (all.values_mut()).for_each(|rows| place(rows).sort_by_key(|child| child.id));
     }
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
@@ -211,8 +211,8 @@ pub(super) fn affects_rows(change: &RecordChange) -> bool {
     before != after
 }
 
-/// Returns true if a node has staged data for the image that awaits an import. The rows then have a property that names
-/// the staging host for Glance; the record does not.
+/// Returns true if a node has staged data for the image that awaits an import. Glance's rows then need a property that
+/// names the staging host, which the registry's record does not have.
 fn is_staged(image: &Image) -> bool {
     image.status == Status::Uploading && image.import.as_ref().is_some_and(|it| it.staged.is_some())
 }

@@ -31,7 +31,7 @@ pub(in crate::glance) fn record(
     before: Option<&ImageRecord>,
     flaws: &mut Inconsistencies,
 ) -> ImageRecord {
-    // Keep the upload: Glimpse must clean it up regardless of what happened to the image.
+    // Keep the record of an unfinished upload, because Glimpse must clean up its data whatever happened to the image.
     let upload = before.and_then(|before| before.upload.clone());
     let mut record = ImageRecord {
         upload,
@@ -54,8 +54,8 @@ pub(in crate::glance) fn record(
         return record;
     }
     if let Some(before) = before.filter(|_| is_pending && known.is_some_and(Image::is_deleted)) {
-        // Keep the record, because only it knows for certain which child rows were deleted with the image. Only the
-        // locations are reloaded, because Glance's scrubber deletes them one by one.
+        // The image was already pending deletion. Keep its previous record, because the rows do not show for certain
+        // which child rows were deleted with it. Reload only the locations, which Glance's scrubber deletes one by one.
         let mut record = before.clone();
         if let Some(image) = &mut record.image {
             image.locations = locations(rows, known, flaws);
@@ -80,8 +80,8 @@ pub(in crate::glance) fn record(
 }
 
 impl ImageRows {
-    /// Returns the child rows that belong to the image. After a delayed delete, these include the rows that were
-    /// soft-deleted together with the image.
+    /// Returns the property, tag or member rows that are not soft-deleted. After a delayed delete, also returns those
+    /// that were soft-deleted together with the image.
     fn live_children<'r>(&self, children: &'r [ChildRow]) -> impl Iterator<Item = &'r ChildRow> {
         let since = self.deleted_at.filter(|_| self.deleted);
         let went_with_it = move |child: &ChildRow| since.is_some() && child.deleted_at >= since;
@@ -214,7 +214,8 @@ fn import(
         failed: failed.unwrap_or_default(),
     });
     let before = known.and_then(|known| known.import.as_deref());
-    // Import state that rows do not store stays valid until an external writer changes the image's status.
+    // The rows hold only the import's task and progress. Keep the rest of the previous import state, unless an external
+    // writer has changed the image's status.
     let own = before.filter(|_| known.is_some_and(|known| known.status == status));
     let import = Import {
         task,

@@ -128,8 +128,8 @@ impl<'c> Writer<'c> {
         };
         let known = before.and_then(|before| before.image.as_ref());
         if let Some(known) = known.filter(|known| known.is_deleted() && image.is_deleted()) {
-            // Workers repair and move the copies of an image that is pending deletion. Nothing else in its record
-            // changes.
+            // The image is pending deletion, so write only its locations. Workers still repair and move its copies, but
+            // nothing else in its record changes.
             if known.locations != image.locations {
                 self.store_locations(db, rows, &image.locations).await?;
                 self.flush(db).await?;
@@ -239,7 +239,7 @@ impl<'c> Writer<'c> {
     }
 
     /// Updates the property rows. An image keeps one row per property name forever, and reuses it after a soft delete.
-    /// Only the row of the import lock is really deleted.
+    /// Only the row of the import lock (`os_glance_import_task`) is deleted permanently.
     async fn store_properties(
         &mut self,
         db: &mut Connection,
@@ -368,8 +368,8 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Updates the location rows. Locations are ordered by row ID, so the first one that is out of order and all after
-    /// it get new rows.
+    /// Updates the location rows to match `after`. Row IDs define the order of locations, so the first location that is
+    /// out of order, and every later one, gets a new row.
     async fn store_locations(
         &mut self,
         db: &mut Connection,
