@@ -144,7 +144,8 @@ impl Client {
         response.json()
     }
 
-    /// Fetches a paginated list, starting at the path `first`, and returns at most `limit` items.
+    /// Fetches a paginated list, starting at the path `first`. Returns at most `limit` items of the pages' `key`
+    /// arrays.
     pub async fn list(&self, first: &str, key: &str, limit: usize) -> Result<Vec<Value>, String> {
         let found = self.pages(first, key, limit).await;
         let mut found = found.map_err(TransferError::cause)?;
@@ -168,7 +169,7 @@ impl Client {
                 .map_err(TransferError::Cut)?
                 .json_or_transfer_error()?;
             let before = found.len();
-            // Metadata namespaces have no id, so they are compared as a whole.
+            // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
             let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
             found.extend(page_items(&mut page, key)?.into_iter().filter(is_new));
             // Stop at a page with no new items, because the server might keep sending such pages forever.
@@ -228,7 +229,7 @@ pub(crate) fn format_error_response(status: StatusCode, body: &[u8]) -> String {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     let message = response["message"].as_str();
     let message = message.or_else(|| response["error"]["message"].as_str());
-    // Other services send a fragment of HTML with line breaks.
+    // Other Image API servers send the message as HTML with line breaks. Reduce it to one line.
     let message = message.unwrap_or_default().replace("<br />", " ");
     let words: Vec<&str> = message.split_whitespace().collect();
     match words.is_empty() {

@@ -26,7 +26,7 @@ pub struct Keystone {
     transport: HttpTransport,
     /// Keystone's URL, ending in `/v3`.
     url: String,
-    /// The body of the token request, or `None` if the supplied token is used as it is.
+    /// The JSON body of the login request, or `None` if the client uses `supplied_token` without logging in.
     request: Option<Value>,
     /// The token supplied in the settings, if any.
     pub(crate) supplied_token: Option<HeaderValue>,
@@ -89,7 +89,8 @@ impl Login {
 }
 
 impl Keystone {
-    /// Returns a token and the service catalog. Requests a new token unless the supplied one is used as it is.
+    /// Logs in and returns the new token and the service catalog. If the settings supply a token that needs no login,
+    /// returns that token and fetches only the catalog.
     pub(crate) async fn token(&self) -> Result<(HeaderValue, Value), String> {
         let (method, path) = match &self.request {
             Some(_) => (Method::POST, "/auth/tokens"),

@@ -72,8 +72,8 @@ impl TransferError {
 /// The retry state of one transfer.
 pub struct Attempts {
     timeout: Duration,
-    /// Time of the first failure since the last progress. The timeout counts from here because a request may run for
-    /// hours before it fails.
+    /// Time of the first failure since the last progress. The retry timeout counts from here, not from the start of the
+    /// request, because a request may run for hours before it fails.
     failing_since: Option<Instant>,
     delays: Peekable<ExponentialBackoff>,
     furthest: u64,

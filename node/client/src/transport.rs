@@ -1,5 +1,5 @@
-//! The HTTP transport for a cloud. It applies the cloud's TLS settings, never follows redirects, and limits the size
-//! and duration of responses other than image data.
+//! The HTTP client for requests to an OpenStack cloud. It applies the cloud's TLS settings, never follows redirects,
+//! and limits the size and duration of responses other than image data.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Selects a cloud and its settings from `clouds.yaml`, `secure.yaml`, profiles and the `OS_*` variables, as openstacksdk
-//! does. In addition, the variables supply what a named cloud leaves out, and `OS_REGION_NAME` selects its region.
-//! Unlike in the `openstack` client, no other variable overrides a setting of a named cloud.
+//! Selects an OpenStack cloud and its login settings from `clouds.yaml`, `secure.yaml`, vendor profiles and the `OS_*`
+//! environment variables, as openstacksdk does. For a cloud from the files, the variables supply missing settings, and
+//! `OS_REGION_NAME` selects the region. Unlike in the `openstack` client, no other variable overrides the files.
 
 pub mod credentials;
 mod files;
@@ -122,8 +122,8 @@ pub fn find(
     }
 }
 
-/// Loads the cloud `name`, or else the only cloud of the files, and fills its gaps from `own`, the settings of the
-/// variables. Returns `None` if no cloud is named and the files have none.
+/// Loads the cloud `name`, or else the only cloud in the files, and takes missing settings from `own`, which holds the
+/// values of the `OS_*` variables. Returns `None` if no cloud is named and the files have none.
 fn find_in_files(
     name: Option<&str>,
     region: Option<&str>,
@@ -205,8 +205,8 @@ fn entry_from_variables(environment: &Environment) -> Value {
     Value::Object(settings.collect())
 }
 
-/// Returns the paths of `clouds.yaml` and `secure.yaml`, for use in messages, and the merged clouds of both files.
-/// Unless a cloud is named, an entry that only `secure.yaml` has does not count beside other clouds.
+/// Returns the paths of `clouds.yaml` and `secure.yaml`, for use in messages, and the merged clouds of both files. If
+/// the user named no cloud and there are several, those that appear only in `secure.yaml` are left out.
 fn read_clouds(
     is_named: bool,
     environment: &Environment,
@@ -253,8 +253,8 @@ fn read_clouds(
     Ok((paths.join(" with "), clouds))
 }
 
-/// Resolves an entry with its profile from `public`, the content of `clouds-public.yaml`. A missing profile is an error
-/// only if the entry has no address of its own.
+/// Builds a cloud's settings from its `clouds.yaml` entry and the vendor profile that the entry names in `public` (the
+/// content of `clouds-public.yaml`). A missing profile is an error only if the entry has no API address itself.
 fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> Result<Cloud, String> {
     let name = settings::profile_name(entry);
     let profile = name.and_then(|name| public?["public-clouds"].get(name));
@@ -264,7 +264,7 @@ fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> Resul
             "no clouds-public.yaml has the profile {name}; openstacksdk's built-in and remote profiles are not supported"
         );
         if cloud.text(&ADDRESSES).is_none() {
-            // OS_AUTH_URL may belong to another provider, which must not receive this cloud's password.
+            // Fail instead of falling back to OS_AUTH_URL, which could send this cloud's password to another provider.
             return Err(format!(
                 "{message}: add auth_url to the cloud's entry, because OS_AUTH_URL does not replace a profile"
             ));

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::{Config, Problem, Problems, RegistryConfig};
 
-/// The maximum of `registry.page`. Each ID in a page takes one statement parameter, or up to three in SQLite.
+/// The maximum of `registry.page`. A query binds one SQL parameter for each record of a page, or up to three in SQLite.
 const MAX_PAGE_RECORDS: usize = 10_000;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -118,7 +118,7 @@ pub(crate) fn read_secret(key: &str, file: Option<&PathBuf>) -> Result<Option<St
 }
 
 impl Config {
-    /// Returns true if no other node can share this node's registry.
+    /// Returns true if this node runs alone: it is not in a cluster and does not keep its registry in a database.
     pub fn is_alone(&self) -> bool {
         self.cluster.listen.is_empty() && !self.registry.is_database()
     }

@@ -64,7 +64,7 @@ where
     (overrides, problems)
 }
 
-/// Returns a problem if an earlier variable has set the key of `spelling` under its other name.
+/// Returns an error if `variable` sets a renamed key that an earlier variable has already set under its other name.
 fn name_conflict(
     earlier: &[(Spelling, String)],
     spelling: &Spelling,
@@ -102,7 +102,8 @@ fn unknown_variable_message(known: &Table, path: &str) -> String {
     }
 }
 
-/// Stores one variable's value in `table` and returns its dotted key and the renamed keys that it sets.
+/// Stores one environment variable's value in `table`. Returns the dotted key that it sets and, for each renamed key in
+/// the value, whether the old or the new name was used.
 fn apply_variable(
     all: &Table,
     table: &mut Table,

@@ -170,8 +170,8 @@ impl Problem {
         }
     }
 
-    /// Adds the environment variable or the old name that set the key, if any, so that the operator does not search the
-    /// file for it in vain.
+    /// If the key was set by an environment variable or under its old name, says so in the message, so that the
+    /// operator does not search the file for the key in vain.
     fn with_source(mut self, overrides: &[Override], in_file: &[Spelling]) -> Self {
         let sets_key = |set: &&Override| {
             let below = self.key.strip_prefix(&set.key);
@@ -277,7 +277,7 @@ impl Config {
         }
     }
 
-    /// Reads the definitions of custom properties.
+    /// Loads the definitions of custom image properties from `image_format.schema_file`, if it is set.
     fn read_properties(&mut self) -> Result<(), Problem> {
         if let Some(path) = &self.image_format.schema_file {
             self.image_format.properties = Properties::read(path)
@@ -323,7 +323,7 @@ fn read(path: &Path) -> Result<toml::Table, ConfigError> {
         cause,
     })?;
     text.parse::<toml::Table>().map_err(|cause| {
-        // Report only the position, because the line may contain a password.
+        // Report the error's position but do not quote the offending line, which may contain a password.
         let before = cause
             .span()
             .and_then(|span| text.get(..span.start))

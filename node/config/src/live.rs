@@ -19,8 +19,8 @@ const MAX_VERSIONS: usize = 1024;
 /// A function that copies one key from the second configuration into the first.
 type CopyKey = fn(&mut Config, &Config);
 
-/// The keys that can change at runtime, each with the function that copies it. A key qualifies if it is read on every
-/// request or if `glimpse_node::reload` propagates it.
+/// The keys that a reload can change, each with a function that copies its value between configurations. List a key
+/// here only if the node reads it on every request, or if `glimpse_node::reload` passes the new value to its users.
 const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
     macro_rules! keys {
         ($($key:literal $($field:ident).+;)*) => {

@@ -15,7 +15,7 @@ use rustls::{
 
 use crate::ClusterTls;
 
-/// How long before a certificate expires the warning starts.
+/// The node warns about its cluster certificate when it expires within this time.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The TLS configurations for incoming and outgoing connections.

@@ -1,4 +1,4 @@
-//! Keys that have a new name. The released name remains a silent alias.
+//! Configuration keys that have been renamed. The old name still works, without a warning.
 //!
 //! Old names are replaced as soon as a table is read, so the rest of the crate sees only the new ones.
 
@@ -8,8 +8,8 @@ use toml::{Table, Value};
 
 use crate::Problem;
 
-/// The section, the old name and the new name of each renamed key. Its field needs the matching
-/// `#[serde(rename, alias)]` for programs that deserialize a section themselves; a test checks that.
+/// The section, the old name and the new name of each renamed key. The key's struct field also needs a matching
+/// `#[serde(rename, alias)]`, for programs that deserialize a section themselves; a test checks that.
 pub(crate) const RENAMED_KEYS: &[(&str, &str, &str)] = &[
     ("api.events", "patience", "timeout"),
     ("auth.keystone", "answer_size", "max_response_size"),
@@ -125,7 +125,7 @@ pub(crate) fn normalize(
 }
 
 /// Serializes a [`Config`](crate::Config), or an optional one, with each renamed key under both of its names. Use it
-/// for JSON output, whose released fields must stay. The result cannot be loaded as a configuration.
+/// for JSON output, where scripts may still read the old names. The result cannot be loaded as a configuration.
 pub fn serialize_with_old_names<T, S>(config: &T, serializer: S) -> Result<S::Ok, S::Error>
 where
     T: Serialize,

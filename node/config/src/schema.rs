@@ -96,8 +96,8 @@ fn unknown_key_message(known: &Table, key: &str) -> String {
     }
 }
 
-/// Returns the name closest to a misspelled one, if it is at most two edits away and the edits affect less than half of
-/// it.
+/// Returns the name in `names` that is most similar to the misspelled `wrong`. Returns `None` unless their edit
+/// distance is at most 2 and less than half the length of `wrong`.
 pub fn nearest_name<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
     let (steps, name) = names
         .map(|name| (strsim::levenshtein(name, wrong), name))

@@ -56,8 +56,8 @@ const EXAMPLE: &str = include_str!("../../../ops/glimpse.example.toml");
 fn the_example_file_is_the_defaults_key_by_key() {
     let example: toml::Table = EXAMPLE.parse().unwrap();
     let mut known = schema::default_table();
-    // Tables cannot be appended to a list that is written as empty, so the example file shows such lists only in
-    // comments.
+    // TOML cannot append `[[name]]` tables to a list written as `name = []`, so the example file shows empty lists of
+    // tables only in comments. Leave them out of the comparison.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
     known["edge"].as_table_mut().unwrap().remove("nbd");
     let lines = |table: &toml::Table| {

@@ -37,7 +37,7 @@ const LOG_TARGETS: &[&str] = &[
     "hyper_util",
 ];
 
-/// An image size limit or storage quota below this probably lacks its unit.
+/// An image size limit or storage quota below this was probably written without its unit by mistake.
 const SUSPICIOUSLY_SMALL_BYTES: u64 = 1 << 20;
 
 impl Config {
@@ -181,7 +181,7 @@ impl Config {
             let message = "has no effect: registry.type is \"replicated\"";
             found.add("registry.password_file", message);
         }
-        // These two keys are used for 401 responses in every auth mode.
+        // `auth_url` and `www_authenticate_uri` appear in 401 responses in every auth mode, so do not warn about them.
         let keystone = KeystoneConfig {
             auth_url: self.auth.keystone.auth_url.clone(),
             www_authenticate_uri: self.auth.keystone.www_authenticate_uri.clone(),

@@ -49,8 +49,8 @@ fn md5_step([a, b, c, d]: [__m128i; 4], words: &[[i32; 16]; 4], at: usize) -> [_
         2 => _mm_ternarylogic_epi32::<PARITY>(b, c, d),
         _ => _mm_ternarylogic_epi32::<LAST>(b, c, d),
     };
-    // Subtract the negated word, because the compiler would reorder a sum of three terms into a longer dependency
-    // chain.
+    // `words` holds negated values, which are subtracted here. With two additions instead, the compiler would reorder
+    // them into a longer dependency chain.
     let word = _mm_set1_epi32(words[at / 16][md5_word(at)]);
     let sum = _mm_add_epi32(_mm_sub_epi32(a, word), function);
     macro_rules! turned {
@@ -130,7 +130,7 @@ fn sha512_schedule([a, b, c, d]: [__m256i; 4]) -> __m256i {
     );
     let seventh = _mm256_alignr_epi64::<1>(d, c);
     let sum = _mm256_add_epi64(_mm256_add_epi64(a, seventh), sigma);
-    // The upper two words depend on the lower two.
+    // The last two of the four new schedule words depend on the first two, so compute them in two halves.
     let second = |words| {
         _mm_ternarylogic_epi64::<PARITY>(
             _mm_ror_epi64::<19>(words),
@@ -156,8 +156,8 @@ pub(crate) fn compress(md5: &mut [u32; 4], sha512: &mut [u64; 8], blocks: &[[u8;
     let mut before = md5.map(|word| _mm_cvtsi32_si128(word.cast_signed()));
     for block in blocks {
         let [a, b, c, d]: [__m256i; 4] = cast(*block);
-        // `black_box` keeps these arrays in memory. As memory operands of a step the words cost nothing, whereas
-        // extracting them from a vector one by one costs more than the step.
+        // `black_box` keeps these arrays in memory instead of in vector registers. An MD5 step can read a word from
+        // memory at no extra cost, whereas extracting it from a vector costs more than the step itself.
         let (first, second) = (md5_words([a, b]), md5_words([c, d]));
         let (first, second) = (black_box(&first), black_box(&second));
         let mut words = [a, b, c, d].map(|four| _mm256_shuffle_epi8(four, swap));

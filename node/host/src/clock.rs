@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 /// How often the registry's time is compared with the clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The lag above which a warning is logged. Normal clock adjustments and the skew between nodes are smaller.
+/// The node warns if its clock is this far behind the registry's latest timestamp. Normal clock adjustments and the
+/// skew between nodes are smaller.
 const MAX_CLOCK_LAG: Duration = Duration::from_secs(60);
 
 /// The machine's real monotonic and wall clocks.

@@ -3,19 +3,19 @@
 //! ```text
 //! LOCK          flock'd while a node runs; holds its pid
 //! FORMAT        cluster id, raft id, the version of every format; written last at the first start
-//! REGISTRY      there once a registry was begun
-//! MEMBERS       there on members of a cluster: who they are
-//! DATABASE      in place of REGISTRY: the registry is in a database, of which `registry` has a mirror
-//! IMPORT        while `glimpse registry import` has not ended: a replicated node waits
-//! JOINING       in place of DATABASE: the node has joined a group, and has not begun its registry yet
-//! SOCKET        the name of the socket at which the node that ran last answers `glimpse registry`
-//! STORES        by store name, every directory that it has had: locations may still name them
-//! registry/     the log and the tables
-//! cache/        the pool
-//! manifests/    manifest bodies by name
+//! REGISTRY      exists once a replicated registry has been created
+//! MEMBERS       the members of the cluster; absent on a standalone node
+//! DATABASE      replaces REGISTRY if the registry is in a database; `registry/` then holds a local copy
+//! IMPORT        exists while `glimpse registry import` is unfinished; a replicated node waits to start
+//! JOINING       replaces DATABASE after the node has joined a Raft group, until it creates its registry
+//! SOCKET        the name of the socket on which the most recently started node serves `glimpse registry`
+//! STORES        every directory that each store has ever used, since image locations may still refer to them
+//! registry/     the Raft log and the metadata tables
+//! cache/        the disk cache
+//! manifests/    the manifests (lists of chunk digests) of images
 //! images/       the default file store
 //! staging/      data that waits for its import
-//! SNAPSHOT      the last backup of the registry that was asked for, until somebody takes it
+//! SNAPSHOT      the most recently requested registry backup, until it is moved away
 //! ```
 //!
 //! The TOML files begin with a checksum (module `checksum`).
@@ -105,7 +105,7 @@ impl DataDir {
         Self::open_as(root, now, None)
     }
 
-    /// Opens and locks the directory. If it has to be created, it gets the IDs of `founder`, or those of a new cluster.
+    /// Opens and locks the directory. A new directory gets the cluster and node IDs in `founder`, or new random IDs.
     pub fn open_as(
         root: &Path,
         now: Duration,
@@ -126,7 +126,7 @@ impl DataDir {
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
         match check_owner(root) {
-            // Some file systems give all files the same owner, regardless of which user creates them.
+            // Accept another owner if new files get that owner too, as on file systems that give all files one owner.
             Err(DataDirError::Owner { owner, .. }) if creates_files_as(root, owner) => {}
             result => result?,
         }
@@ -148,7 +148,7 @@ impl DataDir {
         if has_registry {
             check_registry_present(root)?;
         }
-        // Recreate missing subdirectories, accessible only to the owner as before.
+        // Recreate missing subdirectories, with access for the owner only.
         for folder in ["registry", "manifests"] {
             make_folder(&root.join(folder))?;
         }
@@ -202,8 +202,8 @@ impl DataDir {
         self.root.join("manifests")
     }
 
-    /// Returns true if a registry had already been created when the directory was opened. In that case, an empty or
-    /// missing registry must not be recreated, because acknowledged writes would be lost silently.
+    /// Returns true if a replicated registry had already been created when the directory was opened. If so, the caller
+    /// must not replace an empty or missing registry with a new one, which would silently lose acknowledged writes.
     pub fn has_registry(&self) -> bool {
         self.has_registry
     }
@@ -247,20 +247,20 @@ impl DataDir {
         read(&self.root, IMPORT)
     }
 
-    /// Durably saves the state of a registry import. Call this before `root` is initialized, or a node could start an
-    /// empty registry there.
+    /// Durably saves the state of a registry import. Call this before `root` is initialized as a data directory, or a
+    /// node that starts meanwhile could create an empty registry there.
     pub fn keep_import(root: &Path, kept: &impl Serialize) -> Result<(), DataDirError> {
         make_folder(root)?;
         write(root, IMPORT, kept)
     }
 
-    /// Abandons a registry import. The imported copy becomes the node's mirror of the database again.
+    /// Abandons `glimpse registry import`. The imported tables serve as the node's local copy of the database again.
     pub fn forget_import(&self) -> Result<(), DataDirError> {
         remove(&self.root, IMPORT)
     }
 
-    /// Completes a registry import, making this the directory of the first voter of a Raft group. The registry must
-    /// already be in place.
+    /// Completes `glimpse registry import`, so that the node starts as the first voter of a new Raft group. The
+    /// imported registry must already be in this directory.
     pub fn end_import(self) -> Result<(), DataDirError> {
         self.keep_registry()?;
         // Release the lock first, so that a node waiting for the import to end can take it.
@@ -325,7 +325,8 @@ pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
     Ok(read(root, "STORES")?.unwrap_or_default())
 }
 
-/// Detects whether a replicated registry was created, from its marker or from files that are only written afterwards.
+/// Returns true if a replicated registry was ever created here, judging by the `REGISTRY` marker file or by files that
+/// a node writes only after creating its registry.
 fn has_registry(root: &Path) -> Result<bool, DataDirError> {
     if root.join(DATABASE_MARK).exists() || root.join(JOINING_MARK).exists() {
         return Ok(false);

@@ -348,7 +348,8 @@ metrics! {
         "NBD requests that got an error response";
 }
 
-/// This list and the following ones hold the label values that are exported as 0 from startup.
+/// The label values of `auth_validations`. Their series are exported as 0 from startup, as are those of the other label
+/// lists here.
 const VALIDATIONS: &[&str] = &["valid", "invalid", "failed"];
 const TASK_OUTCOMES: &[&str] = &["success", "failure", "cancelled"];
 const UPLOAD_REASONS: &[&str] = &["slots"];

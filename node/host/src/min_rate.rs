@@ -13,8 +13,8 @@ pub struct MinRateMeter {
 }
 
 impl MinRateMeter {
-    /// Records one wait and the bytes that it produced. After each `window` of waiting, fails with the totals if the
-    /// average rate was below the minimum, given in bytes per second.
+    /// Records that `bytes` arrived after a wait of `waited`. Each time the waits add up to `window`, checks the
+    /// average rate, and fails with the measured totals if it is below `least` bytes per second.
     pub fn add(
         &mut self,
         waited: Duration,

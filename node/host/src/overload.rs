@@ -16,14 +16,14 @@ use crate::log_throttle::LogThrottle;
 /// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A late probe counts as overload only if the previous probe was late by at least the limit divided by this. A growing
-/// backlog shows such an early sign, but a brief pause of the whole machine does not.
+/// A probe that is later than `limits.max_scheduling_delay` means overload only if the previous probe was already late
+/// by that limit divided by this. This tells a growing backlog from a brief pause of the whole machine.
 const EARLY_SIGN_DIVISOR: u32 = 8;
 
 /// The minimum interval between overload warnings in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The measurements of the last probe, and when the next one is due.
+/// Measures how long tasks wait for a CPU and how much load clients cause, using a periodic probe task.
 #[derive(Debug)]
 pub struct OverloadDetector {
     origin: Instant,
@@ -31,7 +31,7 @@ pub struct OverloadDetector {
     due: AtomicU64,
     /// The delay of the last probe, in milliseconds.
     delay_ms: AtomicU64,
-    /// Whether the last probe exceeded the limit after the previous one showed an early sign of overload.
+    /// Whether the last probe was later than `limits.max_scheduling_delay`, and the one before it was late too.
     overloaded: AtomicBool,
     /// The total duration of the requests completed since the last probe, in microseconds.
     request_micros: AtomicU64,
@@ -69,7 +69,7 @@ impl OverloadDetector {
                 || self.indicates_overload(now.saturating_sub(due), limit))
     }
 
-    /// Returns true if a probe delay of `late`, following the previous probe's delay, indicates overload.
+    /// Returns true if the current probe's delay `late` reaches `limit` and the previous probe was noticeably late too.
     fn indicates_overload(&self, late: Duration, limit: Duration) -> bool {
         late >= limit && self.scheduling_delay() >= limit / EARLY_SIGN_DIVISOR
     }
@@ -81,7 +81,8 @@ impl OverloadDetector {
 
     /// Records the duration of a completed request.
     pub fn record_request(&self, took: Duration) {
-        // Cap the duration: a longer request was waiting rather than working, or is counted as a transfer.
+        // Count at most one probe interval. A longer request was mostly waiting, or is an upload or download, which the
+        // load estimate counts separately.
         let micros = took.min(PROBE_INTERVAL).as_micros() as u64;
         self.request_micros.fetch_add(micros, Ordering::Relaxed);
     }
@@ -96,13 +97,13 @@ impl OverloadDetector {
     /// none.
     pub fn client_cpu_share(&self) -> f64 {
         let busy = self.busy.load(Ordering::Relaxed) as f64 / 1000.0;
-        // Workers and peers use these threads too, so cap the value by the client load. Including socket I/O, a
-        // request takes about twice its handler's time.
+        // Background workers and peer requests use these threads too, so cap the utilization by an estimate from the
+        // client load. The load is doubled because, with socket I/O, a request takes about twice its handler's time.
         busy.min(2.0 * self.load())
     }
 
-    /// Records the utilization of the serving threads, once per probe. The value decays at the same rate as the client
-    /// count.
+    /// Records the fraction of time that the serving threads were busy since the last probe. The stored value rises
+    /// immediately, and falls by at most a third per probe.
     fn update_utilization(&self, part: f64) {
         let before = self.busy.load(Ordering::Relaxed);
         let busy = (part.min(1.0) * 1000.0) as u64;
@@ -138,8 +139,8 @@ impl OverloadDetector {
     }
 }
 
-/// Runs probes until `stopping` is cancelled, after which nothing is rejected. `now` returns the current
-/// `limits.max_scheduling_delay` and the number of running transfers.
+/// Measures the scheduling delay periodically until `stopping` is cancelled, after which no download is rejected. `now`
+/// returns the current `limits.max_scheduling_delay` and the number of running transfers.
 pub async fn watch(
     overload: &OverloadDetector,
     now: impl Fn() -> (Duration, usize),

@@ -1,5 +1,5 @@
-//! A semaphore that leaves the number of permits and the order of waiters to a policy. It limits the reads of a store
-//! at a node, and the fetches from the upstream at an edge.
+//! A semaphore whose number of permits and order of waiters are decided by a pluggable policy. A node uses it to limit
+//! concurrent reads from a store, and an edge to limit concurrent fetches from its upstream.
 
 use std::sync::Arc;
 
@@ -61,8 +61,8 @@ impl<P: PermitPolicy> PrioritySemaphore<P> {
         permit.await.unwrap_or(Permit(None))
     }
 
-    /// Calls `f` with the policy and the number of permits in use. A raised limit takes effect when a permit is next
-    /// requested or released.
+    /// Calls `f` with the policy and the number of permits in use. If `f` raises the policy's limit, waiters get the
+    /// additional permits only when a permit is next requested or released.
     pub fn with_policy<T>(&self, f: impl FnOnce(&mut P, usize) -> T) -> T {
         let State { policy, in_use } = &mut *self.0.lock();
         f(policy, *in_use)

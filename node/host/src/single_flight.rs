@@ -32,7 +32,7 @@ pub struct SingleFlight<V> {
 }
 
 impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
-    /// Creates an empty set with the given limit on calls in flight.
+    /// Creates a deduplicator that runs at most `max_in_flight` distinct calls at a time.
     pub fn new(max_in_flight: usize) -> Self {
         Self {
             in_flight: Arc::default(),

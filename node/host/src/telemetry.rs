@@ -45,8 +45,8 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
     if text.trim().is_empty() {
         return Err("must not be empty".to_owned());
     }
-    // `Targets` accepts any word as a target, so a misspelled level would be read as enabling everything for that
-    // target.
+    // Validate the levels first. `Targets` would read a misspelled level as the name of a log target, and enable all
+    // levels for that target instead of failing.
     for part in text.split(',') {
         let level = part
             .rsplit_once('=')
@@ -205,7 +205,7 @@ fn write_out(shared: &SharedLog, mut sink: impl Write) {
             buffer.stopping
         };
         if !lines.is_empty() {
-            // If standard error is broken, only the metric can report the loss.
+            // Count the lines that could not be written, since the loss cannot be logged if standard error is broken.
             let lost = write_counting_lost(&mut sink, &lines);
             DROPPED.fetch_add(lost, Ordering::Relaxed);
             lines.clear();
@@ -226,7 +226,7 @@ fn write_counting_lost(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
             Ok(_) | Err(_) => break,
         }
     }
-    // A flush error cannot be attributed to specific lines, and standard error is unbuffered anyway.
+    // Ignore a flush error: it does not tell which lines were lost, and standard error is unbuffered anyway.
     let _ = sink.flush();
     lines.iter().filter(|byte| **byte == b'\n').count() as u64
 }

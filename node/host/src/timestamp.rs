@@ -19,10 +19,10 @@ pub fn write(out: &mut Vec<u8>, time: Timestamp) {
     let seconds = time.0 / 1_000_000;
     let time = match jiff::Timestamp::from_second(seconds.cast_signed()) {
         Ok(instant) => Offset::UTC.to_datetime(instant),
-        // jiff's timestamps end a day before the year 9999 does. Its slower civil arithmetic reaches the end.
+        // `jiff::Timestamp` cannot represent the last day of the year 9999, so fall back to slower date arithmetic.
         Err(_) => UNIX_EPOCH.saturating_add(Duration::from_secs(seconds)),
     };
-    // Avoid `std::fmt`, because a list formats two times for each image.
+    // Avoid the slow `std::fmt`, because an image list formats two timestamps for each image.
     let mut text = *b"0000-00-00T00:00:00Z";
     for (offset, value) in [
         (0, (time.year() / 100) as u8),
@@ -76,7 +76,7 @@ pub fn parse(text: &str) -> Option<i128> {
     if !rest.is_empty() || year == 0 {
         return None;
     }
-    // These fields have at most two digits.
+    // The casts cannot overflow, because these fields have at most two digits.
     let [month, day, hour, minute, second] =
         [month, day, hour, minute, second].map(|field| field as i8);
     let local = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;

@@ -175,8 +175,8 @@ impl Certificate {
         Arc::clone(&self.current.lock().config)
     }
 
-    /// Reloads the files for new connections; existing connections are unaffected. Unusable files change nothing, and
-    /// are reported once per distinct content. Returns `None` if the files have not changed. Blocks.
+    /// Reloads the certificate for new connections. Returns `None` if the files have not changed since the last call.
+    /// If they are unusable, returns the error once and keeps the old certificate. Does blocking I/O.
     pub fn reload(&self) -> Option<Result<(), TlsError>> {
         let (digest, read) = read(&self.cert, &self.key);
         let mut current = self.current.lock();
@@ -204,7 +204,7 @@ impl Certificate {
     pub async fn watch(self: Arc<Self>, interval: Duration, stop: CancellationToken) {
         while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(interval)).await {
             let this = Arc::clone(&self);
-            // This fails only while the process is exiting.
+            // Ignore the join error, which occurs only while the process is exiting.
             let _ = tokio::task::spawn_blocking(move || this.reload_and_say()).await;
         }
     }

@@ -190,8 +190,8 @@ pub mod duration_or_zero {
     }
 }
 
-/// Counts where -1 means unlimited, for `#[serde(with)]`. Glance treats every negative number as unlimited; here, any
-/// other is rejected as a likely typo.
+/// Counts where -1 means unlimited, for `#[serde(with)]`. Glance treats every negative number as unlimited; here,
+/// negative numbers other than -1 are rejected as likely typos.
 pub mod quota {
     use super::{Deserialize, Deserializer, Serializer};
     use serde::de::Error as _;

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 const MAX_DEPTH: usize = 32;
 
-/// The maximum memory for the copies that anchors and aliases create.
+/// Maximum total bytes of the values that are copied to expand YAML anchors and aliases.
 const MAX_COPIED_BYTES: usize = 16 << 20;
 
 /// The error message for a value of [`Kind::Tagged`].
@@ -222,7 +222,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Checks a copy of `node` at `depth` against the limits.
+    /// Adds the size of `node`, which is copied for an anchor or alias, to the total. Fails if too large or too deep.
     fn count_copy(&mut self, node: &Node, depth: usize) -> Result<(), Error> {
         self.check_depth(depth)?;
         self.copied_bytes += size_of::<Member>();
@@ -256,7 +256,7 @@ fn is_supported(tag: Option<&Tag>) -> bool {
     })
 }
 
-/// Fails if `value`, a part of the result of [`Node::into_json`], had an unsupported tag.
+/// Fails if `value`, which comes from [`Node::into_json`], contains a YAML value with an unsupported tag.
 pub fn reject_tags(value: &Value) -> Result<(), Error> {
     if let Some(line) = value.as_u64() {
         let line = usize::try_from(line).unwrap_or_default();
@@ -282,8 +282,8 @@ fn resolve_unquoted(text: String) -> Kind {
 
 impl Node {
     /// Converts the node to JSON, with every non-null scalar as a string. A boolean under one of the keys in `switches`
-    /// becomes `"true"` or `"false"`; other booleans keep their spelling. A value with an unsupported tag becomes its line
-    /// number, which [`reject_tags`] finds.
+    /// becomes `"true"` or `"false"`; other booleans keep their spelling. A value with an unsupported YAML tag becomes
+    /// a JSON number that gives its line, so that [`reject_tags`] can report it later.
     pub fn into_json(self, switches: &[&str]) -> Value {
         let member = |Member { key, value, .. }: Member| {
             if let Kind::Bool(is_on, _) = value.kind

@@ -18,7 +18,7 @@ use http_body::{Body as _, Frame, SizeHint};
 
 use crate::serve::Client;
 
-/// Bodies up to this many bytes are sent together with the headers, so they are logged immediately.
+/// A response body of up to this many bytes is sent with the headers, so its request is logged without waiting for it.
 const MAX_INLINE_BODY_BYTES: u64 = 64 << 10;
 
 /// The access log entry of a request in progress. It is written on drop.

@@ -47,7 +47,8 @@ impl CorsHeaders {
 }
 
 /// Rejects a state-changing request whose `Origin` is not allowed. The origin of `api.public_endpoint` is always
-/// allowed. The `Host` header is not trusted, because a page can make its own host name resolve to this node.
+/// allowed. An origin that merely matches the `Host` header is not, because a malicious page can make its own host name
+/// resolve to this node (DNS rebinding).
 pub fn check_origin(
     config: &ApiConfig,
     method: &Method,

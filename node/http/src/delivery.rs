@@ -70,7 +70,7 @@ impl Delivery<'_> {
         out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
         out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         out.extend(self.etag.map(|etag| (header::ETAG, etag)));
-        // Clients expect the hex MD5 of the whole image here, even in a 206.
+        // Image API clients expect `Content-MD5` to be the hex MD5 of the whole image, even in a 206 response.
         let md5 = self
             .checksum
             .and_then(|md5| HeaderValue::from_str(md5).ok());

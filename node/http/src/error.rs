@@ -37,7 +37,7 @@ pub trait ImageError {
 }
 
 impl ApiError {
-    /// Returns a 412 for a request whose conditions do not match the record.
+    /// Creates the 412 error for a request whose preconditions, such as `If-Match`, do not hold for the current record.
     pub fn record_changed() -> Self {
         Self::new(
             StatusCode::PRECONDITION_FAILED,
@@ -118,8 +118,8 @@ impl ApiError {
         self
     }
 
-    /// Converts a registry error, using the status code `refused` for a forbidden status transition. That code is 409
-    /// for an upload, 403 for deactivation or reactivation, and 400 for a delete.
+    /// Converts a registry error. If the registry rejected a change of the image's status, the HTTP status is
+    /// `refused`: callers pass 409 for an upload, 403 for deactivation or reactivation, and 400 for a delete.
     pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
         let moved = matches!(
             error,
@@ -200,7 +200,7 @@ impl From<Rejection> for ApiError {
             | Rejection::TaskNotFound
             | Rejection::NamespaceNotFound
             | Rejection::DefinitionNotFound => StatusCode::NOT_FOUND,
-            // Unconditional requests retry on a version conflict, so this request had a precondition.
+            // Handlers retry a version conflict themselves unless the request has a precondition, so respond with 412.
             Rejection::VersionConflict { .. } => return Self::record_changed(),
             Rejection::IdTaken
             | Rejection::ForbiddenMove { .. }
@@ -239,8 +239,8 @@ impl From<Rejection> for ApiError {
     }
 }
 
-/// Converts a store's write error. Read errors do not get here: readers try another location and report only that the
-/// data is unavailable. "Not found" therefore means that the store has lost its directory, which is a 500.
+/// Converts the error of a write to a store. Failed reads never get here, because downloads try another location and
+/// report only that the data is unavailable. `NotFound` therefore means that the store's directory is gone: a 500.
 impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
         let message = error.to_string();

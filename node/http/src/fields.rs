@@ -22,7 +22,7 @@ pub fn integer(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
 fn item<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
-    // A repeated header is a list, not an item.
+    // RFC 9651 treats a repeated header as a list, not a single item, so ignore it.
     let alone = values.next().is_none();
     value.split(';').next().filter(|_| alone).map(str::trim)
 }

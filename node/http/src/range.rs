@@ -57,8 +57,8 @@ pub fn content_range(range: &Range<u64>, length: u64) -> HeaderValue {
     let numbers = [range.start, range.end.saturating_sub(1), length];
     for (before, number) in ["bytes ", "-", "/"].into_iter().zip(numbers) {
         text.extend_from_slice(before.as_bytes());
-        // Avoid `std::fmt`, which for a small range costs as much as looking up the image. Writing to a vector cannot
-        // fail.
+        // Format the number with serde_json, because `std::fmt` would cost as much as the image lookup of a small range
+        // request. Writing to a vector cannot fail.
         let _ = serde_json::to_writer(&mut text, &number);
     }
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes */*"))

@@ -23,7 +23,7 @@ pub fn adopt_or_generate(
         ));
     }
     if text.starts_with("req-") {
-        // Copy the value, because a clone would keep the whole read buffer alive.
+        // Copy the bytes, because cloning the header value would keep the connection's whole read buffer in memory.
         return Ok(HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| generate_id()));
     }
     Ok(HeaderValue::try_from(format!("req-{text}")).unwrap_or_else(|_| generate_id()))

@@ -7,7 +7,7 @@ use glimpse_config::{AuthMode, Config};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The slots for transfers in one direction.
+/// Limits the number of concurrent uploads, or of concurrent downloads, in total and per project.
 #[derive(Debug)]
 pub struct Slots {
     free: Arc<Semaphore>,

@@ -1,6 +1,7 @@
 //! Reads the text files that people write: configuration, passwords, PEM, JSON and YAML.
 //!
-//! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such a file gives the same text as a clean one.
+//! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
+//! text as plain UTF-8 with LF line ends.
 
 use std::{
     fs::File,
@@ -11,17 +12,17 @@ use std::{
 /// The size limit of [`read`], in bytes.
 pub const MAX_BYTES: u64 = 4 << 20;
 
-/// Reads a text file of at most [`MAX_BYTES`]. See [`read_at_most`].
+/// Reads and decodes a text file of at most [`MAX_BYTES`]. The error does not name the file. Does blocking I/O.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     read_at_most(path, MAX_BYTES)
 }
 
-/// Reads and [`decode`]s a text file of at most `max_bytes`. The error does not name the file. Blocks.
+/// Reads and [`decode`]s a text file of at most `max_bytes`. The error does not name the file. Does blocking I/O.
 pub fn read_at_most(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<String> {
     decode(&read_bytes(path.as_ref(), max_bytes)?)
 }
 
-/// Like [`read`], but replaces bytes that are not UTF-8: the text around a PEM block may be in any encoding.
+/// Reads a PEM file as text. Invalid UTF-8 is replaced, because the text around a PEM block may be in any encoding.
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
     let bytes = read_bytes(path.as_ref(), MAX_BYTES)?;
     decode(&bytes).or_else(|_| decode(String::from_utf8_lossy(&bytes).as_bytes()))
@@ -37,8 +38,8 @@ fn read_bytes(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the text without its byte-order mark and with LF line ends. The bytes are UTF-8, or UTF-16 with a byte-order mark.
-/// The error never quotes them, because they may be a password.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, to text without the mark and with LF line ends. The error never
+/// quotes the bytes, because they may be a password.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),

@@ -1,7 +1,8 @@
-//! Checks for server certificates that `openssl req` and `openssl x509` make by default, and that rustls refuses.
+//! Lenient verification for the server certificates that `openssl req` and `openssl x509` create by default, which
+//! rustls rejects.
 //!
-//! Such a certificate is accepted only if it is trusted itself, or a trusted certificate signed it directly. Its dates, its
-//! purpose and its name must still be right.
+//! Such a certificate is accepted only if it is itself trusted, or a trusted certificate signed it directly. Its
+//! validity period, extended key usage and host name are still checked.
 
 use std::net::IpAddr;
 
@@ -35,7 +36,8 @@ pub(crate) fn strict_rejection_reason(certificate: &Certificate) -> Option<&'sta
     }
 }
 
-/// Whether `issuer` signed the certificate. An issuer with name constraints never counts, because they are not evaluated here.
+/// Returns true if `issuer` signed the certificate. Always false for an issuer with name constraints, because this
+/// module cannot enforce them.
 pub(crate) fn is_signed_by(
     certificate: &Certificate,
     issuer: &CertificateDer<'_>,
@@ -93,7 +95,7 @@ pub(crate) fn check_use(
         _ => return Err(CertificateError::InvalidPurpose.into()),
     }
     if fields.extensions().is_some() {
-        // Parsing refuses unknown critical extensions.
+        // Parse with rustls even if the result is not used, because that rejects unknown critical extensions.
         let parsed = ParsedCertificate::try_from(der)?;
         if !lacks_alt_names(fields) {
             return verify_server_name(&parsed, name);

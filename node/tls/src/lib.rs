@@ -18,18 +18,18 @@ use self::verifier::Verifier;
 /// Which server certificates a client accepts.
 #[derive(Debug, Clone, Copy)]
 pub enum Trust<'a> {
-    /// The CA certificates of the system.
+    /// Trust the system's CA certificates.
     System,
-    /// The certificates of a PEM file, or of a directory of PEM files.
+    /// Trust the certificates in a PEM file, or in a directory of PEM files.
     File(&'a Path),
     /// No certificate is accepted. For clients that use only plain HTTP.
     Nothing,
-    /// Every certificate, without any check.
+    /// Accept every certificate without any check.
     Anything,
 }
 
 impl<'a> Trust<'a> {
-    /// Combines the two settings that most clients have. `insecure` wins.
+    /// Chooses what to trust: anything if `insecure` is set, else `ca_file` if there is one, else the system's CAs.
     pub fn new(ca_file: Option<&'a Path>, insecure: bool) -> Self {
         match ca_file {
             _ if insecure => Self::Anything,
@@ -73,7 +73,7 @@ pub enum Error {
 }
 
 /// Builds a TLS client configuration. `identity` holds the PEM files of the client's certificate and key, which may be
-/// the same file. Blocks.
+/// the same file. Does blocking I/O.
 pub fn client_config(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,
@@ -98,7 +98,8 @@ pub fn client_config(
     config.map_err(|cause| Error::Certificate(in_file(certificate, cause)))
 }
 
-/// Like [`client_config`], for a client that may need only plain HTTP: on a system without CA certificates it trusts nothing.
+/// Builds a TLS client configuration with [`client_config`], for a client that may need only plain HTTP. If the system
+/// has no CA certificates, the configuration trusts no server instead of failing.
 pub fn client_config_or_plain(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,

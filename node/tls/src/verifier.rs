@@ -1,4 +1,5 @@
-//! Verifies a server by the rules of rustls, and by those of [`lenient`] where rustls refuses a certificate that OpenSSL accepts.
+//! Verifies a server's certificate with rustls, and falls back to the checks in [`lenient`] for certificates that
+//! rustls rejects but OpenSSL accepts.
 
 use rustls::{
     DigitallySignedStruct, Error, RootCertStore, SignatureScheme,

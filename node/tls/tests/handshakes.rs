@@ -1,6 +1,6 @@
 //! Tests which server certificates a client accepts, using in-memory handshakes with TLS 1.2 and 1.3.
 
-// Clippy's exemption covers test functions only, not what they call.
+// Clippy allows `unwrap` only in `#[test]` functions, and the helper functions here use it too.
 #![allow(clippy::unwrap_used)]
 
 use std::{fs, sync::Arc};

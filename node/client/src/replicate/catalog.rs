@@ -17,11 +17,12 @@ use crate::transfer::TransferError;
 /// Maximum number of concurrent manifest requests.
 const MAX_CONCURRENT_MANIFESTS: usize = 8;
 
-/// Approximate memory cost of one image record, in chunk entries. It limits the image listing, so that a target cannot
-/// exhaust memory with an endless list.
+/// Approximate memory of one image record, as a number of remembered chunks. The chunk limit divided by this caps how
+/// many of the target's images are listed, so that an endless list cannot exhaust memory.
 const RECORD_COST_IN_CHUNKS: usize = 64;
 
-/// An image waits if other transfers are already sending more than `1 / WAIT_DIVISOR` of its missing chunks.
+/// If other transfers are already sending more than `1 / WAIT_DIVISOR` of the chunks that the target lacks for an
+/// image, that image's transfer waits for them, to avoid sending the chunks twice.
 const WAIT_DIVISOR: usize = 8;
 
 pub(super) struct ChunkCatalog {
@@ -42,7 +43,8 @@ struct CatalogState {
     in_flight: HashMap<ImageId, HashSet<ChunkName>>,
 }
 
-/// The delta entries for one image. While it exists, other transfers treat the chunks that it sends as in flight.
+/// Says for each chunk of one image whether to send it or to refer to a copy at the target. Until this value is
+/// dropped, other transfers treat the chunks to be sent as in flight.
 pub(super) struct Delta<'c> {
     catalog: &'c ChunkCatalog,
     image: ImageId,
@@ -109,7 +111,8 @@ impl ChunkCatalog {
         }
         let max_images = self.max_chunks.div_ceil(RECORD_COST_IN_CHUNKS);
         let listed = target.list(max_images).await?;
-        // Rebuild if a known image is gone. Each chunk is recorded for only one image, but others may contain it too.
+        // If the target no longer lists a known image, rebuild the whole catalog. Removing only that image's chunks
+        // would be wrong: the catalog records one image per chunk, and other images may contain the chunk too.
         let is_gone = |id: &ImageId| !listed.contains_key(id);
         if self.state.lock().images.iter().any(is_gone) {
             let mut state = self.state.lock();
@@ -136,8 +139,8 @@ impl ChunkCatalog {
 }
 
 impl CatalogState {
-    /// Builds an image's entries and marks its missing chunks as in flight. Returns `None` if it is better to wait for
-    /// other transfers. A transfer that holds entries never waits for another one.
+    /// Decides which chunks of an image to send, and marks them as in flight. Returns `None` if the caller should first
+    /// wait for other transfers that are sending many of them. A transfer never waits once it has claimed chunks.
     fn claim(&mut self, image: ImageId, manifest: &Manifest) -> Option<Vec<DeltaEntry>> {
         let names = manifest.names().iter().copied();
         let missing: HashSet<_> = names
@@ -161,8 +164,9 @@ impl CatalogState {
 }
 
 impl Delta<'_> {
-    /// Forgets the chunks of the images named in the target's error message. Such an image failed to supply a chunk, so
-    /// it is deleted or damaged and must not hide other images that have the chunk.
+    /// Removes from the catalog the chunks of the images that the target's error message names. The target could not
+    /// read a chunk from such an image, so the image is deleted or damaged, and later deltas must refer to other
+    /// images.
     pub(super) fn forget_failed_holders(&self, refusal: &str) {
         let holder = |entry: &DeltaEntry| match entry {
             DeltaEntry::Reference(_, holder) => Some(holder.image),

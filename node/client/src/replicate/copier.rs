@@ -18,7 +18,8 @@ use super::{
 };
 use crate::transfer::TransferError;
 
-/// Maximum number of steps per image. No image needs this many unless something else keeps changing it.
+/// Maximum number of changes made at the target per image. It is reached only if another client keeps changing the
+/// image.
 const MAX_STEPS: usize = 12;
 
 /// Copies images to one target site.
@@ -39,7 +40,8 @@ pub struct TransferLimits {
     pub rate: u64,
     /// Maximum number of the target's chunks to remember.
     pub max_known_chunks: usize,
-    /// Minimum number of bytes to send for a resumable upload to be used. The target writes resumable uploads twice.
+    /// An upload is made resumable only if at least this many bytes must be sent, because the target writes the data of
+    /// a resumable upload to disk twice.
     pub resumable_size: u64,
 }
 
@@ -150,8 +152,8 @@ impl Copier {
         }
     }
 
-    /// Returns the offset of an interrupted resumable upload of this data, if there is one. A dry run does not check,
-    /// because the request would abort an upload that is still running.
+    /// Asks the target where an interrupted resumable upload of this image can continue, if there is one. A dry run
+    /// does not ask, because asking makes the target abort any request that is still writing to the upload.
     async fn resume_offset(
         &self,
         wanted: &Record,

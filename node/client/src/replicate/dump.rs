@@ -42,7 +42,7 @@ pub enum VerifyMode {
     Size,
 }
 
-/// Files are readable by their owner only, because images may be private and a pre-existing directory may not be.
+/// Only the owner may read dump files, because images may be private and other users may have access to the directory.
 const FILE_MODE: u32 = 0o600;
 
 /// The maximum size of an `ID.json` file.
@@ -74,7 +74,7 @@ impl Dump {
                 &self.0,
                 "another command is writing to this directory",
             )),
-            // Some file systems do not support locks.
+            // Some file systems do not support locks, so continue without one if locking fails.
             Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
         }
     }
@@ -112,7 +112,7 @@ impl Dump {
         Ok((whole, damaged))
     }
 
-    /// Makes the image in the dump match `wanted`.
+    /// Copies the image `wanted` from `source` into the dump, unless the dump already has the same record and data.
     pub async fn sync_image(
         &self,
         source: &dyn Source,
@@ -136,8 +136,8 @@ impl Dump {
             if !options.is_dry_run {
                 let damaged = self.path(wanted.id, "damaged");
                 if is_damaged {
-                    // Keep the damaged file until the download completes, since it may be the best copy left. It may
-                    // also be missing.
+                    // Keep the damaged file until the download completes, since it may be the best copy left. Ignore a
+                    // failed rename, because the file may be missing altogether.
                     drop(fs::rename(self.path(wanted.id, "data"), &damaged).await);
                 }
                 self.write(source, wanted, lacks_data, meter, options)
@@ -232,7 +232,8 @@ impl Dump {
         };
         if let Err(cause) = verified {
             fs::remove_file(&part).await.map_err(path_error(&part))?;
-            // If the download was resumed, the old partial data may be at fault, so allow a retry.
+            // If the download was resumed, the bytes from the earlier attempt may have caused the mismatch. They are
+            // now deleted, so report a retryable error.
             return Err(if known > 0 {
                 TransferError::Cut(cause)
             } else {

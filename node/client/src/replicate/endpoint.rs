@@ -59,8 +59,8 @@ impl Endpoint {
         Ok(all)
     }
 
-    /// Checks that the endpoint is an Image API that accepts this login. A missing response is a permanent error,
-    /// because the address is most likely wrong.
+    /// Checks that the endpoint is an Image API that accepts this login. If the server does not respond, the error is
+    /// not retryable, because the address is most likely wrong.
     pub async fn check_reachable(&self) -> Result<(), TransferError> {
         let response = self.call(Method::GET, "/v2/images?limit=1", None).await;
         let response = response.map_err(|error| TransferError::Refused(error.cause()))?;
@@ -165,7 +165,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns true if the service supports chunk manifests, by requesting the manifest of an image that it has.
+    /// Returns true if the site serves chunk manifests. To find out, requests that of the site's image `id`.
     pub(super) async fn supports_manifests(&self, id: ImageId) -> Result<bool, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;
@@ -237,7 +237,7 @@ impl Source for Endpoint {
         let range = (start > 0 || end.is_some()).then(|| format!("bytes={start}-{last}"));
         let mut response = self.download(image.id, range.as_deref()).await?;
         if range.is_some() && response.status() == StatusCode::BAD_REQUEST {
-            // Most Glance stores do not support range requests.
+            // Most Glance stores do not support range requests, so download the whole image and skip to `start`.
             response = self.download(image.id, None).await?;
         }
         let begins = response.headers().get(header::CONTENT_RANGE);

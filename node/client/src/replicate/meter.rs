@@ -8,14 +8,15 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// How much unused time a transfer may catch up on. This is needed because timers fire late and pieces are small.
+/// How far transfers may fall behind the rate limit and still catch up in a burst. Timers fire late, so without this a
+/// transfer that sleeps before each small piece would stay below the allowed rate.
 const BURST: Duration = Duration::from_millis(100);
 
 /// A byte counter and rate limiter that all transfers of a run share.
 pub struct Meter {
     /// Rate limit in bytes per second, or 0 for no limit.
     pub rate: u64,
-    /// The time at which the bytes admitted so far will be within the rate limit.
+    /// The earliest time by which the rate limit allows all bytes requested so far to have been transferred.
     next_allowed: Mutex<Instant>,
     transferred: AtomicU64,
 }

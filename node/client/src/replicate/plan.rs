@@ -37,7 +37,8 @@ pub enum CopyConflict {
     /// The target has an image with the same ID and different data.
     #[error("the target has an image with this ID and different data")]
     DataDiffers,
-    /// Any user can create an image with any ID, and could do so to receive another project's data.
+    /// The target has an image with the same ID, no data and another owner. It must not receive the data, because any
+    /// user can create an image with a chosen ID in order to capture another project's data.
     #[error("the target has an image with this ID that another project owns")]
     OwnerDiffers,
     /// The image is in a transitional status at the target, so a retry may succeed.
@@ -45,7 +46,7 @@ pub enum CopyConflict {
     InTransition(String),
 }
 
-/// Returns the steps to perform, in order. The list is empty if the images already match.
+/// Returns, in order, the changes that turn the target's image `existing` into `wanted`. Empty if they already match.
 pub(crate) fn plan_steps(
     wanted: &Record,
     existing: Option<&Record>,
@@ -71,8 +72,8 @@ pub(crate) fn plan_steps(
     let mut steps = Vec::new();
     let mut meanwhile = attributes.clone();
     if lacks_data && is_withheld {
-        // Keep it private for now: the copy is active until it is deactivated, which can be long if the run is
-        // interrupted.
+        // The copy of a deactivated image is active between the upload and its deactivation, which can be a long time
+        // if the run is interrupted. Keep it private meanwhile, so that other projects cannot download it.
         meanwhile.insert("visibility".to_owned(), "private".into());
     }
     if lacks_data && options.unchecked_signatures {

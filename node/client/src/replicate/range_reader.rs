@@ -1,4 +1,5 @@
-//! Reads a range of the source's data, resuming at the same byte after an interruption. The target only sees a pause.
+//! Reads a byte range of an image from the replication source, and resumes at the same byte after an interruption. The
+//! upload that consumes the data only pauses meanwhile.
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;

@@ -68,7 +68,7 @@ impl Record {
         self.text("visibility") == Some("shared")
     }
 
-    /// Returns the hashes that a target can verify the data against, or `None` if the record has too few.
+    /// Returns the hashes that a target can verify the data against, or `None` if the record lacks the required hashes.
     pub(super) fn hashes(&self) -> Option<ExpectedHashes> {
         let md5 = self.text("checksum").map(|value| ("md5", value));
         let other = self.text("os_hash_algo").zip(self.text("os_hash_value"));

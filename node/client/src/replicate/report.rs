@@ -20,7 +20,7 @@ pub enum Outcome {
     Differs,
     /// The image exists only at the target.
     Extra,
-    /// The source is still receiving the image's data.
+    /// The image was not copied, because the source is still receiving its data.
     Skipped,
     /// The target has a different image with this ID, which is left alone.
     Conflict,

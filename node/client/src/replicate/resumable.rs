@@ -13,14 +13,15 @@ pub(super) const CURRENT_UPLOAD_PATH: &str = "/uploads/current";
 
 impl Endpoint {
     /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
-    /// or does not accept delta parts. A single-request upload may still succeed then, or will report the reason.
+    /// or cannot take deltas (bodies that refer to chunks it already has). The caller should then upload in a single
+    /// request, which either succeeds or reports the reason.
     pub(super) async fn begin_resumable(
         &self,
         id: ImageId,
         size: u64,
     ) -> Result<bool, TransferError> {
-        // Declare the size, so that a server without resumable uploads does not take the empty body for the image
-        // data.
+        // Declare the image's size, so that a server without resumable uploads rejects the empty body instead of
+        // storing it as the image data.
         let with = |request: RequestBuilder| {
             request
                 .header(header::CONTENT_TYPE, "application/octet-stream")
@@ -41,8 +42,8 @@ impl Endpoint {
         Ok(takes_deltas)
     }
 
-    /// Returns the offset of an open upload of `size` bytes, or `None` if there is none. This aborts any request that
-    /// is still writing to the upload.
+    /// Returns how many bytes the target has received of an unfinished upload of `size` bytes, or `None` if there is no
+    /// such upload. Asking makes the target abort any request that is still writing to the upload.
     pub(super) async fn resumable_offset(
         &self,
         id: ImageId,

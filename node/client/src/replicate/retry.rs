@@ -36,7 +36,8 @@ impl RetryState {
         }
     }
 
-    /// Records progress up to offset `at`. See [`Attempts::record_offset`].
+    /// Records that the transfer has reached byte offset `at`. A new highest offset restarts the time limit for
+    /// retries.
     pub(super) fn record_offset(&mut self, at: u64) {
         self.attempts.record_offset(at);
     }

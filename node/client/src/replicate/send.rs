@@ -30,14 +30,14 @@ use super::{
 };
 use crate::transfer::{Hashes, STALL_TIMEOUT, TransferError};
 
-/// Maximum size in bytes of a piece passed to the rate limiter.
+/// Maximum number of bytes of image data that pass through the rate limiter at a time.
 const MAX_PIECE_BYTES: usize = 256 << 10;
-/// The number of pieces queued for the connection.
+/// Maximum number of buffers of image data that wait to be written to the upload's connection.
 const QUEUE_CAPACITY: usize = 4;
 
-/// The slowest rate, in bytes per second, at which a target is assumed to store data. It extends the timeout, because a
-/// target reads nothing while it copies chunks that it already has, and may be silent while it writes a whole image to
-/// its store.
+/// The slowest rate, in bytes per second, at which a target is assumed to store data. The image size divided by this is
+/// added to the stall timeout, because a target stops reading while it copies chunks that it already has, and may not
+/// respond while it writes a whole image to its store.
 const MIN_TARGET_RATE: u64 = 4 << 20;
 
 const DATA: &str = "application/octet-stream";
@@ -66,7 +66,8 @@ impl Transfer<'_> {
         check_upload_response(self.exchange(request, body, self.write_whole(&out)).await?).await
     }
 
-    /// Uploads the data as a delta made of `entries`. The target verifies each chunk against its digest.
+    /// Uploads the data as a delta, which includes only the chunks that the target lacks and refers to the others. The
+    /// target verifies each chunk against its digest.
     pub(super) async fn send_delta(&self, entries: &[DeltaEntry]) -> Result<(), TransferError> {
         let request = self.request(Method::PUT, "/glimpse/v1/delta", DATA);
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
@@ -74,9 +75,9 @@ impl Transfer<'_> {
         check_upload_response(self.exchange(request, body, writing).await?).await
     }
 
-    /// Completes a resumable upload from offset `from`. `entries` describe the whole image; if there are none, the raw
-    /// bytes are sent. The target verifies the whole image against `hashes`, regardless of which client sent the
-    /// beginning.
+    /// Completes a resumable upload from offset `from`. `entries` lists every chunk of the image and whether the target
+    /// has it; if it is empty, all remaining bytes are sent. The target verifies the whole image against `hashes`, so
+    /// it does not matter which client sent the beginning.
     pub(super) async fn send_remainder(
         &self,
         entries: &[DeltaEntry],
@@ -92,7 +93,8 @@ impl Transfer<'_> {
         let writing = self.write_delta(&out, entries, from);
         let error = match self.exchange(request, body, writing).await {
             Ok(response) => {
-                // Retry if the upload is gone, or if the target only refused more data in this request.
+                // Two refusals are retryable: 404 (the target no longer has the upload, so start a new one) and 413
+                // with the upload still open (only this request was too large, so continue in another).
                 let may_retry = response.status() == StatusCode::NOT_FOUND
                     || response.status() == StatusCode::PAYLOAD_TOO_LARGE
                         && is_open(response.headers());
@@ -111,7 +113,7 @@ impl Transfer<'_> {
         drop(self.target.cancel_resumable(self.image.id).await);
         Err(match from {
             0 => TransferError::Refused(cause),
-            // The data uploaded earlier may be at fault, so allow a retry.
+            // The bytes from an earlier attempt may have caused the refusal, so retry from the start.
             _ => TransferError::Cut(cause),
         })
     }
@@ -231,7 +233,8 @@ impl Transfer<'_> {
         writing: impl Future<Output = Result<(), TransferError>>,
     ) -> Result<Response, TransferError> {
         let body = stream::try_unfold(body, |mut body| async move {
-            // A body without its end marker must fail, so that it does not look complete.
+            // If the channel closes before the `None` that ends the body, fail the request, so that the target does not
+            // take a partial body for a complete one.
             let piece = body.recv().await;
             let piece = piece.ok_or_else(|| io::Error::other("the upload was aborted"))?;
             Ok::<_, io::Error>(piece.map(|piece| (piece, body)))

@@ -53,9 +53,9 @@ fn scope<'c>(cloud: &'c Cloud, kind: &str) -> Result<Option<LoginScope<'c>>, Str
     }
 }
 
-/// Returns the domain of `owner`, which is "user" or "project". As in keystoneauth, any id overrides any name. The
-/// candidates from the second `domain_id` onward apply only where keystoneauth would send no domain, which Keystone
-/// rejects.
+/// Returns the Keystone domain of the user or the project (`owner` is "user" or "project"). As in keystoneauth, an ID
+/// setting overrides a name setting. The last five candidates are fallbacks for cases in which keystoneauth would send
+/// no domain, so that Keystone would reject the login.
 fn domain_of<'c>(owner: &str, cloud: &'c Cloud, kind: &str) -> Domain<'c> {
     let has_project = cloud.text(&["project_id", "project_name"]).is_some();
     let has_default = matches!(kind, "password" | "token");
@@ -99,7 +99,7 @@ pub enum Credentials {
     Keystone {
         /// Keystone's URL, ending in `/v3`.
         url: String,
-        /// The body of the token request, or `None` if the supplied token is used as it is.
+        /// The JSON body of the login request, or `None` if the client uses the token `given` without logging in.
         request: Option<Value>,
         /// The token supplied in the settings, if any.
         given: Option<HeaderValue>,
@@ -132,7 +132,7 @@ impl Credentials {
                 if cloud.text(&["auth_url"]).is_none() {
                     return Ok(Self::Token(given));
                 }
-                // Without a scope, the token is used as it is.
+                // Exchange the token for a scoped one only if the settings name a scope, such as a project.
                 scope(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {

@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 
 use super::Cloud;
 
-/// Settings that have aliases. Each entry has the current name, then all names from lowest to highest precedence. For
-/// these settings, a top-level value overrides a value inside `auth`.
+/// Settings that have aliases, or for which a top-level value overrides a value inside `auth`. Each entry has the
+/// setting's current name, then all its names from lowest to highest precedence.
 const NAMES: [(&str, &[&str]); 15] = [
     ("project_id", &["tenant_id", "project_id"]),
     ("project_name", &["tenant_name", "project_name"]),
@@ -80,8 +80,8 @@ pub(super) fn profile_name(entry: &Value) -> Option<&str> {
     name.as_str().filter(|name| !name.is_empty())
 }
 
-/// Returns the settings of `entry` on top of those of `profile`, which may be null. Without `wanted`, the cloud's first
-/// region applies.
+/// Returns the settings of a `clouds.yaml` entry, with defaults from its vendor `profile` (which may be null) and
+/// overrides from the region `wanted`. If `wanted` is `None`, the cloud's first region applies.
 pub(super) fn resolve(
     entry: &Value,
     profile: &Value,
@@ -134,7 +134,8 @@ fn decide_verification(cloud: &mut Cloud) {
     let verify = cloud.text(&["verify"]).unwrap_or_default().to_owned();
     let has_ca_file = cloud.text(&["cacert"]).is_some();
     match boolean(&verify) {
-        // With a CA file, openstacksdk verifies unless `verify` is `false`: it takes `0` and `'no'` as non-empty strings.
+        // If a CA file is set, openstacksdk skips verification only for a literal `false`. It reads `0` and `'no'` as
+        // non-empty strings, which count as true, so do the same.
         Some(false) if has_ca_file && !verify.eq_ignore_ascii_case("false") => {
             cloud.set("verify", "true")
         }
@@ -145,7 +146,8 @@ fn decide_verification(cloud: &mut Cloud) {
     cloud.skips_verification = cloud.has_bool("insecure", true) || cloud.has_bool("verify", false);
 }
 
-/// Returns warnings about settings that have no effect. `top` and `auth` are the settings beside and inside `auth`.
+/// Returns warnings about settings that have no effect. `top` holds the top-level settings of the cloud's entry, and
+/// `auth` those in its `auth` mapping.
 fn warnings(
     cloud: &Cloud,
     top: &BTreeMap<String, String>,
@@ -204,7 +206,7 @@ fn overlay(settings: &mut BTreeMap<String, String>, layer: &Value) {
     }
 }
 
-/// Returns the name of the region, which may be empty, and the settings that it overrides.
+/// Selects the region `wanted`, or else the cloud's first. Returns its name (maybe empty) and its setting overrides.
 fn choose_region(
     entry: &Value,
     profile: &Value,
@@ -256,8 +258,8 @@ fn split_region(region: &Value) -> Result<(String, Value), String> {
     Ok((name.to_owned(), Value::Object(values)))
 }
 
-/// Replaces each `{name}` with that setting, in one pass. `{{` and `}}` stand for braces. A path whose braces do not name a
-/// setting stays as it is.
+/// Replaces each `{name}` in `template` with the value of that setting, without recursion. `{{` and `}}` stand for
+/// literal braces. An invalid placeholder is an error, unless `is_path` is set: then `template` is returned unchanged.
 fn expand(
     template: &str,
     settings: &BTreeMap<String, String>,

@@ -1,4 +1,4 @@
-//! Fills the gaps of a cloud from the `OS_*` variables. Variables never override a setting of the cloud.
+//! Supplies the settings that a cloud in `clouds.yaml` lacks from the `OS_*` variables, without overriding any.
 
 use super::{ADDRESSES, Cloud, Environment, settings};
 
@@ -17,9 +17,9 @@ const SHARED_DOMAINS: &[&str] = &[
     "default_domain",
 ];
 
-/// Groups of settings that variables may supply, each paired with other settings that rule the group out. If a cloud
-/// has any setting of a group, it takes none of that group from the environment, so `OS_PROJECT_ID` cannot override
-/// its `project_name`.
+/// Groups of settings that `OS_*` variables may supply, each paired with the settings that conflict with it. A cloud
+/// that has any setting from either list takes none of the group from the variables. For example, `OS_PROJECT_ID`
+/// cannot override the cloud's `project_name`.
 const GROUPS: [(&[&str], &[&str]); 12] = [
     (&["auth_type"], SECRETS),
     (SECRETS, &[]),
@@ -51,7 +51,8 @@ const GROUPS: [(&[&str], &[&str]); 12] = [
     (&["cert", "key"], &[]),
 ];
 
-/// Settings besides [`ADDRESSES`] that variables set only in the cloud that they describe themselves.
+/// Settings that, like the endpoints in [`ADDRESSES`], `OS_*` variables never add to a cloud from `clouds.yaml`. The
+/// variables for them apply only to a cloud that is defined entirely by variables.
 const NEVER_SUPPLIED: [&str; 6] = [
     "insecure",
     "verify",
@@ -76,7 +77,7 @@ pub(super) fn fill(cloud: &mut Cloud, variables: &Cloud) {
     }
 }
 
-/// Returns false if the setting `name` would change the way that the cloud logs in.
+/// Returns false if taking the setting `name` from the environment would change how the cloud authenticates.
 fn fits_login(cloud: &Cloud, name: &str) -> bool {
     if !matches!(name, "auth_url" | "auth_type") && !SECRETS.contains(&name) {
         return true;

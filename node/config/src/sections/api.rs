@@ -62,12 +62,12 @@ pub enum NameMatch {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventsConfig {
-    /// Maximum number of concurrent streams.
+    /// Maximum number of concurrent event streams.
     pub max_streams: usize,
     /// How often the registry is polled for changes.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// Timeout for one poll. When it expires, the stream is closed.
+    /// Timeout for one poll of the registry. When it expires, the event stream is closed.
     #[serde(with = "values::duration")]
     #[serde(rename = "timeout", alias = "patience")]
     pub patience: Duration,

@@ -25,7 +25,7 @@ pub struct AuthConfig {
     pub property_protection_file: Option<PathBuf>,
     /// Whether `property_protection_file` refers to roles or to policy rules.
     pub property_protection_rule_format: RuleFormat,
-    /// Settings for remote policy checks.
+    /// `[auth.remote]`: settings for policy rules that ask an HTTP server for the decision.
     pub remote: RemoteConfig,
     /// How often the policy and property protection files are checked for changes.
     #[serde(with = "values::duration")]
@@ -83,10 +83,10 @@ impl AuthMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleFormat {
-    /// Each value is a list of roles.
+    /// Each rule in the property protection file is a list of roles.
     #[default]
     Roles,
-    /// Each value names one policy rule.
+    /// Each rule in the property protection file names one policy rule.
     Policies,
 }
 

@@ -11,7 +11,7 @@ use crate::Config;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CacheConfig {
-    /// Must be true in this version.
+    /// Whether the cache is on. Must be true, because this version cannot run without a cache.
     pub enabled: bool,
     /// Enable `/v2/cache`, and advertise the API versions that include it.
     pub api: bool,
@@ -65,15 +65,16 @@ pub struct CacheConfig {
     /// A chunk that was last verified longer ago than this is verified again when it is read. 0 verifies on every read.
     #[serde(with = "values::duration_or_zero")]
     pub audit_interval: Duration,
-    /// Rate limit in bytes per second for background verification, which checks unread chunks in memory within
-    /// `audit_interval`. 0 disables it.
+    /// Rate limit, in bytes per second, for the background task that verifies chunks in memory that no client has read
+    /// within `audit_interval`. 0 disables the task.
     #[serde(with = "values::size")]
     pub audit_rate: u64,
-    /// The period within which background verification covers chunks that are only on disk. With 0, they are verified
-    /// only before they are served.
+    /// Background verification checks each chunk that is only on disk once in this period. With 0, such chunks are
+    /// verified only before they are served.
     #[serde(with = "values::duration_or_zero")]
     pub cold_audit_interval: Duration,
-    /// How long pages that were found in memory are assumed to stay resident. 0 checks on every read.
+    /// After finding a chunk of the disk tier in the kernel's page cache, how long the node assumes that it is still
+    /// there. 0 checks on every read.
     #[serde(with = "values::duration_or_zero")]
     pub residency_interval: Duration,
     /// Maximum number of chunks that a download fetches beyond the one needed next.
@@ -82,7 +83,7 @@ pub struct CacheConfig {
     #[serde(with = "values::size")]
     #[serde(rename = "overflow_memory", alias = "unpooled_memory")]
     pub unpooled_memory: u64,
-    /// How long a download waits for space in `unpooled_memory`.
+    /// How long a download waits for space in `overflow_memory`.
     #[serde(with = "values::duration")]
     #[serde(rename = "overflow_timeout", alias = "unpooled_wait")]
     pub unpooled_wait: Duration,

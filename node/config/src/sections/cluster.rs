@@ -23,8 +23,9 @@ pub struct ClusterConfig {
     /// Rate limit for sending a registry snapshot, in bytes per second.
     #[serde(with = "values::size")]
     pub snapshot_rate: u64,
-    /// Maximum number of concurrent requests to one peer. It applies separately to each kind: data that this node
-    /// lacks, forwarded client requests, snapshots, and chunks and images that one node reads for the whole cluster.
+    /// Maximum number of concurrent requests to one peer. Each of these kinds has its own limit: reads of data that
+    /// this node lacks, forwarded client requests, registry snapshots, and reads that one node does for the whole
+    /// cluster.
     pub requests: usize,
     /// Timeout for a peer to connect, complete the handshake or accept sent data.
     #[serde(with = "values::duration")]

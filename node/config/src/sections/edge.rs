@@ -24,21 +24,22 @@ pub struct EdgeConfig {
     pub http2_only: bool,
     /// Origins that the upstream may redirect to.
     pub allowed_redirects: Vec<String>,
-    /// How often each upstream address and each edge of the site is health-checked.
+    /// How often this edge checks the health of each upstream address and of each edge in `edge.site.peers`.
     #[serde(with = "values::duration")]
     pub health_interval: Duration,
     /// How long an upstream address or a peer edge may stay silent before it is considered down.
     #[serde(with = "values::duration")]
     pub health_timeout: Duration,
-    /// Timeout for an upstream response, and for each further byte of it.
+    /// Timeout for the upstream to start a response, and for any pause within the response.
     #[serde(with = "values::duration")]
     #[serde(rename = "response_timeout", alias = "answer_timeout")]
     pub answer_timeout: Duration,
-    /// How long the upstream's authorization for a caller to download an image is cached.
+    /// How long the edge caches the upstream's decision that a caller may download an image.
     #[serde(with = "values::duration")]
     #[serde(rename = "authorization_ttl", alias = "right_ttl")]
     pub right_ttl: Duration,
-    /// How long a cached authorization stays valid while the edge is offline. 0 means no longer than `right_ttl`.
+    /// How long a cached download authorization stays valid while the upstream is unreachable. 0 means no longer than
+    /// `authorization_ttl`.
     #[serde(with = "values::duration_or_zero")]
     pub offline_grace: Duration,
     /// Maximum number of cached authorizations, each for one caller and one image.
@@ -87,16 +88,16 @@ pub struct LinkConfig {
     /// Rate limit for data from the upstream, in bytes per second. 0 means unlimited.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// When `rate` applies.
+    /// The periods, as a cron expression, during which the limit `rate` applies.
     pub rate_window: Window,
     /// When images may be prefetched.
     pub prefetch_window: Window,
     /// Maximum number of chunks in flight from the upstream.
     pub max_parallel: usize,
-    /// Target latency for a chunk. Concurrency is reduced while chunks take longer.
+    /// Target time for fetching one chunk from the upstream. While chunks take longer, fewer are fetched in parallel.
     #[serde(with = "values::duration")]
     pub target_delay: Duration,
-    /// How long a running transfer waits for a failed link to recover.
+    /// How long a running download waits for the upstream to become reachable again.
     #[serde(with = "values::duration_or_zero")]
     #[serde(rename = "retry_timeout", alias = "patience")]
     pub patience: Duration,
@@ -120,11 +121,11 @@ pub struct EdgeSiteConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BootSetsConfig {
-    /// Reads within this time after a client reads an image's first byte count as a boot. 0 disables learning boot
-    /// sets.
+    /// After a client reads an image's first byte, its reads are recorded for this long to learn the image's boot set
+    /// (the chunks that a machine reads while booting). 0 disables the recording.
     #[serde(with = "values::duration_or_zero")]
     pub window: Duration,
-    /// Maximum number of boots that are tracked concurrently.
+    /// Maximum number of booting clients whose reads are recorded at the same time.
     pub max_boots: usize,
 }
 

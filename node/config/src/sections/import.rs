@@ -55,7 +55,7 @@ pub struct ImportConfig {
     /// How long a task's record is kept after the task ends.
     #[serde(with = "values::duration")]
     pub task_time_to_live: Duration,
-    /// The longest `Retry-After` that an import waits for. A longer one is cut to this.
+    /// The longest time that an import waits when its source responds with `Retry-After`.
     #[serde(with = "values::duration")]
     pub max_retry_after: Duration,
     /// `[import.inject]`

@@ -37,8 +37,8 @@ pub struct KeyManagerConfig {
     #[serde(with = "values::size")]
     #[serde(rename = "max_response_size", alias = "answer_size")]
     pub answer_size: usize,
-    /// Use the `[auth.keystone]` account to delete a deleted image's key when the caller's token is lost or expired.
-    /// This is done only if the caller could have deleted the key.
+    /// Use the `[auth.keystone]` account to delete the encryption key of a deleted image if the token of the user who
+    /// deleted the image is lost or has expired. This is done only if that user could have deleted the key.
     pub use_service_account: bool,
 }
 

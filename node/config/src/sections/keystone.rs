@@ -84,7 +84,7 @@ pub struct KeystoneConfig {
     pub invalid_token_cache_time: Duration,
     /// Capacity of the cache of valid tokens, and of the separate cache of invalid ones.
     pub cached_tokens: usize,
-    /// Which tokens are rejected for being bound to another authentication mechanism.
+    /// Which bound tokens (tokens tied to a second proof of identity, such as Kerberos) the node rejects.
     pub enforce_token_bind: TokenBind,
     /// Roles that mark a token as a service token.
     pub service_token_roles: Vec<String>,
@@ -96,8 +96,8 @@ pub struct KeystoneConfig {
     pub region_name: String,
 }
 
-/// `auth.keystone.enforce_token_bind`: which bound tokens are rejected. The node cannot verify a binding, because it
-/// accepts no proof of identity besides the token.
+/// `auth.keystone.enforce_token_bind`: which bound tokens are rejected. A bound token is tied to a second proof of
+/// identity, such as Kerberos, which the node cannot verify because it accepts only tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenBind {

@@ -71,18 +71,18 @@ pub struct Limits {
     /// Timeout for receiving a complete JSON request body.
     #[serde(with = "values::duration")]
     pub json_timeout: Duration,
-    /// Bytes of memory for all JSON bodies being received and all responses that clients have not read yet. Small ones
-    /// are not counted.
+    /// Bytes of memory for all JSON request bodies being received and all JSON responses that clients have not read
+    /// yet. Small bodies and responses are not counted.
     #[serde(with = "values::size")]
     pub json_memory: usize,
-    /// Maximum number of concurrent listings that sort, or that filter by number or time.
+    /// Maximum number of concurrent image list requests that sort, or that filter by a number or a time.
     pub concurrent_pages: usize,
-    /// How long a request may queue for one of the `concurrent_pages` permits, or behind other changes to the image it
-    /// patches.
+    /// How long a list request may wait for one of the `concurrent_pages` permits, and how long a PATCH may wait for
+    /// other changes to the same image.
     #[serde(with = "values::duration")]
     #[serde(rename = "queue_timeout", alias = "turn_timeout")]
     pub turn_timeout: Duration,
-    /// Upper limit on the staleness that a caller can accept with `Cache-Control: max-stale`. 0 disables stale
+    /// Maximum age of the metadata that is served to a caller who sends `Cache-Control: max-stale`. 0 disables stale
     /// responses.
     #[serde(with = "values::duration_or_zero")]
     pub max_staleness: Duration,
@@ -94,7 +94,7 @@ pub struct Limits {
     pub concurrent_downloads: usize,
     /// Maximum number of concurrent downloads per project. With 0, only the overall limit applies.
     pub concurrent_downloads_per_project: usize,
-    /// New downloads are rejected while the scheduling delay exceeds this. 0 disables the check.
+    /// New downloads are rejected while tasks have to wait longer than this for a CPU. 0 disables the check.
     #[serde(with = "values::duration_or_zero")]
     #[serde(rename = "max_scheduling_delay", alias = "max_lateness")]
     pub max_lateness: Duration,
@@ -113,7 +113,8 @@ pub struct Limits {
     /// Maximum time spent on reading and discarding a rejected upload.
     #[serde(with = "values::duration")]
     pub upload_drain_timeout: Duration,
-    /// Duration of an upload's lease, which is renewed after each third of it.
+    /// Duration of the registry lease that marks an upload as still running. The node renews it every third of this
+    /// time.
     #[serde(with = "values::duration")]
     pub upload_lease: Duration,
     /// The increment, in bytes, in which an upload of unknown size reserves quota.

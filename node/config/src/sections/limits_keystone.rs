@@ -91,7 +91,8 @@ impl Default for LimitsKeystoneConfig {
 }
 
 impl Config {
-    /// Returns `[auth.keystone]` with the account of `[limits.keystone]` in place of its own, if that section has one.
+    /// Returns the Keystone settings for reading unified limits: `[auth.keystone]` with the URL, account and TLS keys
+    /// replaced by those of `[limits.keystone]`. Returns `None` if `limits.keystone.auth_url` is empty.
     pub fn limits_account(&self) -> Option<KeystoneConfig> {
         let own = self.limits.keystone.clone();
         let shared = self.auth.keystone.clone();

@@ -11,8 +11,8 @@ use crate::{Config, Problems};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// The minimum of `keep_ids`. Leftovers in stores are recognized by the IDs of deleted images, and external caches are
-/// keyed by image ID too (OSSN-0075).
+/// The minimum of `workers.purger.keep_ids`. The node needs a deleted image's ID to recognize its leftover data in the
+/// stores. Also, external caches are keyed by image ID, so a reused ID could serve the wrong data (OSSN-0075).
 const MIN_KEEP_IDS: Duration = Duration::from_secs(30 * DAY.as_secs());
 
 /// `[workers.registry_auditor]`
@@ -32,7 +32,8 @@ pub struct RegistryAuditorConfig {
     pub slice: usize,
     /// Maximum number of rows checked per second. 0 means unlimited.
     pub rows_per_second: u32,
-    /// A scan that is held up for this long releases its registry snapshot and continues on a newer one.
+    /// A scan that is held up for this long releases its point-in-time view of the registry and continues on a newer
+    /// one.
     #[serde(with = "values::duration")]
     #[serde(rename = "max_view_age", alias = "max_hold")]
     pub max_hold: Duration,
@@ -41,10 +42,10 @@ pub struct RegistryAuditorConfig {
     pub checkpoint_interval: Duration,
     /// Maximum number of inconsistencies recorded per kind of repair. Later scans find the rest.
     pub max_findings: usize,
-    /// Maximum number of owners whose usage is totalled at the same time.
+    /// Maximum number of image owners whose storage usage the audit adds up at the same time.
     pub max_owners: usize,
-    /// Usage is not repaired for an owner with more images than this, because all writes wait while the images are
-    /// counted.
+    /// The auditor does not repair the recorded storage usage of an owner with more images than this, because all
+    /// registry writes wait while it recounts the images.
     pub max_recount: u64,
 }
 
@@ -91,14 +92,14 @@ pub struct UpdaterConfig {
     /// Read rate limit in bytes per second. 0 means unlimited.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// Maximum number of slice reads and location repairs per second. 0 means unlimited.
+    /// Maximum number of data reads (of `read_size` each) and location repairs per second. 0 means unlimited.
     pub reads_per_second: u32,
     /// Bytes read per step.
     #[serde(with = "values::size")]
     #[serde(rename = "read_size", alias = "slice")]
     pub slice: u64,
-    /// An image is postponed if reading one slice takes longer than this, so that a slow server does not delay other
-    /// images.
+    /// An image is postponed if one read of `read_size` bytes takes longer than this, so that a slow server does not
+    /// delay other images.
     #[serde(with = "values::duration")]
     #[serde(rename = "timeout", alias = "patience")]
     pub patience: Duration,
@@ -140,11 +141,12 @@ pub struct PurgerConfig {
     #[serde(with = "values::duration")]
     #[serde(rename = "secret_retry_timeout", alias = "secret_patience")]
     pub secret_patience: Duration,
-    /// Maximum number of pending key deletions, including those of images that can still be restored. A project can add
-    /// no more once it has as many entries as there are free slots. A key that cannot be queued gets a single attempt,
-    /// or none if its image can still be restored.
+    /// Maximum number of encryption keys queued for deletion, including those of images that can still be restored. A
+    /// project can queue no more once its own entries equal the remaining capacity. If a key cannot be queued, the node
+    /// tries once to delete it, or not at all if its image can still be restored.
     pub max_secrets: usize,
-    /// Maximum number of steps per second, each of which handles one key and one batch of IDs. 0 means unlimited.
+    /// Maximum number of purger steps per second. A step handles one encryption key and one batch of expired image IDs.
+    /// 0 means unlimited.
     pub steps_per_second: u32,
 }
 

@@ -34,12 +34,12 @@ pub struct NbdConfig {
 pub struct NbdLimits {
     /// Maximum number of connections per listener.
     pub connections: usize,
-    /// Maximum number of chunks held by one connection's requests before its next request has to wait.
+    /// Maximum number of chunks that one connection's unfinished reads may hold. Further reads wait.
     pub in_flight: usize,
     /// Timeout for a client to select its export.
     #[serde(with = "values::duration")]
     pub handshake_timeout: Duration,
-    /// Minimum time between two logins of one listener.
+    /// Minimum time between two Keystone logins by one NBD listener.
     #[serde(with = "values::duration")]
     #[serde(rename = "min_login_interval", alias = "login_pause")]
     pub login_pause: Duration,

@@ -30,7 +30,7 @@ pub struct Placement {
     pub max_age: Duration,
     /// The store that must hold the matching images. May be empty if `sites` is set.
     pub store: String,
-    /// The number of nodes that must hold a copy, if each node has its own directory for the store.
+    /// The number of nodes that must hold a copy. It may exceed 1 only for a `file` store, whose directory is per node.
     pub copies: usize,
     /// The nodes that may hold the copies, by `node.name`. Empty means all nodes.
     pub nodes: Vec<String>,

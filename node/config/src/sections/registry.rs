@@ -37,14 +37,14 @@ pub struct RegistryConfig {
     pub page: usize,
     /// Number of changes that a node can miss before it must reload everything from the database.
     pub history: u64,
-    /// The URL at which a Glance on the same database reaches this node, to forward imports of data staged here. Empty
-    /// disables this.
+    /// The URL of this node for a Glance server that shares the database. Glance forwards an import there if the
+    /// image's data is staged on this node. Empty disables the forwarding.
     pub worker_self_reference_url: String,
-    /// Maximum number of queued proposals and reads.
+    /// Maximum number of registry writes and reads that wait for the Raft log.
     pub queue: usize,
-    /// Maximum number of commands per fsync.
+    /// Maximum number of registry commands that are written to the Raft log with one fsync.
     pub max_batch: usize,
-    /// Maximum total size of the commands per fsync, in bytes.
+    /// Maximum total size in bytes of the commands that are written to the Raft log with one fsync.
     #[serde(with = "values::size")]
     pub max_batch_size: usize,
     /// Maximum size of one command, in bytes.
@@ -60,7 +60,7 @@ pub struct RegistryConfig {
     pub election_ticks: usize,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Bytes of new log entries that trigger a checkpoint.
+    /// Bytes of new Raft log entries that trigger a checkpoint, which makes the tables durable on disk.
     #[serde(with = "values::size")]
     pub checkpoint_size: u64,
     /// Time since the last checkpoint that triggers the next one.

@@ -22,7 +22,7 @@ pub struct RemoteConfig {
     /// PEM file of the client certificate's private key.
     #[serde(with = "values::optional_path")]
     pub ssl_client_key_file: Option<PathBuf>,
-    /// Timeout for one remote check, including the wait for a permit.
+    /// Timeout for one remote policy check, including the time that it is queued because of `concurrency`.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
     /// Maximum number of concurrent remote checks.

@@ -50,7 +50,7 @@ pub struct SiteReplicatorConfig {
     /// Maximum number of images that are sent to one site concurrently.
     #[serde(rename = "concurrency", alias = "at_once")]
     pub at_once: usize,
-    /// Maximum number of a site's chunks that are remembered to avoid sending them again.
+    /// Maximum number of chunks that the worker remembers a site to have, so that it does not send them again.
     pub known_chunks: usize,
     /// Minimum size in bytes at which a resumable upload is used.
     #[serde(with = "values::size")]

@@ -41,8 +41,8 @@ pub struct StoreConfig {
     pub file_mode: Option<u32>,
     /// `file`, `rbd`: maximum number of concurrent blocking calls.
     pub threads: usize,
-    /// Timeout for a file system call or a silent server. `None` means no timeout for files, and the driver's default
-    /// otherwise.
+    /// Timeout for a file system call, or for a server that sends nothing. `None` means no timeout for a `file` store,
+    /// and the driver's default for the others.
     #[serde(with = "values::optional_duration")]
     pub timeout: Option<Duration>,
     /// `http`, `s3`, `swift`: skip verification of TLS certificates.
@@ -63,8 +63,8 @@ pub struct StoreConfig {
     /// Remote stores: how often the server is health-checked.
     #[serde(with = "values::duration")]
     pub probe_interval: Duration,
-    /// Remote stores: a chunk read that takes longer than this is also sent to the image's next copy. `None` disables
-    /// hedging.
+    /// Remote stores: if reading a chunk takes longer than this, the node also requests it from the image's next
+    /// location. `None` disables these hedged reads.
     #[serde(with = "values::optional_duration")]
     pub hedge_after: Option<Duration>,
     /// Remote stores: size of an upload part, a segment or a RADOS object, in bytes. `None` uses the driver's default.
@@ -110,7 +110,7 @@ pub struct Directory {
 }
 
 impl StoreConfig {
-    /// Builds the settings for a remote store's driver, which writes objects on behalf of `owner`.
+    /// Builds the settings for a remote store's driver. The driver marks each object that it uploads with `owner`.
     pub fn settings(&self, owner: &str) -> Settings {
         let usual = Settings::default();
         let usual_part = match self.kind.as_str() {

@@ -16,17 +16,17 @@ pub struct WorkersConfig {
     /// Throttle factor: after a step that did work, a worker sleeps for this multiple of the step's duration.
     #[serde(rename = "throttle_factor", alias = "rest")]
     pub rest: u32,
-    /// Maximum additional throttle factor while clients keep the node busy.
+    /// The most that is added to `throttle_factor` while clients keep the node busy.
     #[serde(rename = "load_throttle_factor", alias = "rest_under_load")]
     pub rest_under_load: u32,
-    /// Maximum throttle delay after a step.
+    /// The longest that a worker sleeps after one step because of the throttle factors.
     #[serde(with = "values::duration")]
     #[serde(rename = "max_throttle_delay", alias = "max_rest")]
     pub max_rest: Duration,
     /// While clients saturate the CPUs, the workers together pause for up to this multiple of their compute time.
     #[serde(rename = "cpu_throttle_factor", alias = "break_under_load")]
     pub break_under_load: u32,
-    /// Maximum length of a pause caused by `break_under_load`.
+    /// Maximum length of a pause caused by `cpu_throttle_factor`.
     #[serde(with = "values::duration")]
     #[serde(rename = "max_cpu_throttle_delay", alias = "max_break")]
     pub max_break: Duration,
@@ -36,18 +36,18 @@ pub struct WorkersConfig {
     /// Maximum backoff after failed steps.
     #[serde(with = "values::duration")]
     pub max_backoff: Duration,
-    /// Number of consecutive failures after which an item is quarantined.
+    /// Number of consecutive failures after which a worker quarantines a work item, that is, sets it aside for a while.
     pub quarantine_after: u32,
     /// How long a quarantined item waits before it is retried.
     #[serde(with = "values::duration")]
     pub quarantine: Duration,
     /// Maximum number of failing items that a worker tracks.
     pub max_failing: usize,
-    /// Duration of the lease that a node holds on a cluster-wide singleton task.
+    /// Duration of the lease that gives one node a job that only one node of the cluster may run at a time.
     #[serde(with = "values::duration")]
     #[serde(rename = "singleton_lease", alias = "duty_lease")]
     pub duty_lease: Duration,
-    /// How long a node must be down before other nodes take over its copies and its work.
+    /// How long a node must be down before other nodes replace its image copies and take over its background work.
     #[serde(with = "values::duration")]
     #[serde(rename = "node_down_timeout", alias = "absence")]
     pub absence: Duration,
@@ -157,7 +157,7 @@ pub struct ReaperConfig {
     /// How often the deletion queue is polled. A deletion on this node wakes the reaper immediately.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// Number of queue entries read from the registry at a time, and of removals per step.
+    /// Number of deletion queue entries that the reaper reads from the registry at a time, and of removals per step.
     pub batch: usize,
     /// Maximum number of removals per second for each store's reaper. 0 means unlimited.
     pub removals_per_second: u32,
@@ -167,8 +167,8 @@ pub struct ReaperConfig {
     /// Maximum backoff after failed removals.
     #[serde(with = "values::duration")]
     pub max_backoff: Duration,
-    /// Maximum number of failed removals that are tracked. Beyond this, a pass ends after a batch of further failures,
-    /// and the next pass resumes after them.
+    /// Maximum number of failed removals that the reaper tracks for retry. Once this is reached, a pass over the
+    /// deletion queue ends after one more batch of failures, and the next pass continues behind those entries.
     pub max_failures: usize,
     /// How often the stores are scanned for orphaned objects.
     #[serde(with = "values::duration")]
@@ -176,15 +176,16 @@ pub struct ReaperConfig {
     /// How long an object must have been orphaned before it is removed.
     #[serde(with = "values::duration")]
     pub orphan_grace: Duration,
-    /// How long a complete orphaned object is kept in quarantine after it is moved away from its image's key. With 0,
-    /// it is deleted instead.
+    /// Instead of deleting a completely written orphaned object, the reaper moves it to a quarantine location and keeps
+    /// it there for this long. With 0, it is deleted at once.
     #[serde(with = "values::duration_or_zero")]
     pub orphan_quarantine: Duration,
-    /// How long a server might still carry out a delete request that got no response. Nothing is written to that key
-    /// during this time.
+    /// How long a storage server might still carry out a delete request that got no response. The object is not written
+    /// again during this time, because the late delete would remove it.
     #[serde(with = "values::duration_or_zero")]
     pub late_delete_window: Duration,
-    /// Maximum number of orphans tracked between sweeps. The rest wait for a later sweep.
+    /// Maximum number of orphaned objects that the reaper remembers between store scans. The rest wait for a later
+    /// scan.
     pub max_suspects: usize,
     /// Removing a store's orphans needs an operator's confirmation if there are more than this many and they also
     /// exceed `max_orphan_percent`.
@@ -232,12 +233,12 @@ pub struct StoreAuditorConfig {
     pub scan_interval: Duration,
     /// Maximum number of size checks per second and node.
     pub scans_per_second: u32,
-    /// When passes that read data may run.
+    /// When the auditor may read image data to verify it.
     pub window: Window,
     /// Read rate limit per node, in bytes per second.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// Maximum number of slices read per second. This is the effective limit for small images.
+    /// Maximum number of reads (of up to `read_size` each) per second. This is the effective limit for small images.
     pub reads_per_second: u32,
     /// Bytes read per step.
     #[serde(with = "values::size")]
@@ -290,7 +291,8 @@ pub struct ReplicatorConfig {
     /// Rate limit per node for copying and verifying, in bytes per second.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// An image is postponed if it takes this much longer than its size divided by `min_rate`.
+    /// The replicator postpones an image if copying it takes longer than its size divided by `min_rate`, plus this
+    /// time.
     #[serde(with = "values::duration")]
     #[serde(rename = "timeout", alias = "patience")]
     pub patience: Duration,
@@ -303,7 +305,8 @@ pub struct ReplicatorConfig {
     #[serde(with = "values::size")]
     #[serde(rename = "read_size", alias = "slice")]
     pub slice: u64,
-    /// How long an image that was saved in the spool stays there after its copies are repaired.
+    /// How long the spool, a local directory that holds an image's data during a repair, keeps that data afterwards. It
+    /// guards against a storage server that carries out a timed-out delete late and so removes the repaired copy.
     #[serde(with = "values::duration_or_zero")]
     pub keep_spooled: Duration,
     /// When the replicator may run.

@@ -6,10 +6,10 @@ use glimpse_host::values::format_size;
 
 use crate::{Config, Problems};
 
-/// The minimum of `cache.peer_timeout`. A peer that is working on a request reports that every 100 ms.
+/// The minimum of `cache.peer_timeout`. It must be well above the 100 ms between a busy peer's keep-alive messages.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The maximum of `cache.max_download_traces`. This many slots take 80 MiB.
+/// The maximum of `cache.max_download_traces`. This many traces take 80 MiB.
 const MAX_EXPLAINED_DOWNLOADS: usize = 1_000_000;
 
 /// The maximum of `workers.store_auditor.max_findings`.
@@ -136,12 +136,12 @@ impl Config {
         ] {
             found.require_size(key, size, min);
         }
-        // The slots are allocated at startup.
+        // Memory for all download traces is allocated at startup, so their number needs an upper bound.
         if cache.explained_downloads > MAX_EXPLAINED_DOWNLOADS {
             let message = format!("must be at most {MAX_EXPLAINED_DOWNLOADS}");
             found.add("cache.max_download_traces", message);
         }
-        // All findings are saved in a single registry command.
+        // The store auditor saves all its findings in one registry command, so they must fit in `max_command_size`.
         let max_findings = (registry.max_command_size / FINDING_BYTES).clamp(256, MAX_FINDINGS);
         if !(1..=max_findings).contains(&auditor.max_findings) {
             let message = format!("must be between 1 and {max_findings}");
@@ -162,7 +162,7 @@ impl Config {
             let message = "must not exceed limits.api_limit_max";
             found.add("limits.limit_param_default", message);
         }
-        // The largest possible response must fit. JSON escaping can turn one byte into six.
+        // `limits.json_memory` must hold the largest possible response. JSON escaping can turn one byte into six.
         let largest = limits
             .page_bytes
             .saturating_add(limits.image_properties_bytes.saturating_mul(8))

@@ -10,7 +10,7 @@ impl Config {
         let api = self.api.listen.parse::<SocketAddr>();
         let is_guarded = match self.auth.mode {
             AuthMode::Keystone => true,
-            // On an edge, the upstream authorizes requests.
+            // An edge is safe without its own authentication, because the upstream authorizes its requests.
             AuthMode::None => self.edge.is_on(),
             AuthMode::TrustedHeaders => false,
         };

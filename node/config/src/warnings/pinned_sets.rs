@@ -1,5 +1,5 @@
-//! Detects likely mistakes in `workers.prefetcher.pinned_sets`. A list query treats any unknown name as a property and
-//! matches nothing for an impossible value, so a mistyped set would otherwise be accepted and pin nothing.
+//! Detects likely mistakes in the image queries of `workers.prefetcher.pinned_sets`. A query treats an unknown
+//! parameter as an image property and accepts values that cannot match, so a typo would otherwise silently pin nothing.
 
 use glimpse_protocol::list_query;
 use glimpse_registry::{

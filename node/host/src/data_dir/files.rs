@@ -18,7 +18,8 @@ use super::{
 /// The open flag that prevents writing through a symbolic link, which could point anywhere.
 pub(super) const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
 
-/// Returns `None` if the file is missing. Bytes that are not UTF-8 are replaced, so that the caller reports them as damage.
+/// Reads a text file, or returns `None` if it is missing. Invalid UTF-8 is replaced instead of causing an I/O error, so
+/// that the caller's checks report the file as damaged.
 pub(super) fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),

@@ -20,7 +20,7 @@ pub struct Identity {
     pub version: u32,
     /// The cluster's UUID, which is the same on all of its nodes.
     pub cluster_id: String,
-    /// Whether `cluster_id` is only derived from `cluster.bootstrap`, because the first members have not agreed on an id yet.
+    /// Whether `cluster_id` is provisional: derived from `cluster.bootstrap` until the first members agree on an ID.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_founding: bool,
     /// This node's Raft ID. It is random, non-zero, and never reused once the directory is gone.
@@ -55,7 +55,7 @@ pub struct InitialIdentity {
     pub cluster_id: String,
     /// The node's Raft ID.
     pub raft_id: u64,
-    /// See [`Identity::is_founding`].
+    /// Whether `cluster_id` is provisional, because the first members have not agreed on an ID yet.
     pub is_founding: bool,
 }
 

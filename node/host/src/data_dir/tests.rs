@@ -110,7 +110,7 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
         // Only root can change a file's owner.
         return;
     }
-    // If the owner differs from the process's user, the owner of a newly created file decides.
+    // When the directory belongs to another user, opening it checks who would own a newly created file.
     assert!(super::creates_files_as(temp.path(), ours));
     assert!(!super::creates_files_as(temp.path(), ours + 4711));
     let before = snapshot_files(temp.path());

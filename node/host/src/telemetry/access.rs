@@ -51,7 +51,7 @@ pub struct Access<'a> {
     pub project: Option<&'a str>,
     /// The image ID in the path, if any.
     pub image: Option<ImageId>,
-    /// For a download with cache misses: the most severe cause, and the number of chunks missed.
+    /// For a download with cache misses: the most severe reason for a miss, and the number of chunks missed.
     pub cache: Option<(&'static str, u32)>,
 }
 
@@ -123,7 +123,8 @@ fn write_time(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
     write!(out, ".{:06}Z", now.subsec_micros())
 }
 
-/// Writes the JSON line field by field, because generic formatting would cost as much as a small request's lookup.
+/// Writes an access log line as JSON, field by field. Generic formatting would cost as much as the metadata lookup of a
+/// small request.
 fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
     fn text(out: &mut Vec<u8>, before: &str, text: &str) {
         out.extend_from_slice(before.as_bytes());

@@ -14,7 +14,8 @@ pub struct LogConfig {
     pub format: LogFormat,
     /// Whether to log one line per request.
     pub access: bool,
-    /// Bytes of log lines to buffer for a slow reader. When the buffer is full, lines are dropped and counted.
+    /// Bytes of log lines to buffer while standard error is slow. When the buffer is full, lines are dropped and
+    /// counted.
     #[serde(with = "values::size")]
     pub buffer: usize,
 }

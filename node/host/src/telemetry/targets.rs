@@ -6,8 +6,8 @@
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 
-/// Each module that logs and has moved since the release, with its path in the release. An entry covers the modules
-/// below it too.
+/// The current path of each module that logs and has moved, paired with its path in release 8c8fe7e. An entry also
+/// covers the module's submodules.
 #[rustfmt::skip]
 const MOVED: &[(&str, &str)] = &[
     ("glimpse_api", "glimpse_node::api"),

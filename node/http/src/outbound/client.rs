@@ -61,7 +61,7 @@ pub struct Outbound {
     max_import_wait: Duration,
 }
 
-/// What a source's response headers say about its data.
+/// What the response headers of an external server say about the data at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SourceInfo {
     /// Total size in bytes, or `None` if the source did not give it.
@@ -71,7 +71,8 @@ pub struct SourceInfo {
 }
 
 impl SourceInfo {
-    /// Returns true if this response has the validator `data`, as returned by [`Outbound::stat`].
+    /// Returns true if this response's `ETag` or `Last-Modified` equals `data`, a value from an earlier
+    /// [`Outbound::stat`]. The data has then not changed since that call.
     pub fn is_of(&self, data: &str) -> bool {
         let validator = self.validator.as_ref();
         validator.is_some_and(|validator| validator.as_bytes() == data.as_bytes())
@@ -112,8 +113,8 @@ impl Outbound {
         self.filter.addresses(host, &found).map(drop)
     }
 
-    /// Returns the size of a source in bytes. If the source supports ranges, also returns its validator, which shows
-    /// whether the data has changed.
+    /// Returns the size in bytes of the data at `url`. If the server supports ranges, also returns the strong `ETag` or
+    /// the `Last-Modified` value, with which the caller can detect that the data has changed.
     pub async fn stat(
         &self,
         url: &str,
@@ -257,8 +258,8 @@ impl Outbound {
         let Some(to) = to.filter(|_| followed) else {
             return Err(FetchError::Redirects);
         };
-        // Pass an absolute target to the filter exactly as written, so that its spelling is checked. A relative target
-        // must stay on the same host.
+        // Give an absolute redirect URL to the filter exactly as the server wrote it, because parsing would normalize
+        // host spellings that the filter must reject. A relative redirect must stay on the same host.
         let first = to.split(['/', '?', '#']).next().unwrap_or_default();
         if to.starts_with("//") {
             return Ok(self.filter.url(&format!("{}:{to}", url.scheme()))?);
@@ -293,7 +294,7 @@ impl Outbound {
     fn build(&self, proxy: &Secret) -> Result<Client, String> {
         let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
         let tls = match glimpse_tls::client_config(trust, None) {
-            // The system has no CA certificates. Plain HTTP should still work.
+            // The system has no CA certificates. Continue without trusting any, so that plain HTTP still works.
             Err(error) if matches!(trust, Trust::System) => {
                 tracing::warn!(
                     %error,
@@ -354,8 +355,8 @@ pub fn redact_url(url: &str) -> String {
     url.into()
 }
 
-/// Removes the user name and password from a location URL. The credentials that other services wrote into S3, Swift and
-/// VMware URLs may contain any character, including slashes.
+/// Removes the user name and password from a location URL. In S3, Swift and VMware URLs, everything up to the last `@`
+/// is removed, because other services wrote credentials with any character there, including slashes.
 pub fn without_credentials(url: &str) -> Cow<'_, str> {
     let clean = || {
         let (scheme, rest) = url.split_once("://")?;

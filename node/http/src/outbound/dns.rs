@@ -20,8 +20,8 @@ pub trait Dns: Send + Sync {
     async fn lookup(&self, name: &str) -> io::Result<Vec<IpAddr>>;
 }
 
-/// The system's resolver. A lookup occupies a blocking thread until it completes, even if the caller has stopped
-/// waiting. Stores and hashing need those threads too.
+/// The system's resolver. A lookup occupies one of tokio's blocking threads until it completes, even if the caller has
+/// stopped waiting. Concurrent lookups are limited, because stores and hashing need those threads too.
 pub struct SystemDns;
 
 /// Limits concurrent lookups across the process. Further lookups wait.

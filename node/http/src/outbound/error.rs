@@ -4,9 +4,9 @@ use std::{error::Error, iter::successors};
 
 use super::filter::UrlRejected;
 
-/// The reason why a fetch failed or was incomplete. Its `Display` text is safe to show to a client. It contains no URL,
-/// address or response content, and it is the same whether the source refuses the connection, is closed, is blocked by
-/// the filter or does not speak HTTP (OSSN-0078). Use [`FetchError::cause`] for the log.
+/// The reason why a fetch failed or was incomplete. Its `Display` text is safe to show to a client, because it has no
+/// URL, address or response content. It is also the same whether the server refuses or closes the connection, is
+/// blocked by the filter or does not speak HTTP, which prevents port scans (OSSN-0078). Log [`FetchError::cause`].
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     /// The filter rejected the URL or a redirect target.
@@ -53,7 +53,7 @@ impl FetchError {
 
     /// Creates the error for a request that got no response.
     pub(super) fn no_response(error: reqwest::Error) -> Self {
-        // The filter's rejection is among the causes if it rejected the host's addresses.
+        // If the URI filter rejected all of the host's addresses, reqwest has wrapped that rejection in its own error.
         let rejection =
             causes(&error).find_map(|cause| cause.downcast_ref::<UrlRejected>().copied());
         match rejection {

@@ -21,7 +21,7 @@ const RETRY_DELAYS: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(200))
     .with_max_delay(Duration::from_millis(51_200))
     .without_max_times();
-/// The minimum number of new bytes that resets an import's count of resumes.
+/// An import that has received at least this many new bytes gets a fresh allowance of `outbound.resumes` retries.
 const MIN_PROGRESS_BYTES: u64 = 16 << 10;
 
 /// The URL that a fetch reads, and the options for its requests.
@@ -78,14 +78,14 @@ pub struct Fetch {
     end: Option<u64>,
     /// Number of bytes to discard before `offset`, because the source ignored the range and started earlier.
     skip: u64,
-    /// Bytes that were received beyond `end` from a source that sends all its data.
+    /// Bytes received beyond `end` from a server that ignored the range. They are kept for reading a later range.
     overflow: Bytes,
     max_bytes: u64,
     resumes: u32,
     /// New bytes received, and time spent waiting, since `resumes` was last reset.
     progress: MinRateMeter,
     restarts: u32,
-    /// True if the fetch was interrupted and cannot be resumed with the same data.
+    /// True if the fetch was interrupted and must start over, because the source's data may have changed.
     needs_restart: bool,
     min_rate: MinRateMeter,
     deadline: Instant,
@@ -138,8 +138,8 @@ impl Fetch {
         &self.content_encoding
     }
 
-    /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may fix, such as a resume that reached
-    /// another mirror, and the restart limit has not been reached.
+    /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may fix, and restarts are left. An
+    /// example is a resumed request that reached a mirror with different data.
     pub fn can_restart(&self) -> bool {
         self.needs_restart && self.restarts < self.source.outbound.config().resumes
     }
@@ -286,7 +286,7 @@ impl Fetch {
             };
             let range = self.offset..self.end.unwrap_or(u64::MAX);
             let validated = validate_response(&response, self.offset, Some(&range));
-            // The request may have reached another mirror with a shorter file.
+            // A 416 or an inconsistent range may come from a mirror with a shorter file, so allow starting over.
             self.needs_restart = matches!(
                 validated,
                 Err(FetchError::Status(416) | FetchError::BadAnswer(_))
@@ -294,7 +294,7 @@ impl Fetch {
             let (head, skip) = validated?;
             let before = self.head.size;
             let same_size = before.is_none() || head.size.is_none() || head.size == before;
-            // Not every server honors `If-Range`.
+            // Compare the `ETag` or `Last-Modified` here too, because not every server honors `If-Range`.
             let same = head.validator.map_or(skip == 0, |now| now == validator);
             let same_coding =
                 !self.source.is_import || content_encoding(&response) == self.content_encoding;
@@ -344,8 +344,8 @@ fn range_header(start: u64, end: Option<u64>) -> HeaderValue {
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes=0-"))
 }
 
-/// Validates a response against the requested range. Returns its size and validator, and the number of body bytes to
-/// skip to reach `at`.
+/// Validates a response against the requested range. Returns the data's size and its `ETag` or `Last-Modified`, and the
+/// number of body bytes to skip to reach the offset `at`.
 fn validate_response(
     response: &Response,
     at: u64,
@@ -380,7 +380,7 @@ fn validate_response(
         (StatusCode::OK, _) => {
             let chunked = headers.contains_key(header::TRANSFER_ENCODING);
             if length.is_none() && !chunked {
-                // The end of such a body could not be distinguished from a broken connection.
+                // Without a length or chunking, a broken connection would look like the end of the body.
                 return Err(FetchError::BadAnswer(
                     "no Content-Length and no chunked encoding",
                 ));

@@ -2,8 +2,9 @@
 //! resolves to.
 //!
 //! Each URL is parsed twice: by the `url` crate, whose result is used to connect, and literally as it is written. A
-//! host that the crate interprets as an IP address must be written in the standard form. The crate also treats
-//! `2130706433`, `0x7f.1` and full-width digits as addresses, but a host list would not match those spellings.
+//! Each URL is parsed twice: by the `url` crate, whose result is used to connect, and literally as it is written. If
+//! the crate reads the host as an IP address, the host must be written in the standard form. Otherwise spellings such
+//! as `2130706433`, `0x7f.1` or full-width digits, which the crate accepts, could evade the lists of hosts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -113,7 +114,7 @@ impl UrlFilter {
     }
 }
 
-/// Applies one pair of lists. If the allow list is not empty, it alone decides. Otherwise the deny list does.
+/// Returns true if `what` is in `allowed` or, when that list is empty, if it is not in `disallowed`.
 fn passes_lists<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], what: &U) -> bool {
     if allowed.is_empty() {
         !disallowed.iter().any(|denied| denied == what)

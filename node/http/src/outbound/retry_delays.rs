@@ -9,17 +9,17 @@ use tokio::time::Instant;
 
 use crate::fields;
 
-/// Maximum number of delays that are remembered. It is not configurable, because a forgotten delay only causes one
-/// early request.
+/// Maximum number of URLs whose `Retry-After` delay is remembered. It is not configurable, because forgetting a delay
+/// only causes one early request.
 const MAX_ENTRIES: u64 = 64;
 
-/// The end of the requested delay, by URL. Delays are not keyed by host, because the response for one user's object
-/// must not delay other users' objects.
+/// The time until which each URL must not be requested, because of `Retry-After`. The key is the URL and not the host,
+/// because the response for one user's file must not delay other users' files on the same host.
 pub(super) struct RetryAfterTable(Cache<Url, Instant>);
 
 impl Default for RetryAfterTable {
     fn default() -> Self {
-        // The default policy could refuse a new entry in favor of delays that have ended.
+        // Use LRU, because the default eviction policy could refuse a new delay in order to keep expired ones.
         let cache = Cache::builder().eviction_policy(EvictionPolicy::lru());
         Self(cache.max_capacity(MAX_ENTRIES).build())
     }

@@ -66,7 +66,8 @@ impl Client {
         let head = head.into();
         *self.0.interim.lock() = Some(Interim { head, _sent });
         self.0.has_interim.store(true, Ordering::Release);
-        // hyper flushes whenever it is polled, but not always after it has polled the handler, so force another poll.
+        // hyper's next flush writes the interim response. It does not always flush after polling the handler, so yield
+        // to make it poll the connection, and flush, once more.
         tokio::task::yield_now().await;
         // No value is ever sent. Dropping the sender signals completion.
         drop(sent.await);
@@ -117,7 +118,7 @@ impl Client {
         if error.kind() == io::ErrorKind::TimedOut {
             self.0.slow.store(true, Ordering::Relaxed);
         }
-        // A socket never produces these errors itself, so they come from reading the file.
+        // Sockets never return EIO or an unexpected EOF on their own, so these come from the cache file being sent.
         let of_disk = Errno::from_io_error(error) == Some(Errno::IO);
         if of_disk || error.kind() == io::ErrorKind::UnexpectedEof {
             self.0.unreadable.store(true, Ordering::Relaxed);

@@ -31,9 +31,9 @@ use super::{
     socket::{CountedStream, Stream},
 };
 
-/// Maximum number of bytes that a connection reads at once. A connection keeps a buffer of this size once its client
-/// has filled it, and only `limits.connections` limits that memory. Uploads gain nothing from a larger buffer (hyper's
-/// default is 408 KiB).
+/// Maximum number of bytes that a connection reads at once. It is below hyper's default of 408 KiB because every
+/// connection may keep a buffer of this size, and uploads are no faster with a larger one. Only `limits.connections`
+/// limits the total memory.
 const READ_BUFFER: usize = 128 << 10;
 
 /// The request headers that carry credentials. Every listener marks them sensitive, which hides them in `Debug` output.
@@ -122,7 +122,7 @@ impl<S: Service> ListenerState<S> {
         self.drain.notify_waiters();
     }
 
-    /// Records, for the log, that the remaining connections are about to be aborted.
+    /// Marks the remaining connections as aborted, so that the access log attributes their end to the shutdown.
     pub(super) fn mark_aborted(&self) {
         self.aborted.store(true, Ordering::Relaxed);
     }
@@ -147,8 +147,8 @@ impl<S: Service> ListenerState<S> {
                 Err(cause) => return Err(failed(FailureCause::Handshake(cause))),
             },
         };
-        // The service is cloned for each request. It holds only references and this connection's own list of names, so
-        // the clone allocates nothing and does not contend with other connections.
+        // The service is cloned for each request. It holds only references and this connection's own list of credential
+        // header names, so the clone allocates nothing and does not contend with other connections.
         let service =
             tower::service_fn(|request: Request<Incoming>| self.respond(client.clone(), request));
         let service = SetSensitiveRequestHeaders::new(service, CREDENTIAL_HEADERS);
@@ -162,8 +162,8 @@ impl<S: Service> ListenerState<S> {
         ));
         let mut connection = pin!(self.http.serve_connection(socket, service));
         let mut drained = pin!(self.drain.notified());
-        // Poll the notification once, before checking the flag, so that no drain is missed. After that only the flag
-        // is checked, which adds almost no cost to a request.
+        // Poll `drained` once before checking the `draining` flag, so that a drain that starts in between still wakes
+        // this task. Later polls check only the flag, which adds almost no cost to a request.
         let mut registered = false;
         let mut finishing = false;
         let mut grace = None;
@@ -210,7 +210,7 @@ impl<S: Service> ListenerState<S> {
     /// Performs the TLS handshake. Returns `None` if the listener is draining.
     async fn handshake(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
         let mut drained = pin!(self.drain.notified());
-        // Register before checking the flag, so that no drain is missed.
+        // Register for the drain notification before checking the flag, so that a drain starting in between is seen.
         drained.as_mut().enable();
         if self.draining.load(Ordering::Acquire) {
             return Ok(None);

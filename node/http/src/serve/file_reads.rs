@@ -1,4 +1,4 @@
-//! A wrapper for TLS streams that never reads the memory-mapped disk cache through its mapping.
+//! A wrapper for TLS streams that reads cached data from the disk cache's files instead of through their memory map.
 //!
 //! Encryption reads the bytes in user space. If they are mapped from a failing disk, that read raises SIGBUS and kills
 //! the process. This stream reads such bytes from their file instead, so that a disk failure is an ordinary error.
@@ -54,7 +54,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FileReads<S> {
         }
     }
 
-    /// Returns true, because hyper would otherwise copy each body into its own buffer, reading it through the mapping.
+    /// Returns true, because hyper would otherwise copy each body into its own buffer. That copy would read the cache's
+    /// memory map, which raises SIGBUS if the disk fails.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -234,8 +234,8 @@ impl Server {
         mappings: Mappings,
         stop: CancellationToken,
     ) -> DrainOutcome {
-        // Connections that wait to be accepted are invisible to the server. Disable tokio's task budget so that all of
-        // them are accepted each time this task runs.
+        // Disable tokio's cooperative task budget, so that each run of this task accepts all waiting connections. Those
+        // left in the kernel's backlog would wait there, unseen by the server's limits and metrics.
         unconstrained(self.serve(service, mappings, stop)).await
     }
 
@@ -290,7 +290,7 @@ impl Server {
                                     "rejecting connections: the total or per-client connection limit is reached"
                                 );
                             }
-                            // With TLS, a response would require a handshake, so just close the connection.
+                            // With TLS, sending the 503 would require a handshake first, so just close the connection.
                             if !speaks_tls || peer == LOCAL {
                                 rejector.reject(stream);
                             }
@@ -349,8 +349,8 @@ impl Server {
     }
 }
 
-/// Accepts the next connection. While `closing`, it takes only connections that the kernel has already completed, which
-/// closing the listener would reset. It asks the kernel directly for those, because tokio may not have seen them yet.
+/// Accepts the next connection. While `closing`, it does not wait, and takes only connections already in the kernel's
+/// backlog, which closing the listener would reset. It bypasses tokio then, which may not have noticed them yet.
 async fn accept(
     listener: &TcpListener,
     socket: Option<&SocketFile>,

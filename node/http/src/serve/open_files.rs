@@ -53,7 +53,7 @@ fn connection_capacity(config: &Config, files: usize) -> usize {
     let left = files.saturating_sub(others);
     // An upload needs both a connection and a file.
     let uploads = config.limits.concurrent_uploads.min(left / 2);
-    // Allow at least 8 even if they may not fit, because serving a few clients is better than serving none.
+    // Allow at least 8 connections even if descriptors may run out, because a few clients are better than none.
     (left - uploads).max(8)
 }
 
@@ -62,8 +62,8 @@ fn splice_files() -> usize {
     splice::FILES_PER_THREAD * std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Returns the number of files that the full disk cache keeps open. Each segment is opened twice, once for direct
-/// writes.
+/// Returns the number of file descriptors that the disk cache needs at its full size. Each of its segment files is
+/// opened twice, once for direct I/O writes.
 fn segment_files(config: &Config) -> usize {
     let segments = config.cache.size.div_ceil(glimpse_cache::SEGMENT_SIZE);
     usize::try_from(segments.saturating_mul(2)).unwrap_or(usize::MAX)

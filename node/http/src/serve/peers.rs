@@ -1,4 +1,4 @@
-//! Counts the connections of each peer, so that one peer cannot use up all connection slots.
+//! Counts the open connections of each client address (peer), so that one client cannot use up the connection limit.
 
 use std::{
     collections::HashMap,
@@ -58,8 +58,8 @@ impl Drop for PeerPermit {
     }
 }
 
-/// Returns the key under which an address is counted: an IPv4 address itself, or the /64 network of an IPv6 address,
-/// which is what one subscriber gets.
+/// Returns the key under which an address's connections are counted: an IPv4 address itself, or the /64 network of an
+/// IPv6 address, because a single client usually controls a whole /64.
 fn peer_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {

@@ -59,8 +59,8 @@ impl ConnectionRejector {
     }
 
     /// Sends a 503 and closes the connection. The response fits in a new socket's empty buffer, so the write never
-    /// waits. If a permit is free, the request is then read and discarded, because closing a socket with unread data
-    /// resets it and the client might lose the response.
+    /// waits. Unless `MAX_LINGERING` rejected connections are still open, the request is read and discarded before the
+    /// close, because closing a socket with unread data resets it and the client might lose the response.
     pub(super) fn reject(&mut self, mut stream: TcpStream) {
         // Ignore errors, because a peer that has disconnected needs no response.
         let _ = socket2::SockRef::from(&stream).send(self.response.as_bytes());

@@ -23,8 +23,8 @@ use super::splice;
 /// call.
 const MIN_FILE_SEND_BYTES: usize = 32 << 10;
 
-/// Returns true if [`send`] would send any of the slices from a file. `send` repeats the lookup, which is cheaper than
-/// keeping a list of the results.
+/// Returns true if [`send`] would send any of the slices from a file. `send` looks up each slice's file again, which is
+/// cheaper than passing it a list of the results.
 pub(super) fn has_files(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
     slices.iter().any(|slice| find(mappings, slice).is_some())
 }
@@ -108,7 +108,7 @@ pub(super) fn send(
                     break;
                 }
             }
-            // Report the partial write now. The next write reports the error.
+            // Some bytes were sent before the error, so return their count. The next write reports the error.
             Err(_) if sent > 0 => break,
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INTR) => {
                 rest = slices;

@@ -25,7 +25,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::{Client, Counters, LOCAL, send};
 
-/// Data that has waited longer than this for its client may have been paged out, so sending it may block on disk I/O.
+/// If a write has been blocked by the client for longer than this, the kernel may have evicted its memory-mapped data
+/// from the page cache, so sending it may block on disk I/O.
 pub(super) const PAGE_OUT_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The transport of a connection.

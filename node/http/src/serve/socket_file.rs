@@ -36,7 +36,7 @@ impl SocketFile {
         }
         let socket = UnixSocket::new_stream()?;
         socket.bind(path)?;
-        // There is no race here, because no client can connect before `listen`.
+        // Setting the mode after `bind` is safe, because no client can connect before `listen`.
         fs::set_permissions(path, Permissions::from_mode(mode.unwrap_or(0o600)))?;
         Ok(Self {
             listener: socket.listen(BACKLOG)?,
@@ -59,7 +59,7 @@ impl Drop for SocketFile {
         let is_ours =
             |file: Metadata| (file.dev(), file.ino()) == (self.file.dev(), self.file.ino());
         if fs::symlink_metadata(&self.path).is_ok_and(is_ours) {
-            // If this fails, the next start replaces the file.
+            // If the removal fails, the next `bind` replaces the stale file.
             let _ = fs::remove_file(&self.path);
         }
     }

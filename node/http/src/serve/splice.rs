@@ -36,7 +36,7 @@ thread_local! {
 struct Pipe {
     reader: OwnedFd,
     writer: OwnedFd,
-    /// `/dev/null`, which receives the bytes that the socket does not accept.
+    /// `/dev/null`, into which the pipe is emptied when the socket accepts only part of its bytes.
     dev_null: File,
 }
 
