@@ -116,7 +116,8 @@ impl Admin {
         let peers = self.edge.site.iter().flat_map(|site| site.others());
         let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
         let (images, sets) = (self.edge.images.all(), boots::list(&self.edge));
-        // The image table and this list hold two references. Any further reference means that the image is in use.
+        // The image table and the local `images` list each hold one reference. A third one means that the image is in
+        // use.
         let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {
             let held = self.edge.count_cached(image, 0..image.chunk_count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
             json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})

@@ -2,7 +2,7 @@
 //! hash of those headers.
 //!
 //! A request that the edge makes on a client's behalf carries these headers and no others from the client. Two clients
-//! with the same hash therefore get the same response, whatever else they send.
+//! with the same hash therefore get the same response from the upstream, whatever other headers they send.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -19,8 +19,8 @@ const CREDENTIALS: [&str; 4] = [
     "authorization",
 ];
 
-/// Maximum total size of the credential headers. With headers close to the upstream's own limit, one client could make
-/// it reject a request that the edge makes for all clients.
+/// Maximum total size of a client's credential headers. Larger ones could make the upstream reject a chunk request that
+/// carries them, which would also fail the other clients that wait for that chunk.
 const MAX_CREDENTIAL_BYTES: usize = 4 << 10;
 
 /// Maximum number of `Via` entries of other edges that are forwarded. They are used to detect loops.

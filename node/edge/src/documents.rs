@@ -61,7 +61,8 @@ impl Documents {
     }
 
     pub(crate) fn insert(&self, path: &str, document: &[u8]) {
-        // The version list is taken only from the edge's own health check, which no client can influence.
+        // Never store `/versions`: the version list comes only from the edge's health check of `/`, which no client can
+        // influence. Also ignore anything that is not a JSON object.
         if path == "/versions" || serde_json::from_slice::<Map<String, Value>>(document).is_err() {
             return;
         }

@@ -37,7 +37,7 @@ const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream")
 
 /// A range up to this size is treated as a disk read by a booting machine.
 const MAX_BOOT_READ_BYTES: u64 = 4 << 20;
-/// A larger range up to this size is treated as interactive.
+/// A range above `MAX_BOOT_READ_BYTES` and up to this size is fetched at interactive rather than bulk priority.
 const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
@@ -76,7 +76,8 @@ pub(crate) async fn file(
                 _ => Priority::Bulk,
             }
             .lowered(headers);
-            // A downstream edge that is only checking authorization is not a boot.
+            // A request with `Glimpse-Ticket` is a downstream edge checking authorization, so do not record it as a
+            // boot.
             if reader.priority == Priority::Boot && !headers.contains_key(TICKET) {
                 reader.record_boot_read(part.clone());
             }

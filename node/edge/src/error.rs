@@ -29,7 +29,7 @@ pub(crate) enum EdgeError {
     /// The upstream's response is invalid.
     #[error("invalid response from the upstream: {0}")]
     InvalidResponse(&'static str),
-    /// The image's data does not match its hash. None of it is fetched for the given time.
+    /// The image's data does not match its hash. The duration is how long the edge waits before fetching it again.
     #[error("the upstream's data does not match the image's hash")]
     Mismatch(Duration),
     /// The edge has reached one of its own limits.
@@ -76,7 +76,7 @@ impl From<EdgeError> for ApiError {
                 retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
                 ..Self::new(StatusCode::BAD_GATEWAY, message)
             },
-            // Only log the cause, because it may contain internal addresses behind the edge.
+            // Keep the cause out of the response and only log it, because it may contain internal addresses.
             EdgeError::Unreachable(_) => Self {
                 cause: message,
                 ..Self::new(

@@ -1,7 +1,8 @@
 //! Edge mode, in which Glimpse runs as a caching proxy in front of another Image API, called the upstream. An edge has
 //! a chunk cache but no registry. See `docs/edge.md`.
 //!
-//! No module uses a module from a higher row of this table, except that the first rows share `Edge`.
+//! Modules use only modules from the same or a lower row of this table. The exception is `Edge`, the state that the top
+//! rows share.
 //!
 //! | Module | Contents |
 //! | --- | --- |

@@ -68,7 +68,7 @@ struct Account {
     latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, String>)>>,
 }
 
-/// An NBD client paired with the token from one login.
+/// The credentials used for one NBD client: the token from one of the listener's logins, and the time of that login.
 #[derive(Clone)]
 struct Session {
     logged_in: Instant,
@@ -76,8 +76,8 @@ struct Session {
 }
 
 impl Account {
-    /// Returns a session from the latest login. If that login failed, or belongs to the `refused` session, logs in
-    /// again. Concurrent callers share the new login.
+    /// Returns a session for `client` with the token of the listener's latest login. Logs in again first if that login
+    /// failed, or if the upstream has rejected its token in the session `refused`. Concurrent callers share one login.
     async fn session(
         &self,
         client: IpAddr,
@@ -138,15 +138,15 @@ impl Account {
 struct CachedDisk {
     account: Arc<Account>,
     session: Mutex<Session>,
-    /// The image's state when it was opened. It is never replaced, so a client that may have read corrupt data gets
-    /// nothing more.
+    /// The image's state from when the client opened it. If the image fails verification, this state stays marked as
+    /// corrupt, so a client that may have read bad data gets nothing more.
     image: Arc<Image>,
 }
 
 impl CachedDisk {
-    /// Checks authorization. This runs for every request, so that a revocation also affects open connections. If the
-    /// upstream neither grants nor denies access, retries for as long as for data, because a guest does not retry a
-    /// failed read.
+    /// Checks that the client may still read the image. This runs for every request, so that a revocation also affects
+    /// open connections. Failures other than a denial are retried for `edge.link.retry_timeout`, because a virtual
+    /// machine does not retry a failed read.
     async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
         let (edge, mut since) = (&self.account.edge, None);
         loop {
@@ -188,7 +188,7 @@ impl CachedDisk {
             let (chunk, was_cached) = match reader.chunk_if_ready(index) {
                 Some(chunk) => (chunk, true),
                 None => {
-                    // The chunk may be cached and only need to be verified first.
+                    // This can still count as a cache hit: the chunk may be on disk and only need verifying.
                     let was_cached = reader.is_cached(index);
                     (Box::pin(reader.chunk(index, patience)).await?, was_cached)
                 }

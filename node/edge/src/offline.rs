@@ -77,7 +77,8 @@ pub(crate) async fn serve_offline(
                 .into()
         }
         (_, Some(name)) if !name.contains('/') => {
-            // Clients first try a name as an id, and fall back to listing only after a 404.
+            // Answer 404 for anything but an id. Clients try an image name as an id first, and search by name only
+            // after a 404.
             let Ok(id) = name.parse() else {
                 return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
             };
@@ -113,8 +114,8 @@ async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> 
     }
 }
 
-/// Returns the authorization and record of every image that the client may download. Fails instead of returning an
-/// empty list.
+/// Returns the authorization and record of every image that the client may download while the edge is offline. Fails
+/// with `Offline` if there are none.
 async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {
     // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
     // timeout.

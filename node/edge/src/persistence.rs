@@ -29,7 +29,7 @@ pub(crate) const DOCUMENTS: &str = "DOCUMENTS";
 pub(crate) const IMAGES: &str = "images";
 const UPSTREAM: &str = "UPSTREAM";
 
-/// How often changes are saved. A revoked authorization is saved immediately, subject to the minimum interval below.
+/// How often changed state is saved. A revoked authorization is saved sooner, as early as `MIN_SAVE_INTERVAL` allows.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -89,8 +89,8 @@ impl StateSaver {
         let authorizations = plane.authorizations.to_save(plane.grace());
         let authorizations = self.write_if_changed(AUTHORIZATIONS_FILE, authorizations);
         if authorizations.is_err() {
-            // Delete the old file, for example on a full disk, so that a revoked authorization cannot return after a
-            // restart.
+            // The save failed, for example on a full disk. Delete the old file, or a restart would restore
+            // authorizations that have since been revoked.
             drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)));
         }
         let documents = self.write_if_changed(DOCUMENTS, plane.documents.to_save());

@@ -31,7 +31,7 @@ use crate::{
     upstream::Priority,
 };
 
-/// Interval between progress lines, and between checks of whether the prefetch window has opened.
+/// Interval between progress lines, and between checks of whether `edge.link.prefetch_window` allows prefetching yet.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts a prefetch and returns a response that streams its progress.

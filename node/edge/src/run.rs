@@ -51,7 +51,7 @@ pub struct RunningEdge {
     /// The HTTP listeners for clients and other edges, which are drained at shutdown.
     listeners: Vec<RunningListener>,
     admin: Option<RunningListener>,
-    /// All other tasks, which are aborted after the listeners have drained.
+    /// The background tasks and NBD listeners, which are aborted after the HTTP listeners have drained.
     tasks: JoinSet<()>,
     _data_dir: DataDir,
 }

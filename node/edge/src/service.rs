@@ -49,7 +49,8 @@ impl LocalRoute {
     fn from_request(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
         let (id, rest) = image_path(head)?;
         let local = match (&head.method, rest) {
-            // A query selects stores, and an `Origin` header needs the upstream's CORS decision, so both are proxied.
+            // Leave a download with a query to the upstream, because the query selects stores. Requests with `Origin`
+            // are excluded below, because the upstream decides about CORS.
             (&Method::GET | &Method::HEAD, "file") if head.uri.query().is_none() => Self::File,
             (&Method::GET, "glimpse/v1/manifest") => Self::Manifest,
             (&Method::GET, "glimpse/v1/chunks") => Self::Chunks,
@@ -160,8 +161,8 @@ async fn handle_request(
     apply_unverified_policy(edge, &head, response)
 }
 
-/// Sends the upstream a CORS preflight to check whether the request's origin may send it. Glance would execute the
-/// request regardless of its origin.
+/// Asks the upstream, with a CORS preflight, whether it allows the request's `Origin`. Just forwarding the request
+/// would not do, because Glance executes it whatever its origin.
 async fn upstream_allows_origin(edge: &Edge, head: &Parts) -> bool {
     let mut origins = head.headers.get_all(header::ORIGIN).iter();
     let (Some(origin), None) = (origins.next(), origins.next()) else {
@@ -265,8 +266,8 @@ async fn forward(
     Ok(response)
 }
 
-/// Returns the image that a write request modifies (RFC 9111 4.4). An id elsewhere in the path is ignored, because any
-/// client could put one there.
+/// Returns the id of the image that a write request modifies, for cache invalidation (RFC 9111 4.4). Ids at other
+/// positions in the path are ignored, because any client could put one there.
 fn changed_image(head: &Parts) -> Option<ImageId> {
     with_path_segments(head, |parts| match parts {
         ["images", _, "glimpse", _, "bootset"] => None,

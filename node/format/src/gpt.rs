@@ -1,5 +1,5 @@
-//! Detects disks with a partition table, from the boot sector that MBR and GPT share. File systems and x86 kernels
-//! start with a sector that has the same signature, but they have code or text where the table would be.
+//! Detects disks with a partition table, from the boot sector that MBR and GPT share. File systems and x86 kernels have
+//! the same boot signature but no table, so they must not be checked as partitioned disks.
 
 use crate::{
     Detection, Detector, Step, Violation,

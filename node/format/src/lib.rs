@@ -64,7 +64,7 @@ const RAW: &str = "raw";
 const INSPECTABLE: [&str; 10] = [
     RAW, "qcow2", "qed", "vhd", "vhdx", "vmdk", "vdi", "iso", "gpt", "luks",
 ];
-/// Formats that describe the content of a raw disk.
+/// Formats that are layouts inside a raw disk, and so can also appear at the start of a fixed VHD.
 const RAW_LAYOUTS: [&str; 3] = ["gpt", "iso", "luks"];
 /// The disk formats of kernels and ramdisks. A kernel starts with what looks like a boot sector.
 const BOOT_FILES: [&str; 2] = ["aki", "ari"];
@@ -105,7 +105,7 @@ struct Detection {
 enum VirtualSize {
     Unknown,
     Bytes(u64),
-    /// The length of the stream minus this many bytes.
+    /// The virtual size is the length of the stream minus this many header bytes.
     StreamMinus(u64),
 }
 
@@ -245,7 +245,8 @@ impl Inspector {
                 virtual_size: None,
             });
         }
-        // Nova activates the snapshot of a volume-backed server with an empty upload, whatever format it has declared.
+        // Accept empty data in any declared format, because Nova uploads no bytes for a volume-backed server's
+        // snapshot.
         if self.position == 0 {
             return Ok(Inspection {
                 format: RAW,
@@ -371,7 +372,8 @@ impl Inspector {
         }
     }
 
-    /// Returns true if only a partition table was detected, and the ISO detector has not decided yet.
+    /// Returns true if the data could still turn out to be a hybrid ISO: so far only a partition table was detected,
+    /// and the ISO detector has not decided yet.
     fn may_become_bootable_iso(&self) -> bool {
         matches!(&*self.detections, [("gpt", _)]) && self.is_undecided("iso")
     }
@@ -402,7 +404,7 @@ impl Inspector {
         };
         Inspection {
             format,
-            // Glance's database column is a signed integer, and so are the types that clients read it into.
+            // Drop a size above `i64::MAX`, because Glance's database and its clients hold it in a signed integer.
             virtual_size: virtual_size.filter(|bytes| i64::try_from(*bytes).is_ok()),
         }
     }

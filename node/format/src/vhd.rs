@@ -28,7 +28,7 @@ struct Vhd {
 /// The internal name under which a fixed VHD is listed among the detected formats.
 pub(crate) const FIXED_NAME: &str = "fixed vhd";
 
-/// Detects a fixed VHD from the last sector of data that does not start with a copy of the footer.
+/// Detects a fixed VHD by the footer in its last sector. Data that starts with a copy of the footer is left to `Vhd`.
 struct FixedVhd {
     start: Region,
     footer: Tail,
@@ -98,8 +98,8 @@ impl Detector for Vhd {
             return Step::NoMatch;
         }
         self.footer.capture(piece);
-        // An unsafe copy is rejected immediately, but the image is known to be safe only once the footer has been
-        // seen.
+        // Reject at once if the copy of the footer at the start is unsafe. Otherwise keep reading, because the real
+        // footer at the end must be checked too.
         if !was_complete
             && self.copy.is_complete()
             && let Err(violation) = check(copy)
@@ -120,7 +120,7 @@ impl Detector for Vhd {
         let footer = self.footer.data().unwrap_or_default();
         let checked = match footer.starts_with(MAGIC) {
             true => check(footer),
-            // No reader would treat this sector as a footer.
+            // The last sector lacks the magic number, so no VHD reader would use it as a footer and it needs no check.
             false => Ok(()),
         };
         Some(detection_from_footer(copy).with_check(checked))

@@ -37,10 +37,10 @@ const FILE_PARAMETERS: [u8; 16] = [
 const PARENT_LOCATOR: [u8; 16] = [
     0x2d, 0x5f, 0xd3, 0xa8, 0x0b, 0xb3, 0x4d, 0x45, 0xab, 0xf7, 0xd3, 0xd8, 0x48, 0x34, 0xab, 0x0c,
 ];
-/// A flag in the second 32-bit word of the file parameters.
+/// The flag that marks a disk with a parent, in the second 32-bit word of the file parameters item.
 const HAS_PARENT: u32 = 0b10;
 
-/// The detector's state, which is the structure that it is currently capturing. Each structure leads to the next.
+/// The detector's state: the VHDX structure that it is currently capturing. The variants are in the order of capture.
 enum Vhdx {
     Magic(Region),
     RegionTable(Region),
@@ -96,7 +96,7 @@ impl Detector for Vhdx {
 }
 
 impl Vhdx {
-    /// Feeds a piece to the current state. Returns true once the state has all the bytes that it needs.
+    /// Captures the bytes of `piece` that belong to the current VHDX structure. Returns true once that is complete.
     fn feed(&mut self, at: u64, piece: &[u8]) -> bool {
         match self {
             Self::Magic(region)
@@ -154,7 +154,7 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
     let count = usize::try_from(u32::from_le_bytes(bytes_at(table, 8)?)).ok()?;
     let entry = entry(table, REGION_ENTRIES, count, METADATA_REGION)?;
     let start = u64::from_le_bytes(bytes_at(entry?, 16)?);
-    // The region must come after the tables, because the stream cannot be rewound.
+    // The metadata region must come after both region tables, because the stream cannot be rewound to read it.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }
 
@@ -180,7 +180,7 @@ fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
         return Some(None);
     };
     let offset = u32::from_le_bytes(bytes_at(entry, 16)?);
-    // Items must be stored after the table.
+    // An item that starts inside the metadata table is invalid.
     let start = start
         .checked_add(offset.into())
         .filter(|_| offset as usize >= TABLE_LENGTH)?;

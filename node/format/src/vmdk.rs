@@ -27,7 +27,7 @@ const SECTOR: u64 = 512;
 /// Number of bytes after the header in which QEMU searches for a parent, up to the first NUL, regardless of the
 /// descriptor size in the header.
 const QEMU_DESCRIPTOR: usize = 20 * 512;
-/// The grain directory offset that means that the real offset is in a footer.
+/// The value of the header's grain directory offset which means that the real offset is in a footer.
 const AT_END: u64 = u64::MAX;
 /// Length of the last three sectors: the footer marker, the footer and the end-of-stream marker.
 const FOOTER_LENGTH: usize = 3 * 512;
@@ -243,7 +243,7 @@ impl SparseVmdk {
         match self.tail.as_ref().map(Tail::data) {
             None => self.detection(),
             Some(None) => Detection::truncated(),
-            // QEMU looks for the footer in whole sectors, so it would read different bytes.
+            // The file ends within a sector. QEMU would look for the footer at a different offset, so reject the file.
             Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Detection::truncated(),
             Some(Some(tail)) => self
                 .detection()
@@ -252,7 +252,7 @@ impl SparseVmdk {
     }
 }
 
-/// Validates the footer. It replaces the header in a complete file, so the two must agree.
+/// Validates the footer, which a VMDK reader uses in place of the header. The two must therefore agree.
 fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
     let invalid = || footer_violation("it is invalid");
     let (marker, rest) = tail.split_at_checked(512).ok_or_else(invalid)?;
@@ -285,7 +285,8 @@ fn is_marker(sector: &[u8], kind: u32) -> bool {
         && sector.iter().skip(16).all(|byte| *byte == 0)
 }
 
-/// Returns true if `text` is a plain descriptor key. Any whitespace in it could make QEMU parse the line as an extent.
+/// Returns true if `text` has only the characters allowed in the key of a `key=value` descriptor line. With whitespace
+/// in a key, QEMU could parse the line as an extent, which names a data file.
 fn is_key(text: &str) -> bool {
     text.bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))

@@ -79,7 +79,7 @@ pub struct Buffers {
 impl Buffers {
     /// Creates a pool of at most `count` buffers of `size` bytes, which are created on demand.
     pub fn new(count: usize, size: usize) -> Self {
-        // The channel never holds more messages than there are buffers.
+        // An unbounded channel is safe here, because it never holds more messages than there are buffers.
         let (pool, free) = mpsc::unbounded_channel();
         Self {
             size: size.max(1),
@@ -146,7 +146,7 @@ impl AsRef<[u8]> for BorrowedBlock {
 impl Drop for BorrowedBlock {
     fn drop(&mut self) {
         if let Some(block) = self.block.take() {
-            // The receiver is gone once the upload has ended.
+            // Ignore a failure, which only means that the upload has ended and dropped its pool.
             let _ = self.pool.send(block);
         }
     }

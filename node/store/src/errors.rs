@@ -42,7 +42,7 @@ pub enum StoreError {
     Damaged(String),
 }
 
-/// The payload of an I/O error that means that the remaining space is reserved.
+/// The payload of the I/O error for a write that would use the disk space reserved by `node.keep_free`.
 #[derive(Debug, thiserror::Error)]
 #[error("the remaining disk space is reserved (node.keep_free)")]
 pub(crate) struct SpaceReserved;
@@ -80,7 +80,7 @@ impl StoreError {
         Self::Damaged(format!("it ends at byte {size}, expected {wanted}"))
     }
 
-    /// Creates the error for an object that no longer matches what [`crate::Stat::parts`] reported.
+    /// Creates the error for an object whose version tag is no longer the one that [`crate::Stat::parts`] reported.
     pub fn changed() -> Self {
         Self::Damaged("it was modified since it was last checked".to_owned())
     }

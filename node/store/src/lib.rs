@@ -40,7 +40,7 @@ pub struct Capabilities {
     pub random_access: bool,
     /// The store leaves holes for runs of zeros.
     pub thin: bool,
-    /// All data is held by one network service, which is the same for every node and can be down as a whole.
+    /// All data is held by one network service that every node uses, so an outage affects all of the store's objects.
     pub one_server: bool,
     /// Other services can clone the store's objects ([`Store::has_clones`]).
     pub clones: bool,
@@ -49,7 +49,7 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Returns true if the data is on servers, where others may also put data, rather than in directories of the nodes.
+    /// Returns true if the data is on external servers, which others can also write to, and not in a node's directory.
     pub fn is_remote(self) -> bool {
         self.one_server || !self.writable
     }
@@ -60,14 +60,15 @@ impl Capabilities {
 pub struct Stat {
     /// The object's size in bytes.
     pub size: u64,
-    /// Whether the object was there before this store took over its location, and so was not written by this store.
+    /// True if this store did not write the object: it predates the store's use of the directory, or other software
+    /// created it.
     pub foreign: bool,
-    /// A version tag that changes whenever the object's data does. It is present if fetching several parts in parallel
-    /// ([`Store::get_part`]) is faster than fetching them in sequence.
+    /// A version tag, such as an ETag, that changes whenever the object's data does. It is set only if reading several
+    /// ranges in parallel ([`Store::get_part`]) is faster than reading them in sequence.
     pub parts: Option<String>,
 }
 
-/// One object of a listing.
+/// One object that `Store::list` found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     /// The key that the object was stored under. Empty for the driver's own temporary objects.
@@ -92,13 +93,13 @@ pub struct Stored {
 pub struct Located {
     /// The URL to record, without the store's credentials.
     pub url: String,
-    /// The object's name among the store's own objects, which for an uploaded object is its key. `None` if the object
-    /// is stored elsewhere.
+    /// The object's name in the store's own bucket, container or pool, which for an uploaded object is its key. `None`
+    /// if the object is stored elsewhere.
     pub name: Option<String>,
 }
 
-/// What a server holds of an unfinished upload: parts, segments, or an image without its snapshot. Only the caller that
-/// assigns the keys knows whether the upload is still running.
+/// An unfinished upload that has left data on a server: S3 parts, Swift segments, or an RBD image without its snapshot.
+/// The driver cannot tell whether the upload is still running. Only the caller that started it can.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attempt {
     /// The key that the object was being uploaded to.
@@ -147,8 +148,8 @@ pub trait Store: Send + Sync + 'static {
     }
     /// Returns the object's metadata.
     async fn stat(&self, url: &str) -> Result<Stat>;
-    /// Fails with `NotFound` if the store's bucket or container is missing and an upload would not create it. A lookup
-    /// of an object cannot tell that from a missing object.
+    /// Checks that the store's bucket or container exists, and fails with `NotFound` if it is missing and an upload
+    /// would not create it. `stat` cannot tell a missing bucket from a missing object.
     async fn find_place(&self) -> Result<()> {
         Ok(())
     }
@@ -171,8 +172,8 @@ pub trait Store: Send + Sync + 'static {
     async fn remove_unfinished(&self) -> Result<u64> {
         Ok(0)
     }
-    /// Lists the unfinished uploads to one key, or to all keys. Implemented by drivers that cannot tell whether a
-    /// writer is gone.
+    /// Lists the unfinished uploads to one key, or to all keys. Drivers implement this if they cannot tell whether an
+    /// upload is still running, so that the caller can decide which ones to `discard`.
     async fn attempts(&self, _key: Option<&str>) -> Result<Vec<Attempt>> {
         Ok(Vec::new())
     }

@@ -10,10 +10,11 @@ use crate::{Result, Secret};
 /// A multi-tenant store ([`crate::Store::projects`]).
 #[async_trait]
 pub trait Projects: Send + Sync {
-    /// Sets the lookup from keys to projects. Call it once. Until then, all keys belong to the store's own project.
+    /// Gives the store the means to look up which project owns a key. Call it once. Until then, all objects go to the
+    /// project of the store's own user.
     fn attach(&self, owners: Arc<dyn Owners>);
-    /// Has the user grant the store access to the user's project, which also lasts while the user is absent. Makes no
-    /// requests if the user has already done so.
+    /// Creates a Keystone trust, with which the store can access the user's project even when the user has no request
+    /// in progress. Makes no requests if the user has already granted one.
     async fn entrust(&self, user: &User<'_>) -> Result<()>;
     /// Sets who, besides the owning project, may read an object directly from the server, replacing any earlier
     /// readers.
@@ -26,8 +27,8 @@ pub trait Owners: Send + Sync {
     fn of(&self, key: &str) -> Result<Option<String>>;
     /// Returns the projects that may have objects in the store. Blocks.
     fn all(&self) -> Result<BTreeSet<String>>;
-    /// Returns true if an object under `key` would be an orphan. Only such keys are listed, because each object costs
-    /// requests and users can create any number of them.
+    /// Returns true if an object under `key` would be an orphan. The store lists only such objects, because examining
+    /// each one costs requests and users can create any number of them.
     fn is_vacant(&self, key: &str) -> Result<bool>;
 }
 

@@ -40,7 +40,7 @@ impl Serialize for Secret {
 
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // serde's own error would show the value.
+        // Replace serde's error message, which would show the secret value.
         String::deserialize(deserializer)
             .map(Self)
             .map_err(|_| D::Error::custom("must be a string"))

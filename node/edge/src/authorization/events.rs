@@ -42,8 +42,9 @@ async fn wait_for_new_tickets(plane: &DataPlane) {
     tokio::time::sleep(RESUBSCRIBE_DELAY).await;
 }
 
-/// Subscribes with `tickets` and processes events until the set of tokens changes. However often that happens, the
-/// upstream always has time to report the tokens that are already outdated.
+/// Subscribes to the upstream's events for `tickets`, and invalidates the authorizations of each image that it reports.
+/// Returns `RESUBSCRIBE_DELAY` after the edge's set of invalidation tokens changes, so that even with constant changes
+/// the upstream has time to report the tokens that are already outdated.
 async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
     let by_id: HashMap<_, _> = tickets
         .iter()
@@ -61,7 +62,8 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
         };
         let piece = match piece {
             Some(piece) => piece,
-            // The upstream ends the stream once it has reported every token.
+            // This is a normal end: the upstream closes the stream once it has reported all subscribed images as
+            // changed.
             None if has_reported => return Ok(()),
             None => {
                 return Err(EdgeError::InvalidResponse(
@@ -76,7 +78,7 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
             }
             let current = |id| plane.authorizations.table.lock().ticket(id);
             if let (Ok(id), Some(subscribed)) = (line.parse(), by_id.get(&line))
-                // Ignore the event if a later authorization has already brought a newer token.
+                // Ignore the event if the image was authorized again since the subscription and has a newer token.
                 && current(id).as_ref() == Some(*subscribed)
             {
                 plane.metrics.edge_invalidations.inc();

@@ -33,8 +33,8 @@ pub(crate) struct Authorization {
     pub(crate) image: Arc<Image>,
     /// Time since the upstream granted the authorization.
     pub(crate) age: Duration,
-    /// If the authorization has just come from an upstream edge that is offline, the number of seconds for which that
-    /// edge has been offline.
+    /// How many seconds the upstream has been offline, if it is itself an offline edge. `None` otherwise, and for an
+    /// authorization that comes from this edge's cache.
     pub(crate) offline_seconds: Option<u64>,
     /// The invalidation token that a Glimpse upstream sent with the authorization.
     pub(crate) ticket: Option<Ticket>,
@@ -56,8 +56,8 @@ pub(crate) struct Authorizer {
     plane: Arc<DataPlane>,
     /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
     pub(crate) offline: Option<OfflineAuthorizer>,
-    /// Single-flight authorization requests, with separate limits for new clients and known clients, because anyone can
-    /// invent tokens.
+    /// Merges concurrent identical authorization requests to the upstream. Index 0 is for clients without a cached
+    /// authorization and index 1 for those with one, so that invented tokens cannot use up the latter's request limit.
     flights: [SingleFlight<Result<Authorization, EdgeError>>; 2],
 }
 
@@ -92,15 +92,15 @@ impl Authorizer {
         }
     }
 
-    /// Authorizes a client while the edge is offline. Returns the authorization and the record as that client may see
-    /// it.
+    /// Authorizes a client while the edge is offline. Also returns the image record, with the fields the client may
+    /// see.
     pub(crate) async fn authorize_offline(
         &self,
         caller: &Caller,
         id: ImageId,
     ) -> Result<(Authorization, Bytes), EdgeError> {
         let (plane, grace) = (&self.plane, self.plane.grace());
-        // Read the invalidation token before the authorization, so that the token is never the newer of the two.
+        // Read the invalidation token first. Paired with a newer token, an outdated authorization would look current.
         let ticket = plane.authorizations.table.lock().ticket(id);
         let mut grant = plane.authorizations.cached_grant(id, caller, grace, false);
         if let (None, Some(offline)) = (&grant, &self.offline)
@@ -174,14 +174,14 @@ impl Authorizer {
     }
 }
 
-/// Continually revalidates the authorizations that were invalidated or that predate the link's last recovery. Those
-/// revoked during an outage are thus dropped before the next outage, and the others stay usable.
+/// Keeps asking the upstream again about cached authorizations that were invalidated or are older than the end of the
+/// last outage. This drops those revoked during an outage before the next one starts, and keeps the others usable.
 pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
     let (authorizer, plane) = (&authorizer, &authorizer.plane);
     let config = &plane.config.edge;
     let mut failures = 0_u32;
     loop {
-        // Back off exponentially while the upstream gives no definite responses.
+        // Back off exponentially while the upstream neither renews nor denies some of the authorizations.
         for _ in 0..1 << failures.min(5) {
             upstream::sleep_health_interval(config).await;
         }

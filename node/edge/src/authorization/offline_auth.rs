@@ -1,4 +1,4 @@
-//! Authorizes tokens that the edge has not seen before while it is offline.
+//! Lets an offline edge authorize clients for which it has no cached authorization from the upstream.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ pub(crate) struct OfflineAuthorizer {
     pub(crate) policy: Policy,
 }
 
-/// The record fields that a locally authorized client may see. Locations are left out, and so are properties, which may
-/// be protected, except those needed for booting.
+/// The image record fields that a client authorized by an offline edge may see. They exclude locations, and exclude
+/// properties (which may be protected) other than those needed for booting.
 const VISIBLE_FIELDS: &str = "id name status visibility protected owner size virtual_size checksum disk_format container_format \
     min_disk min_ram tags created_at updated_at self file schema architecture kernel_id ramdisk_id";
 const VISIBLE_PREFIXES: [&str; 3] = ["hw_", "img_", "os_"];

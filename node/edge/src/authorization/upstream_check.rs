@@ -1,6 +1,5 @@
 //! Checks with the upstream whether a client may download an image, by starting a download with the client's own token.
-//! Only a download goes through all the checks that apply to downloads. Permission to see the record is a different
-//! permission.
+//! Reading the image record would not prove that, because the upstream applies further checks to downloads.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +22,8 @@ use crate::{
 /// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`).
 const MAX_TICKET_BYTES: usize = 128;
 
-/// Asks the upstream and caches the result. An authorization is cached only if the image's change counter still equals
-/// `changes`.
+/// Asks the upstream whether `caller` may download the image, and caches the answer. `changes` is the image's change
+/// counter from before the request. If the image has changed since, the authorization is returned but not cached.
 pub(super) async fn check_and_cache(
     authorizer: Arc<Authorizer>,
     caller: Arc<Caller>,
@@ -46,8 +45,8 @@ pub(super) async fn check_and_cache(
             Ok(authorization)
         }
         Err(failure) => {
-            // Also cache that an image is uncacheable. That does not change, and finding it out may cost the start of
-            // a download.
+            // Besides denials, remember that an image cannot be cached. That never changes, and finding it out again
+            // could mean starting another download.
             if failure.is_lasting() && table.record_denial(id, caller.key, failure.clone()) {
                 plane.authorizations.revoked.notify_one();
             } else if failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT) {
@@ -64,8 +63,8 @@ async fn request_authorization(
     id: ImageId,
 ) -> Result<(Authorization, Grant), EdgeError> {
     let (plane, began) = (&authorizer.plane, Instant::now());
-    // With local token verification, other clients are authorized from the record, so the record must be refetched
-    // with every authorization.
+    // Reuse the image record of the client's previous authorization only if offline authorization is off. With it on,
+    // other clients are authorized from that record, so it must be refetched every time.
     let table = &plane.authorizations.table;
     let previous = table.lock().grant(id, &caller.key).cloned();
     let previous = previous
@@ -101,7 +100,7 @@ async fn request_authorization(
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
     };
-    // One response that ignored a range must not disable ranges permanently.
+    // The upstream supports ranges after all, so stop using full downloads because it once ignored a range.
     if download.has_ranges && image.fetch_method() == FetchMethod::Whole {
         image.set_fetch_method(FetchMethod::Ranges);
     }

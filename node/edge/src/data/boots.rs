@@ -43,7 +43,7 @@ const MAX_REORDER_CHUNKS: u32 = 32;
 /// Maximum size in bytes of a boot set received from the upstream.
 const MAX_BOOT_SET_BYTES: usize = 1 << 20;
 
-/// How often recording windows are closed and pins are updated.
+/// How often finished boot recordings are added to the boot sets, and the pinned chunks in the cache are updated.
 const TICK: Duration = Duration::from_millis(500);
 
 /// The boots that are being recorded, and the images whose boot sets are pinned.
@@ -82,7 +82,8 @@ impl BootRecording {
 }
 
 impl BootRecorder {
-    /// Marks the pins as outdated after a boot set, or the digest of one of its chunks, has changed.
+    /// Schedules an update of which chunks are pinned in the cache. Call it when a boot set or a chunk's digest
+    /// changes.
     pub(crate) fn invalidate_pins(&self) {
         self.pins_are_current.store(false, Ordering::Relaxed);
     }
@@ -122,7 +123,7 @@ impl Reader {
         self.plane.boots.invalidate_pins();
     }
 
-    /// Updates the pins immediately. Returns true if this image's boot set fits within the pinning budget.
+    /// Updates which boot sets are pinned in the cache. Returns true if this image's set fits in `cache.pinned_size`.
     pub(crate) async fn pin_boot_set(&self) -> bool {
         let plane = Arc::clone(&self.plane);
         let id = self.image.id;
@@ -139,7 +140,8 @@ impl Reader {
         self.image.boot_set.lock().chunks()
     }
 
-    /// Reports `boot`, if given, to the upstream, and adopts the upstream's boot set if it has one.
+    /// Sends the upstream the chunk indexes of one recorded `boot`, if given. Then replaces this edge's boot set of the
+    /// image with the upstream's, if the upstream has one.
     async fn exchange(&self, boot: Option<Vec<u32>>) {
         if self.image.fetch_method() != FetchMethod::Chunks {
             return;
@@ -167,7 +169,7 @@ impl Reader {
     }
 }
 
-/// Periodically closes expired recording windows and updates the pins, for as long as the edge runs.
+/// Periodically adds finished boot recordings to the boot sets and pins their chunks, for as long as the edge runs.
 pub(crate) async fn watch(plane: Arc<DataPlane>) {
     loop {
         learn(&plane, false).await;
@@ -175,8 +177,8 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
     }
 }
 
-/// Adds to the boot sets each recorded boot whose window has expired, or every recorded boot if `all` is true. Returns
-/// the number of boots added.
+/// Ends the boot recordings that are older than `edge.boot_sets.window`, or all of them if `all` is true, and adds each
+/// to its image's boot set unless it looks like a copy or a header check. Returns the number of boots added.
 pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
     let window = plane.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
@@ -203,7 +205,7 @@ pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
 /// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
 fn pin(plane: &DataPlane) {
     let max_chunks = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
-    // Hold the lock throughout, so that of two concurrent calls, the one that saw the later state wins.
+    // Hold the lock throughout, so that a concurrent call cannot overwrite newer pins with older ones.
     let (mut names, mut pinned) = (HashSet::new(), plane.boots.pinned.lock());
     pinned.clear();
     for image in plane.images.all() {

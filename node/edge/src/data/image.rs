@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use super::{sweep::Sweep, verification::VerificationTask};
 use crate::{clock, error::EdgeError, upstream::Priority};
 
-/// Distinguishes an image's data from that of any earlier or later image with the same id. All edges derive the same
-/// tag from the same record.
+/// A hash of an image's id and `DataAttributes`. It tells the image's data from that of an earlier or later image with
+/// the same id, and is the same on all edges.
 pub(crate) type DataTag = [u8; 32];
 
 /// Placeholder in a saved manifest for a chunk that has not been fetched yet.
@@ -116,7 +116,7 @@ pub(crate) struct Image {
     /// The chunks that have been requested from another edge of the site, with the priority of each request.
     pub(super) requested_from_peers: Mutex<HashMap<u32, Priority>>,
     pub(crate) boot_set: Mutex<BootSet>,
-    /// When the image was last requested, in wall-clock seconds. It is used only to order images.
+    /// When the image was last requested, in Unix seconds. It is used only to sort images by most recent use.
     last_used: AtomicU64,
     unsaved: AtomicBool,
 }
@@ -167,7 +167,7 @@ impl Image {
         chunk_len(self.size(), index)
     }
 
-    /// Returns the chunk reference at `index`, if it is known. `index` must be less than the number of chunks.
+    /// Returns the digest or all-zeros marker of the chunk at `index`, if known. `index` must be below the chunk count.
     pub(crate) fn chunk(&self, index: u32) -> Option<ChunkRef> {
         match &*self.digests.read() {
             ChunkDigests::Verified { manifest, .. } => Some(manifest.chunk(index)),
@@ -224,8 +224,8 @@ impl Image {
         }
     }
 
-    /// Records the chunk that was fetched for `index`, unless one is already recorded. Returns true if it was the last
-    /// unknown chunk.
+    /// Records the digest of the chunk at `index`, unless it is already known. Returns true if this call supplied the
+    /// image's last missing digest.
     pub(super) fn record_chunk(&self, index: u32, chunk: ChunkRef) -> bool {
         let ChunkDigests::Partial(names) = &mut *self.digests.write() else {
             return false;
@@ -297,7 +297,7 @@ impl Image {
         if !self.unsaved.swap(false, Ordering::Relaxed) {
             return None;
         }
-        // Read the verification state before the digests. Verified digests never change, so the two stay consistent.
+        // Read the verification state first. In the other order, incomplete digests could be saved as verified.
         let proof = self.verified_by().map(|(proof, _)| proof);
         let (name, body) = self.partial_manifest().encode();
         Some(SavedImage {

@@ -42,11 +42,11 @@ pub(crate) struct ImageTable {
     all: RwLock<HashMap<ImageId, Arc<Image>>>,
     capacity: usize,
     folder: PathBuf,
-    /// True if the directory may contain files of images that are not in the table.
+    /// True if `folder` may still contain the state files of images that are no longer in the table.
     has_leftovers: AtomicBool,
     manifests: SingleFlight<Result<Arc<Manifest>, EdgeError>>,
-    /// Single-flight fetches of chunks whose digests are not known yet. The cache deduplicates fetches of the other
-    /// chunks.
+    /// Merges concurrent fetches of a chunk whose digest is not known yet. The cache itself does that for known
+    /// digests.
     pub(super) fills: SingleFlight<Result<Bytes, EdgeError>>,
     /// Permits for full downloads of images that the upstream does not serve in ranges.
     pub(super) sweeps: Semaphore,
@@ -136,8 +136,8 @@ fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
     files.filter_map(|file| file.file_name().into_string().ok())
 }
 
-/// Returns the edge's entry for the image that `record` describes, creating it if necessary. `download` describes a
-/// download that the upstream has just started for this client.
+/// Returns the edge's `Image` for the JSON image record `record`, adding it to the image table if necessary. `download`
+/// holds the headers of a download that the upstream has just started for this client.
 pub(crate) async fn get_or_add_image(
     plane: &Arc<DataPlane>,
     caller: &Arc<Caller>,
@@ -206,7 +206,7 @@ async fn manifest(
     name: ManifestName,
 ) -> Result<Option<Arc<Manifest>>, EdgeError> {
     let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
-    // The size limit allows for the worst case, in which each chunk is a separate run in the manifest.
+    // Allow for the largest possible manifest, in which every chunk is encoded separately.
     let (max_bytes, size) = (64 + 37 * image.chunk_count() as usize, image.size());
     let fetch = || {
         let (plane, caller) = (Arc::clone(plane), Arc::clone(caller));

@@ -32,7 +32,8 @@ pub(super) async fn fetch(
         let began = Instant::now();
         if image.fetch_method() == FetchMethod::Chunks {
             match fetch_by_index(reader, index, &mut permit).await {
-                // Either the chunk API has been disabled or the image has been deleted. The range request shows which.
+                // The upstream has disabled its chunk API or deleted the image. Fall back to a range request, which
+                // fails only in the second case.
                 Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}
                 result => return result.inspect(|_| upstream.link.record_fetch(began.elapsed())),
             }
@@ -47,8 +48,8 @@ pub(super) async fn fetch(
     sweep::wait_for(reader, index).await
 }
 
-/// Sends a request to the upstream. If the response takes long to start, the link permit is released: the link is not
-/// the bottleneck then, and one slow image must not delay all others.
+/// Sends a request to the upstream. If no response starts within `edge.health_timeout`, releases `permit` and keeps
+/// waiting, so that one image for which the upstream is slow does not hold up the fetches of all others.
 async fn send_upstream(
     reader: &Reader,
     make: impl Fn() -> Request<Body>,
@@ -118,8 +119,8 @@ async fn fetch_by_range(
     }
 }
 
-/// Fails if the response headers show a content coding, or a checksum other than the image's. The image's id may have
-/// been reused for another image.
+/// Fails if the upstream's response is compressed or otherwise encoded, or if its `Content-MD5` is not the image's
+/// checksum, which happens when the image's id has been reused for another image.
 pub(super) fn check_data(reader: &Reader, headers: &HeaderMap) -> Result<(), EdgeError> {
     let (plane, image) = (&reader.plane, &reader.image);
     if let Some(md5) = headers.get("content-md5").filter(|md5| md5.len() == 32)

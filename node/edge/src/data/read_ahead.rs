@@ -13,7 +13,7 @@ use crate::error::EdgeError;
 pub(crate) struct ChunkStream {
     reader: Reader,
     rest: Box<dyn Iterator<Item = u32> + Send>,
-    /// The upcoming chunks, and whether each was already cached before read-ahead started for it.
+    /// The indexes of the chunks being read ahead, each with whether it was already cached before the read-ahead.
     upcoming: VecDeque<(u32, bool)>,
     prefetches: JoinSet<()>,
 }
@@ -66,7 +66,7 @@ impl ChunkStream {
             }
         };
         let reader = self.reader.clone();
-        // Poll the needed chunk first, so that it is ahead of the prefetches in the link's queue.
+        // Poll the needed chunk first, so that it gets a permit to fetch from the upstream before the prefetches do.
         let (bytes, ()) =
             tokio::join!(biased; reader.chunk(index, patience), async { self.start_read_ahead() });
         Ok(Some(Chunk {
@@ -89,7 +89,7 @@ impl ChunkStream {
             self.upcoming.push_back((index, was_cached));
             if !is_ready {
                 let reader = self.reader.clone();
-                // Drop the bytes, because a slow client would otherwise keep them pinned.
+                // Only fill the cache. Keeping the bytes would pin the chunk until a slow client gets to it.
                 self.prefetches
                     .spawn(async move { drop(reader.try_chunk(index).await) });
             }

@@ -25,8 +25,8 @@ use crate::{
     upstream::{LinkPermit, Priority},
 };
 
-/// Minimum number of attempts for a chunk while the upstream is reachable. A shared fetch may have failed only because
-/// of another client's token.
+/// Minimum number of attempts to get a chunk while the upstream is reachable. Clients share fetches, so an attempt may
+/// fail only because it used another client's token.
 const MIN_ATTEMPTS: u32 = 3;
 
 /// The delays between attempts for a chunk. Jitter lengthens each delay by up to its own length.
@@ -46,7 +46,7 @@ pub(crate) struct Reader {
     pub(crate) caller: Arc<Caller>,
     pub(crate) image: Arc<Image>,
     pub(crate) priority: Priority,
-    /// True if the request came from another edge of the site. Such a request is not delegated again.
+    /// True if the request came from another edge of the site. This edge then asks no third edge to fetch the chunk.
     pub(crate) for_peer: bool,
 }
 
@@ -172,8 +172,8 @@ impl Reader {
                 .map(ChunkRef::Data)
                 .or_else(|| self.image.chunk(index))
         };
-        // Take the link permit before starting a fill, so that a boot's read never joins a fill that waits at the back
-        // of the queue.
+        // Wait for the permit to use the upstream link before starting a shared fetch. Otherwise a booting machine's
+        // read could join a low-priority fetch that is still waiting for its permit.
         let needs_link = || {
             !self.is_cached_or_pending(index, known())
                 && self.image.fetch_method() != FetchMethod::Whole
@@ -199,11 +199,11 @@ impl Reader {
         }
     }
 
-    /// Requests a chunk from its owner again if the request in progress has a lower priority, and so may be far back in
-    /// the owner's queue. Returns `None` if this does not apply or fails.
+    /// If this chunk has already been requested from another edge at a lower priority, requests it again at this
+    /// reader's priority, so as not to wait at the back of that edge's queue. Returns `None` otherwise, or on failure.
     async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
         let pending = self.image.requested_from_peers.lock().get(&index).copied();
-        // A request from another edge is never delegated again, which prevents cycles.
+        // Never pass another edge's request on to a third edge, or requests could go in circles.
         pending.filter(|pending| self.priority < *pending && !self.for_peer)?;
         let reader = self.clone();
         let fetch = || async move {
@@ -244,7 +244,7 @@ impl Reader {
             index,
             permit: Mutex::new(permit),
             failure: Mutex::default(),
-            // After a mismatch, skip the site, because another edge may still have the corrupt data.
+            // If the image has ever failed verification, skip the other edges, which may still have the corrupt data.
             tries_peers: AtomicBool::new(self.image.mismatches == 0),
         });
         let (cache, len) = (&self.plane.cache, self.image.chunk_len(index));
@@ -296,7 +296,8 @@ impl Reader {
     ) -> Result<Bytes, EdgeError> {
         if let Some(site) = self.plane.site.as_ref().filter(|_| tries_peers) {
             let requested = &self.image.requested_from_peers;
-            // A reader with a link permit owns the chunk, so it does not wait in another edge's queue.
+            // Note the request so that a more urgent reader can repeat it. That is unnecessary with a link permit: this
+            // edge then owns the chunk, so the request does not wait in another edge's queue.
             if permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
                 requested.lock().insert(index, self.priority);
             }
@@ -330,7 +331,7 @@ impl DataPlane {
     }
 }
 
-/// The source from which the cache fills one chunk.
+/// Fetches one chunk for the cache after a miss, from another edge of the site or from the upstream.
 struct ChunkFill {
     reader: Reader,
     index: u32,
@@ -341,8 +342,8 @@ struct ChunkFill {
 }
 
 impl Source for ChunkFill {
-    /// Bypasses the cache's read permits, because the link has its own. Two edges that wait for each other's chunks
-    /// could otherwise exhaust the cache's permits.
+    /// Grants reads without taking one of the cache's permits, because `Link` already limits fetches. Two edges that
+    /// wait for each other's chunks could otherwise use up all of those permits.
     async fn permit(&self, work: Work) -> Option<Permit> {
         (work == Work::Read).then(|| Box::new(()) as Permit)
     }

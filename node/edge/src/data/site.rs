@@ -59,12 +59,12 @@ impl Site {
             .collect()
     }
 
-    /// Returns the reachable edges in rank order for a chunk, and how many of them rank above this edge.
+    /// Ranks the other reachable edges as owners of a chunk, best first. Also returns how many outrank this edge.
     fn rank_peers(&self, image: &Image, index: u32) -> (Vec<Peer>, usize) {
         let key = match (image.fetch_method(), image.chunk_digest(index)) {
             (FetchMethod::Whole, _) => image.tag,
-            // Use the same key by which fills are shared. Otherwise two edges could each join a fill that waits for
-            // the other edge.
+            // Rank by digest, because fetches of identical chunks are merged by digest. Otherwise two edges could each
+            // join a fetch that waits for the other edge.
             (FetchMethod::Chunks | FetchMethod::Ranges, Some(name)) => name.0,
             (FetchMethod::Chunks | FetchMethod::Ranges, None) => {
                 blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
@@ -76,7 +76,7 @@ impl Site {
         (peers, above)
     }
 
-    /// Returns true if this edge owns the chunk at `index`.
+    /// Returns true if this edge owns the chunk at `index`, which means that it fetches the chunk for the whole site.
     pub(crate) fn owns_chunk(&self, image: &Image, index: u32) -> bool {
         self.rank_peers(image, index).1 == 0
     }
@@ -167,8 +167,8 @@ async fn get(
                 break response.into_body().read_all(len).await;
             }
             Ok(_) => return None,
-            // Keep waiting. The owner's full download may not have reached this chunk yet, and another edge's download
-            // would be no faster.
+            // Ask the same edge again. Its full download of the image may not have reached this chunk yet, and a new
+            // download by another edge would be no faster.
             Err(failed)
                 if failed.cause == EdgeError::Timeout
                     && reader.image.fetch_method() == FetchMethod::Whole => {}
@@ -206,7 +206,7 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
         });
         site.peers.store(Arc::new(peers.collect()));
         let peers = site.peers.load_full();
-        // Update each peer as soon as it responds, because a peer that is down takes a long time to fail.
+        // Store each peer's id as soon as it responds, without waiting for peers that are down to time out.
         join_all(peers.iter().enumerate().map(|(at, peer)| async move {
             let probe = peer.endpoint.check_health(None).await;
             let id = probe.and_then(|probe| str::from_utf8(probe.body()).ok()?.parse().ok());

@@ -15,7 +15,7 @@ use crate::{error::EdgeError, upstream::Priority};
 
 type ChunkWaiters = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, EdgeError>>>>;
 
-/// The readers that wait for each chunk, or `None` if no sweep is running.
+/// The readers that wait for the running full download (sweep) of an image, by chunk index. `None` if none is running.
 #[derive(Default)]
 pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 
@@ -28,13 +28,13 @@ pub(super) fn check_size(plane: &DataPlane, image: &Image) -> Result<(), EdgeErr
     plane.has_room_for(image).then_some(()).ok_or(too_large)
 }
 
-/// Waits until a sweep reaches the chunk at `index`, starting one if necessary.
+/// Returns the chunk at `index` once a full download of the image reaches it, starting such a download if necessary.
 pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
     check_size(&reader.plane, &reader.image)?;
     let (sender, receiver) = oneshot::channel();
     {
         let mut waiting = reader.image.sweep.0.lock();
-        // Check again under the lock, because the sweep may just have passed this chunk.
+        // Check the cache again under the lock, because the running download may just have stored this chunk.
         if let Some(bytes) = reader.chunk_if_ready(index) {
             return Ok(bytes);
         }
@@ -74,8 +74,8 @@ async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
     origin::check_data(reader, response.headers())?;
     let mut splitter = ChunkSplitter::new(response.into_body().into_data_stream());
     for index in 0..image.chunk_count() {
-        // Queue for the link at bulk priority, but release the permit immediately. Limit the wait so that the upstream
-        // does not close the connection.
+        // Let more urgent fetches go first, by waiting for a link permit and releasing it at once. Limit the wait so
+        // that the upstream does not close the idle connection.
         let permit = reader.plane.upstream.link.acquire(Priority::Bulk);
         drop(timeout(reader.plane.config.edge.health_timeout, permit).await);
         let chunk = splitter.next(image.chunk_len(index)).await?;

@@ -47,8 +47,8 @@ impl Tee {
         self.input.clone()
     }
 
-    /// Attaches the cached chunks to `image` after the upstream has accepted the upload, if the hash matches. Staged
-    /// data has no hash yet, but a later manifest will find its chunks in the cache by digest.
+    /// After the upstream has accepted the upload, makes the cached chunks the data of `image` if their hash matches
+    /// its record. Data staged for an import has no hash yet, but its chunks stay cached and are later found by digest.
     pub(crate) async fn adopt(
         self,
         plane: &Arc<DataPlane>,
@@ -74,7 +74,7 @@ impl Tee {
         } else if let Some(checksum) = &image.attributes.checksum
             && matches(Algorithm::Md5, checksum)
         {
-            // The upstream uses a different hash algorithm, so compute that hash from the cached chunks.
+            // The MD5 matches, but the record's stronger hash uses another algorithm. Verify it from the cached chunks.
             for index in 0..image.chunk_count() {
                 image.record_chunk(index, upload.manifest.chunk(index));
             }
@@ -87,13 +87,12 @@ async fn capture_upload(
     plane: &DataPlane,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Option<CapturedUpload> {
-    // Assume that the upstream uses this edge's algorithm. The actual one is known only after the upload.
+    // Guess that the upstream hashes with this edge's algorithm. The image record reveals that only after the upload.
     let algorithm = plane.config.api.hashing_algorithm;
     let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
     let mut splitter = ChunkSplitter::new(pieces.map(Ok::<_, Infallible>));
     let Ok(mut chunk) = splitter.next(CHUNK_SIZE).await;
-    // Wait for the first chunk before starting the hashers, so that an upload rejected before its body starts no
-    // threads.
+    // Start the hashing threads only once data arrives, because the upstream may reject the upload before its body.
     if chunk.is_empty() {
         return None;
     }

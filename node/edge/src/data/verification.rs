@@ -44,7 +44,7 @@ impl Reader {
         if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
             return running;
         }
-        // Verification runs at bulk priority or lower.
+        // Hashing a whole image must not compete with interactive reads, so use bulk priority or lower.
         let priority = self.priority.max(Priority::Bulk);
         let reader = Self::new(&self.plane, &self.caller, Arc::clone(&self.image), priority);
         let task = AbortOnDropHandle::new(tokio::spawn(verify_image(reader)));
@@ -57,8 +57,8 @@ impl Reader {
         work
     }
 
-    /// Verifies the image in the background once all its chunks have arrived, because no reader may be waiting for the
-    /// result. Does nothing if the image is so large that chunks might have to be fetched again.
+    /// Starts a verification that keeps running even if no reader waits for it. Call it once all chunks have arrived.
+    /// Does nothing if the image is so large that its chunks might have been evicted and need fetching again.
     pub(super) fn verify_in_background(&self) {
         if self.plane.has_room_for(&self.image) {
             tokio::spawn(self.verify());
@@ -109,12 +109,12 @@ impl ImageHasher {
 
 /// How a full download of an unverified image gets verified.
 pub(crate) enum DownloadVerifier {
-    /// By the verification task that all readers share. It runs ahead of the client for as long as this value exists.
+    /// Uses the image's shared verification task, which reads ahead of the client for as long as this value exists.
     Shared {
         _running: Shared<VerificationFuture>,
     },
-    /// By hashing the bytes as they are sent. This is for large images, where chunks fetched ahead of a slow client
-    /// would be evicted before it needs them.
+    /// Hashes the bytes as they are sent to the client. This is for large images, where chunks fetched ahead of a slow
+    /// client would be evicted before it needs them.
     Inline(ImageHasher),
 }
 

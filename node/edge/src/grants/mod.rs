@@ -23,7 +23,7 @@ pub(crate) struct AuthorizationCache {
     pub(crate) table: Mutex<GrantTable>,
     /// Notified when the set of invalidation tokens changes.
     pub(crate) tickets_changed: Notify,
-    /// Notified when an authorization is revoked, so that this is saved and a restart cannot bring it back.
+    /// Notified when an authorization is revoked. The cache is then saved at once, so that a restart cannot restore it.
     pub(crate) revoked: Notify,
 }
 
@@ -64,13 +64,13 @@ impl AuthorizationCache {
         self.table.lock().invalidate_record(id);
     }
 
-    /// Invalidates one client's authorization after the upstream has denied it a chunk.
+    /// Invalidates one client's authorization after the upstream has refused a chunk request with that client's token.
     pub(crate) fn invalidate_caller(&self, id: ImageId, caller: &Caller) {
         self.table.lock().invalidate_caller(id, &caller.key);
         self.revoked.notify_one();
     }
 
-    /// Clears a cached denial after the upstream has served the client after all.
+    /// Forgets that a client was denied an image. Call it when the upstream has since served the image to that client.
     pub(crate) fn clear_denial(&self, id: ImageId, caller: &Caller) {
         let mut table = self.table.lock();
         let denial = table.denial(id, &caller.key);

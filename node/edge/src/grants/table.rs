@@ -21,17 +21,17 @@ use crate::{
     error::EdgeError,
 };
 
-/// Number of change counters. Each image is hashed to one of them.
+/// Number of counters that track changes to images. Each image id is hashed to one of them.
 const CHANGE_COUNTERS: usize = 1024;
 
 /// A cached authorization.
 #[derive(Clone)]
 pub(crate) struct Grant {
-    /// The time just before the request was sent to the upstream.
+    /// When the edge asked the upstream for this authorization. Its age is counted from this time.
     pub(crate) requested_at: Instant,
     /// The `DataTag` of the image data that the authorization applies to.
     pub(crate) tag: [u8; 32],
-    /// A hash of the response headers that identify the data. The record is not refetched while this stays the same.
+    /// A hash of the download's `ETag` and similar headers. While it stays the same, renewals do not refetch `record`.
     pub(crate) fingerprint: [u8; 32],
     /// The image record as this client saw it.
     pub(crate) record: Bytes,
@@ -74,7 +74,8 @@ pub(crate) struct GrantTable {
     capacity: usize,
     /// Cached denials. They are stored separately so that requests with invented tokens cannot evict authorizations.
     denials: HashMap<(ImageId, CallerKey), (EdgeError, Instant)>,
-    /// Change counters, each shared by many images. An authorization that was requested before a change is not cached.
+    /// Counts image changes, with many images sharing each counter. If an image's counter rises while the upstream is
+    /// being asked for an authorization, the answer may be outdated and is not cached.
     changes: [u64; CHANGE_COUNTERS],
     hasher: RandomState,
     unsaved: bool,
@@ -171,7 +172,7 @@ impl GrantTable {
         let is_new = entry.ticket != ticket;
         for other in entry.grants.values_mut() {
             other.invalidated |= is_new || other.tag != grant.tag;
-            // Share the buffer of an identical record.
+            // Save memory by sharing one buffer among clients that got identical image records.
             if other.record == grant.record {
                 grant.record = other.record.clone();
             }
@@ -200,9 +201,9 @@ impl GrantTable {
         self.unsaved |= std::mem::replace(&mut self.count, left) != left;
     }
 
-    /// Caches a denial, and returns true if it revokes an authorization. In that case a 401 means that the token is no
-    /// longer valid, so all its authorizations are dropped. Any other denial suggests that the image has changed, so
-    /// the image's authorizations are invalidated.
+    /// Caches the upstream's denial, and returns true if the client had an authorization for the image, which it loses.
+    /// In that case a 401 (invalid token) also drops the client's authorizations for other images. Any other denial
+    /// suggests that the image has changed, and invalidates other clients' authorizations for it.
     pub(crate) fn record_denial(
         &mut self,
         id: ImageId,

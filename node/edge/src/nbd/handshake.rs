@@ -68,7 +68,7 @@ pub(super) struct Handshake<'a, D: Disk> {
     image: Option<ImageId>,
     client: IpAddr,
     structured: bool,
-    /// The export for which the client selected `base:allocation`.
+    /// The image for which the client asked to be told where the holes are (NBD's `base:allocation` context).
     allocation_export: Option<ImageId>,
     option: u32,
     replies: Vec<u8>,
@@ -107,7 +107,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
             let (option, data) = read_option(stream).await?;
             self.option = option;
             if option == OPT_EXPORT_NAME {
-                // This option has no error reply, so a failure closes the connection.
+                // NBD defines no error reply for `OPT_EXPORT_NAME`, so a failure closes the connection.
                 let export = self.open(&data).await.map_err(io::Error::other)?;
                 let mut info = size_and_flags(&export);
                 if flags & u32::from(NO_ZEROES) == 0 {

@@ -67,8 +67,8 @@ impl Listener {
 }
 
 impl<D: Disk> Server<D> {
-    /// Serves until the future is dropped, which closes all connections. Requests in flight get no error reply, because
-    /// the guest would see the error. A client that reconnects resends them instead.
+    /// Serves until the future is dropped, which closes all connections. Requests in flight deliberately get no error
+    /// reply, which the virtual machine would see as a disk error. The NBD client can reconnect and resend them.
     pub async fn run(self, listener: Listener) {
         let server = Arc::new(self);
         let counters = &server.counters.connections;
@@ -107,8 +107,8 @@ impl<D: Disk> Server<D> {
         let patience = self.slow_client_timeout;
         serve::set_options(&stream, peer, patience)?;
         if peer != LOCAL {
-            // A guest may be idle for months, so use TCP keepalive to free the slot of a client whose host has
-            // disappeared.
+            // A virtual machine may not read its disk for months, so there is no idle timeout. TCP keepalive instead
+            // closes the connection if the client's host has disappeared.
             let probes =
                 socket2::TcpKeepalive::new().with_time(patience.max(Duration::from_secs(1)));
             socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;

@@ -42,7 +42,7 @@ pub trait Disk: Sized + Send + Sync + 'static {
     fn is_zero(&self, index: u32) -> bool;
 
     /// Reads a non-empty range that is within the image, if the image may still be read. Returns one buffer for each
-    /// item of `spans`.
+    /// chunk that the range overlaps.
     fn read(&self, range: Range<u64>)
     -> impl Future<Output = Result<Vec<Bytes>, DiskError>> + Send;
 }
@@ -64,7 +64,7 @@ pub(crate) fn spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize
         .map(move |index| (index, range_in_chunk(&range, index, CHUNK_SIZE as usize)))
 }
 
-/// Makes a message fit for a protocol string by removing NULs and truncating it to 256 characters.
+/// Converts an error message to a string that NBD allows, by removing NULs and truncating it to 256 characters.
 fn protocol_string(message: &str) -> Vec<u8> {
     let letters = message.chars().filter(|letter| *letter != '\0');
     letters.take(256).collect::<String>().into_bytes()

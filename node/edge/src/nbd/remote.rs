@@ -29,7 +29,7 @@ impl RemoteDisk {
     /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
     pub async fn new(client: Client, id: ImageId, size: u64, retry_timeout: Duration) -> Self {
         let endpoint = Endpoint(client);
-        // Without a manifest, every chunk is reported as data.
+        // Ignore a failure. Without a manifest, NBD clients are just not told which chunks are all zeros.
         let manifest = endpoint.fetch_manifest(id).await.ok().flatten();
         Self {
             manifest: manifest.filter(|manifest| manifest.length() == size),

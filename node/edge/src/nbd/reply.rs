@@ -182,8 +182,8 @@ fn simple_reply(request: Request, error: u32) -> Bytes {
 
 /// Builds the header of one part of a structured reply, whose payload is `length` bytes long.
 fn structured_header(request: Request, kind: u16, is_last: bool, length: usize) -> Vec<u8> {
-    // A data header with its offset fills this capacity exactly, so converting it to `Bytes` needs no further
-    // allocation.
+    // 28 bytes hold this header and the offset that follows it in a data reply. `Bytes` can take over an exactly full
+    // `Vec` without another allocation.
     let mut head = Vec::with_capacity(28);
     head.put_u32(STRUCTURED_MAGIC);
     head.put_u16(is_last.into());

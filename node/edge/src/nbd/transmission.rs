@@ -25,8 +25,8 @@ use super::{
 /// Maximum number of buffers in one vectored write.
 const MAX_WRITE_BUFFERS: usize = 64;
 
-/// Serves requests until the client disconnects. No further request is read while the pending ones hold `in_flight`
-/// chunks or more.
+/// Serves NBD requests until the client disconnects. To bound memory, stops reading new requests while the replies that
+/// are not yet sent need `in_flight` chunks or more.
 pub(super) async fn serve(
     stream: &mut CountedStream,
     export: &Export<impl Disk>,
@@ -75,8 +75,8 @@ pub(super) async fn serve(
     .await
 }
 
-/// The queue of reply buffers to write. The last buffer of each reply carries its request's weight, which is the number
-/// of chunks that it holds.
+/// The reply buffers that wait to be written to the socket. The last buffer of each reply is paired with the number of
+/// chunks that the reply keeps in memory (its weight), and all other buffers with 0.
 #[derive(Default)]
 struct ReplyQueue(VecDeque<(Bytes, usize)>);
 
@@ -88,7 +88,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Performs one write, and returns the total weight of the replies that it completed.
+    /// Writes to the socket once, and returns how many chunks the replies that are now fully sent had kept in memory.
     fn poll_write(
         &mut self,
         context: &mut Context<'_>,

@@ -35,8 +35,8 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     });
 }
 
-/// Removes the headers that only a proxy may set about a client, because the upstream may trust this edge. Headers with
-/// `_` in their name are removed too, because WSGI treats `_` like `-`.
+/// Removes the headers in which a proxy describes its client, such as `X-Forwarded-For`, because the upstream may trust
+/// forged ones that come through this edge. Also removes names with `_`, which WSGI treats like `-`.
 pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity: bool) {
     remove(headers, |name| {
         let name = name.as_str();
@@ -58,8 +58,8 @@ fn remove(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
     }
 }
 
-/// Builds the headers of a request to the upstream. The framing headers come only from the actual body, whose `length`
-/// may be unknown, so the upstream cannot parse the request differently from this edge.
+/// Builds the headers of a request to the upstream. `Content-Length` or `Transfer-Encoding` is set from the body's real
+/// `length` (`None` if unknown), so that the upstream and this edge agree on where the request ends.
 pub(super) fn for_upstream(
     sent: &HeaderMap,
     length: Option<u64>,

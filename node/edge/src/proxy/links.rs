@@ -70,7 +70,7 @@ impl<'a> Links<'a> {
             None if allowed.any(|origin| relative_path(target, origin).is_some()) => {
                 Some(target.to_owned())
             }
-            // The upstream redirects `/v2` to `/v2/` using its public host name.
+            // Accept a redirect to `/v2/` on any host, because the upstream redirects `/v2` using its public host name.
             None => target.ends_with("/v2/").then(|| self.edge_url("/v2/")),
         };
         let url = url.and_then(|url| HeaderValue::try_from(url).ok());

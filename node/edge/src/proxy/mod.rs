@@ -21,7 +21,7 @@ use crate::{
     upstream::{PoolKind, UploadProgress, UpstreamBody},
 };
 
-/// Maximum number of interim responses that wait to be forwarded.
+/// Maximum number of the upstream's interim (1xx) responses that wait to be forwarded to the client.
 const MAX_QUEUED_INTERIMS: usize = 4;
 
 /// Proxies a request whose hop-by-hop headers have already been removed. The body is also copied to `tee`, if given.
@@ -97,7 +97,8 @@ async fn relay(
     } else {
         links.rewrite_locations(&mut head.headers);
     }
-    // The upstream responds with the version list to any path with an unknown version.
+    // A 300 on any path carries the version list, whose links need rewriting. The upstream sends it for unknown
+    // versions.
     let lists_versions =
         head.status == StatusCode::MULTIPLE_CHOICES && request.method != Method::HEAD;
     if !(lists_versions || (is_document && head.status == StatusCode::OK)) {

@@ -34,8 +34,8 @@ enum Gate {
 
 /// The body of a proxied request, which is held back until the upstream wants it.
 pub(super) struct OutgoingBody {
-    /// Holds the body until a connection first reads from it. Until then, the request can be retried at another
-    /// address.
+    /// Holds the client's body until a connection to the upstream first reads from it. Until then, the request can be
+    /// retried at another upstream address.
     flow: Arc<Mutex<Option<GatedBody>>>,
     gate: Arc<watch::Sender<Gate>>,
 }
@@ -84,7 +84,7 @@ impl OutgoingBody {
         }))
     }
 
-    /// Releases the body after the upstream has sent `100 Continue`.
+    /// Lets the client's body be read and forwarded. Call it when the upstream has sent `100 Continue`.
     pub(super) fn release(&self) {
         leave_closed(&self.gate, Gate::Open);
     }

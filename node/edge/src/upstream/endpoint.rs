@@ -46,8 +46,8 @@ pub(super) fn is_down_status(status: StatusCode) -> bool {
 /// its streams.
 const STREAM_WINDOW: u32 = 4 << 20;
 
-/// An upload that advances by this many bytes between two checks shows that the server is reading. Fewer bytes might
-/// just be in the socket buffer.
+/// An upload that advances by this many bytes between two progress checks proves that the server is alive and reading.
+/// Fewer bytes might only have filled the socket buffer.
 const MIN_PROGRESS_BYTES: u64 = 256 << 10;
 
 /// Counts the bytes of a request body that have been sent. The response timeout does not expire while the body makes
@@ -61,8 +61,8 @@ impl UploadProgress {
     }
 }
 
-/// Selects the connection pool for a request. The pools are separate because, with HTTP/2, clients that do not read
-/// could otherwise stall all other requests and make the edge believe that it is offline.
+/// Selects the connection pool for a request. With one shared HTTP/2 connection, clients that stop reading proxied
+/// responses could stall all other requests, including health checks, and the edge would believe that it is offline.
 #[derive(Clone, Copy)]
 pub(crate) enum PoolKind<'a> {
     Health,
@@ -89,7 +89,7 @@ pub(crate) struct Endpoint {
     http2_only: bool,
     health_timeout: Duration,
     pub(super) response_timeout: Duration,
-    /// The link over which responses arrive, or `None` for a peer on the site's own network.
+    /// The rate limiter and byte counter for responses from the upstream. `None` for another edge of the site.
     link: Option<Arc<Link>>,
     connections: ArcSwap<Connections>,
     /// The reason why the endpoint is down, or `None` if it is up.

@@ -14,13 +14,13 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::time::Instant;
 
-/// Minimum concurrency. With less, the link would be idle between two chunks.
+/// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
 const MIN_CONCURRENCY: f64 = 2.0;
 
 /// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const BOOT_RESERVED_PERMITS: usize = 2;
 
-/// The longest idle time that the rate limiter credits towards a burst.
+/// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
 
 /// The priority of a chunk fetch, from highest to lowest.
@@ -57,7 +57,7 @@ pub(crate) struct Link {
     config: LinkConfig,
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
-    /// The time at which the bytes received so far would have finished arriving at the rate limit.
+    /// The earliest time at which more bytes may be read from the upstream without exceeding the rate limit.
     next_allowed: Mutex<Instant>,
 }
 
@@ -75,7 +75,7 @@ impl LinkPolicy {
     }
 
     fn record_fetch(&mut self, took: Duration, target_delay: Duration, in_use: usize) {
-        // Let the fastest time drift upwards slowly, because the link may have become permanently slower.
+        // Let the baseline (the fastest fetch time seen) rise slowly, because the link may have become slower for good.
         self.fastest = took.min(self.fastest.saturating_add(self.fastest / 64));
         if took > self.fastest + target_delay {
             self.concurrency = (self.concurrency - 0.5).max(MIN_CONCURRENCY);
@@ -152,8 +152,8 @@ impl Link {
             .with_policy(|policy, in_use| policy.record_fetch(took, target_delay, in_use));
     }
 
-    /// Resets the concurrency limit after an outage. The link's capacity is unknown then, and all edges of the site
-    /// have work queued.
+    /// Drops the concurrency limit to its minimum after an outage, because the link's capacity is then unknown and all
+    /// edges of the site resume their queued fetches at once.
     pub(super) fn reset(&self) {
         self.permits.with_policy(|policy, _| {
             (policy.concurrency, policy.fastest) = (MIN_CONCURRENCY, Duration::MAX);

@@ -85,7 +85,7 @@ impl Upstream {
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
         let response = self.send(make, PoolKind::Own).await?;
-        // The response may come from a load balancer whose backends are all down.
+        // A load balancer sends such a status when all its backends are down, so check whether the edge is now offline.
         if endpoint::is_down_status(response.status()) {
             for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.is_up()) {
                 self.check_health(endpoint).await;
@@ -97,7 +97,7 @@ impl Upstream {
         Ok(response)
     }
 
-    /// Sends a request of the edge's own, and fails unless the status is 200.
+    /// Sends a request that the edge makes itself rather than proxies, and fails unless the status is 200.
     pub(crate) async fn request_ok(
         &self,
         make: impl Fn() -> Request<Body>,

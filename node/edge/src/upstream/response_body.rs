@@ -95,7 +95,8 @@ impl UpstreamBody {
     }
 }
 
-/// Minimum rate in bytes per second for a response that other requests wait for. A slower response counts as a timeout.
+/// Minimum rate in bytes per second at which a body must arrive in `read_all`, because other requests may be waiting
+/// for it. A slower body counts as a timeout.
 const MIN_RATE: u64 = 128;
 
 impl Body for UpstreamBody {

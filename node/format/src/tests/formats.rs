@@ -105,7 +105,7 @@ fn partition_tables_that_make_no_sense_are_refused() {
             ..rules("gpt")
         };
         assert!(inspect(other, &data).is_err(), "{reason}");
-        // A kernel can start with such a sector.
+        // Kernels and ramdisks are accepted anyway, because they can start with what looks like a bad boot sector.
         assert!(inspect(rules("aki"), &data).is_ok(), "{reason}");
         assert!(inspect(rules("ari"), &data).is_ok(), "{reason}");
         assert!(inspect(rules("ami"), &data).is_err(), "{reason}");
@@ -221,7 +221,7 @@ fn vhdx_tables_that_may_hide_a_parent_are_refused() {
         let why = rejection_message("vhdx", &data);
         assert!(why.contains("(metadata)"), "{offset}: {why}");
     }
-    // Readers also ignore a second table that lacks the table signature.
+    // A second region table without the signature is accepted, because VHDX readers ignore it too.
     let mut data = vhdx();
     put(&mut data, TABLE + 0x1_0000, b"regx");
     assert_eq!(accepted("vhdx", &data), ("vhdx", Some(7 << 30)));
@@ -244,7 +244,7 @@ fn vhdx_that_points_beyond_its_end_is_refused() {
     assert!(rejection_message("vhdx", &data).contains("truncated"));
 }
 
-/// Such files are rejected because a reader that treats missing bytes as zeros would open them.
+/// A file that ends within its header is rejected, because a program that reads missing bytes as zeros would open it.
 #[test]
 fn files_that_end_within_their_header_are_refused() {
     for (format, data, magic) in [

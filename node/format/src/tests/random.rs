@@ -27,7 +27,7 @@ fn damage() -> impl Strategy<Value = Vec<(usize, Vec<u8>)>> {
     prop::collection::vec((offset(), bytes), 0..5)
 }
 
-/// Returns a configuration with `least` cases, or more if the environment asks for more.
+/// Returns a proptest configuration that runs `least` cases, or more if `PROPTEST_CASES` asks for more.
 fn cases(least: u32) -> ProptestConfig {
     let asked = ProptestConfig::default();
     ProptestConfig {

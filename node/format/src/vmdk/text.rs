@@ -7,13 +7,12 @@
 
 use crate::capture::MAX_REGION;
 
-/// The keyword, in lower case, that a descriptor must contain for QEMU to act on it. [`KeywordScanner::scan`] relies on its first
-/// letter occurring only once.
+/// The keyword, in lower case, that a descriptor must contain for QEMU to act on it. [`KeywordScanner::scan`] does not
+/// backtrack, which is correct only because the first letter occurs once in the keyword.
 const KEYWORD: &[u8] = b"createtype";
 
-/// Returns true if QEMU's probe, which sees only this first sector, would treat the file as a descriptor: the first
-/// line that is neither blank nor a comment sets the version. This check also accepts any version, and whitespace
-/// around the line.
+/// Returns true if, in the file's first sector, the first line that is neither blank nor a comment starts with
+/// `version=`. QEMU's format probe recognizes a descriptor this way, but is stricter about version and whitespace.
 pub(super) fn starts_like_descriptor(sector: &[u8]) -> bool {
     sector
         .split(|byte| *byte == b'\n')
@@ -27,7 +26,7 @@ pub(super) fn starts_like_descriptor(sector: &[u8]) -> bool {
 pub(super) struct KeywordScanner {
     /// Number of bytes examined so far.
     position: u64,
-    /// Length of the keyword's prefix that matches the most recent bytes.
+    /// How many leading bytes of the keyword match the end of the text examined so far.
     matched: usize,
 }
 

@@ -9,8 +9,8 @@ use super::Owner;
 pub struct Config {
     /// The directory that holds the objects.
     pub path: PathBuf,
-    /// The owner that the directory's marker must name whenever the store is used. With `None`, ownership is not
-    /// checked and a missing directory is created.
+    /// The store and cluster that the directory's `.glimpse-store` file must name whenever the store is used. With
+    /// `None`, ownership is not checked and a missing directory is created.
     pub owner: Option<Owner>,
     /// Earlier paths, or other spellings, of the directory. Locations under them also refer to this store's objects,
     /// which are looked up under `path`.

@@ -25,8 +25,8 @@ use crate::buffer::DIRECT_ALIGNMENT;
 /// A directory of files without subdirectories.
 pub trait Disk: Send + Sync + 'static {
     /// Creates a file that must not exist yet, and locks it against [`File::try_lock`] if the file system supports
-    /// locks. `EAGAIN` means that another caller locked it first and may remove it. `direct` requests that writes
-    /// bypass the page cache, if the file system supports that.
+    /// locks. Fails with `EAGAIN` if the cleanup of unfinished uploads locked the file first and may remove it.
+    /// `direct` requests that writes bypass the page cache, if the file system supports that.
     fn create(&self, name: &str, direct: bool) -> io::Result<Arc<dyn File>>;
     /// Opens a regular file for reading. A symbolic link fails with `ELOOP`. `direct` requests that reads bypass the
     /// page cache.
@@ -50,7 +50,7 @@ pub trait Disk: Send + Sync + 'static {
 /// An iterator over a directory listing.
 pub type Entries = Box<dyn Iterator<Item = io::Result<Entry>> + Send>;
 
-/// One file of a listing.
+/// One file in a directory listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The file name.
@@ -117,7 +117,7 @@ pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     create_one_dir(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
 }
 
-/// Like [`make_folder`], but also creates missing parents, as Glance does for a store.
+/// Durably creates a directory and any missing parents, as Glance does for a store. `mode` is subject to the umask.
 pub(super) fn make_folder_and_parents(path: &Path, mode: u32) -> io::Result<()> {
     let is_missing = |level: &&Path| !level.as_os_str().is_empty() && !level.exists();
     let parents: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
@@ -151,8 +151,8 @@ fn create_one_dir(
             // Also make the new entry in the parent directory durable.
             sync(parent)
         }
-        // The directory may come from a start that was interrupted before it synced the parent. If we cannot read the
-        // parent, we did not create the directory, and no sync is needed.
+        // The directory exists, but its creator may have crashed before syncing the parent, so sync that now. If we may
+        // not read the parent, we did not create the directory, and no sync is needed.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {
             match sync(parent) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -166,7 +166,7 @@ fn create_one_dir(
 impl Disk for RealDisk {
     fn free(&self) -> io::Result<u64> {
         let found = rustix::fs::statvfs(&self.root)?;
-        // Some file systems do not report their size.
+        // Some file systems report a size of 0. Treat their free space as unlimited.
         if found.f_blocks == 0 {
             return Ok(u64::MAX);
         }
@@ -183,12 +183,13 @@ impl Disk for RealDisk {
                 .open(&path)
         };
         let file = open_direct(direct, open, || match fs::remove_file(&path) {
-            // Some file systems reject `O_DIRECT` only after creating the file.
+            // Remove the file before the retry without `O_DIRECT`: some file systems reject that flag after creating
+            // it.
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         })?;
         match file.try_lock()? {
-            // A cleanup may also have locked, removed and unlocked the file before we locked it.
+            // The cleanup of unfinished uploads deleted the new file before we locked it, so the caller must retry.
             Lock::Taken if file.file.metadata()?.nlink() == 0 => Err(Errno::AGAIN.into()),
             Lock::Held => Err(Errno::AGAIN.into()),
             Lock::Taken | Lock::Unsupported => Ok(Arc::new(file)),
@@ -399,7 +400,8 @@ impl File for RealFile {
     }
 
     fn try_lock(&self) -> io::Result<Lock> {
-        // NFS grants an exclusive lock only to a file that is open for writing. A shared lock conflicts with a writer's too.
+        // Take a shared lock on a read-only file, because NFS grants exclusive locks only on files open for writing. A
+        // shared lock still conflicts with the writer's exclusive one.
         let locked = if rustix::fs::fcntl_getfl(&self.file)?.contains(OFlags::WRONLY) {
             self.file.try_lock()
         } else {

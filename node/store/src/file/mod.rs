@@ -80,7 +80,7 @@ impl FileStore {
         let (path, disk) = open().map_err(|error| StoreError::from_io(&error))?;
         let real = disk.root().to_owned();
         let store = Self::build(config, [path, real], Arc::new(disk));
-        // Report a lack of space now rather than at the first upload. A missing disk is reported elsewhere.
+        // Log a full disk now rather than at the first upload. Ignore other errors: `problem` reports a missing disk.
         drop(store.free_space.warn_if_full(store.free_space.check(0)));
         Ok(store)
     }
@@ -106,8 +106,8 @@ impl FileStore {
         }
     }
 
-    /// Returns the directory's absolute path, as configured and with symbolic links resolved. If the directory's path
-    /// changes, [`Config::earlier_roots`] must list these.
+    /// Returns the directory's absolute path, both as configured and with symbolic links resolved. If the directory
+    /// moves, [`Config::earlier_roots`] must list both paths for existing location URLs to keep working.
     pub fn roots(&self) -> &[PathBuf] {
         &self.roots
     }
@@ -128,7 +128,7 @@ impl FileStore {
     }
 
     /// Fails if the directory is missing or has another owner, so that an empty mount point is never mistaken for the
-    /// store. Returns when the store claimed the directory, or `None` if no owner is configured.
+    /// store. Returns the time up to which files predate the store's claim on the directory (`None` without an owner).
     async fn check_ownership(&self) -> Result<Option<SystemTime>> {
         let Some(owner) = self.config.owner.clone() else {
             return Ok(None);
@@ -186,8 +186,8 @@ impl Store for FileStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
-        // Long reads are cached by the chunk cache. Reading them through the page cache would only pollute it, at
-        // twice the cost.
+        // Bypass the page cache for long reads. The chunk cache already keeps their data, so the page cache would only
+        // be polluted, and the read would cost twice as much.
         let direct = range.end.saturating_sub(range.start) >= MIN_DIRECT_READ_BYTES;
         let (file, _) = self.open_object(url, direct).await?;
         let limiter = self.limiter.clone();
@@ -240,7 +240,7 @@ impl Store for FileStore {
         let (from, to) = (self.locations.key(url)?, validate_key(key)?.to_owned());
         let link = move |disk: &dyn Disk| match disk.link(&from, &to) {
             Ok(()) => disk.sync().map(Ok),
-            // File systems without hard links report that with many different errors.
+            // File systems without hard links fail with many different errors, so treat any other error as unsupported.
             Err(_) => Ok(Err(StoreError::Unsupported("the file cannot be linked"))),
         };
         self.run_owned(link).await?
@@ -273,8 +273,8 @@ impl Store for FileStore {
     }
 }
 
-/// Returns the next batch of a listing, and the iterator if it may have more entries. Files that do not belong to this
-/// store are skipped, so that callers never act on them.
+/// Reads up to `LIST_BATCH` directory entries, and also returns the iterator if it may have more. Skips files that are
+/// neither objects nor unfinished uploads, so that callers never act on them.
 fn next_batch(
     mut entries: Entries,
     locations: &Locations,
@@ -324,7 +324,7 @@ fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
 }
 
 fn remove_if_unlocked(disk: &dyn Disk, name: &str) -> io::Result<bool> {
-    // Hold the lock until the file is removed, so that a writer that has just created it notices.
+    // Hold the lock until the file is removed, so that an upload that has just created it fails to lock it and retries.
     let file = disk.open(name, false)?;
     if file.try_lock()? != Lock::Taken {
         return Ok(false);

@@ -45,7 +45,7 @@ pub enum NotOurs {
         /// The directory.
         dir: PathBuf,
     },
-    /// The directory would be the store's first, but it is not empty.
+    /// The store has never had a directory, and the one that it would claim is not empty.
     #[error(
         "{} is not empty (it contains {found:?}). To use it with its contents, create an empty file {MARKER} in it \
          and start the node again",
@@ -57,7 +57,7 @@ pub enum NotOurs {
         /// The name of one entry in the directory.
         found: String,
     },
-    /// The marker is empty. It is filled in at the next start.
+    /// The marker file is empty. The node writes the owner into it at its next start.
     #[error("{} has an empty {MARKER}: start the node again to use this directory", dir.display())]
     Blank {
         /// The directory.
@@ -95,8 +95,8 @@ pub enum NotOurs {
 }
 
 impl Owner {
-    /// Verifies that the directory's marker names this owner. Returns the cutoff time for foreign files: every file
-    /// that was there before the store claimed the directory was last modified at or before it. Blocks.
+    /// Verifies that the directory's marker file names this owner. Returns a cutoff time: every file that was there
+    /// before the store claimed the directory was last modified at or before it. Blocks.
     pub fn check(&self, dir: &Path) -> Result<SystemTime, NotOurs> {
         let path = dir.join(MARKER);
         let read = fs::read_to_string(&path)
@@ -146,7 +146,8 @@ impl Owner {
                 .and_then(|()| self.mark(dir)),
             Err(problem) => Err(problem),
         };
-        // Nodes that share the directory may start together, and another may have claimed it first.
+        // Succeed anyway if the directory is ours now: another node that shares it may have claimed it at the same
+        // time.
         claimed.or_else(|problem| self.check(dir).map(drop).map_err(|_| problem))
     }
 
@@ -161,8 +162,8 @@ impl Owner {
         }
     }
 
-    /// Transfers the directory to another owner. All existing files become foreign to the new owner, which may not know
-    /// whose data they hold. Does nothing if the marker is missing or empty. Blocks.
+    /// Transfers the directory to the owner `to`. All existing files then count as not written by that store, because
+    /// it may not know whose data they hold. Does nothing if the marker file is missing or empty. Blocks.
     pub fn pass_on(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
         match self.check(dir) {
             Ok(_) => to.mark(dir),
@@ -172,14 +173,14 @@ impl Owner {
     }
 
     /// Returns true if a file was in the directory before the store claimed it, judging by its modification time. If a
-    /// clock error or a copy makes one of the store's own files look older, the only effect is that it is not removed.
+    /// clock error or a copy makes one of the store's own files look that old, it is merely never removed as an orphan.
     pub(super) fn is_foreign(dir: &Path, name: &str, since: SystemTime) -> io::Result<bool> {
         Ok(fs::symlink_metadata(dir.join(name))?.modified()? <= since)
     }
 
     fn mark(&self, dir: &Path) -> Result<(), NotOurs> {
         let since = newest_mtime(dir).map_err(io_error_at(dir))?;
-        // The time and process ID make the name differ from another node's.
+        // The time and process ID keep the temporary marker's name and the directory's ID distinct from another node's.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let nanos = now.unwrap_or_default().as_nanos();
         let unique = format!("{nanos}-{}", std::process::id());
@@ -221,15 +222,15 @@ fn marker_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     Some(value)
 }
 
-/// Returns the cutoff time recorded in a marker. Older markers have none, and the caller then uses the marker's
-/// modification time.
+/// Returns the marker's `since` value, the newest file time in the directory when the store claimed it. Older markers
+/// have none, and the caller then uses the marker's own modification time.
 fn recorded_cutoff(text: &str) -> Option<SystemTime> {
     let nanoseconds = marker_value(text, "since")?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 
 /// Returns the latest modification time in the directory, since the Unix epoch, or zero if the directory is empty.
-/// Using file times means that no two clocks have to agree.
+/// Unlike the current time, it can be compared with other file times even if the file server's clock differs from ours.
 fn newest_mtime(dir: &Path) -> io::Result<Duration> {
     let mut newest = Duration::ZERO;
     for entry in fs::read_dir(dir)? {
@@ -386,8 +387,8 @@ mod tests {
         touch(MARKER);
         fs::write(temp.path().join("put"), "").unwrap();
         assert!(!is_foreign("put"));
-        // Claim through an empty marker that is also dated in the future. The cutoff comes from the files found, not
-        // from the marker.
+        // Claim the directory through an empty marker dated in the future. Which files predate the claim must depend on
+        // their own modification times, not on the marker's.
         fs::write(temp.path().join(MARKER), "").unwrap();
         touch(MARKER);
         owner("a").claim(temp.path(), true).unwrap();
@@ -397,7 +398,7 @@ mod tests {
             .set_modified(SystemTime::now() + Duration::from_secs(1))
             .unwrap();
         assert!(!is_foreign("later"));
-        // A marker without a recorded cutoff uses its own modification time.
+        // For a marker without a `since` line, files no newer than the marker itself count as predating the claim.
         let text = fs::read_to_string(temp.path().join(MARKER)).unwrap();
         let (text, _) = text.split_once("since").unwrap();
         fs::write(temp.path().join(MARKER), text).unwrap();

@@ -45,8 +45,8 @@ impl SpreadStore {
         ranked.into_iter().map(|(_, files)| files).collect()
     }
 
-    /// Returns the directory that a URL refers to. After a store was moved, several can match. The first that has the
-    /// object is then chosen, or else the first match.
+    /// Returns the directory that a location URL refers to. After a store was moved, several can match the URL. In that
+    /// case, prefers the first that has the object, and otherwise returns the first match.
     async fn directory_for(&self, url: &str) -> Result<&FileStore> {
         let mut matching = Vec::from_iter(self.stores());
         matching.retain(|files| files.locations.key(url).is_ok());

@@ -338,7 +338,7 @@ async fn without_locks_no_write_of_the_living_is_removed() {
     assert_eq!(collect(&store, &url, 0..5).await.unwrap(), b"alive");
 }
 
-/// A cleanup can run between the creation of a file and its locking. The writer must notice that.
+/// The cleanup of unfinished uploads can run between a file's creation and its locking. The writer must notice that.
 #[test]
 fn what_was_made_is_never_removed_by_a_cleaner_beside() {
     let dir = tempfile::tempdir().unwrap();
@@ -605,7 +605,7 @@ async fn after_a_power_cut_an_object_is_absent_or_whole() {
     );
 }
 
-/// What one run did to one object.
+/// One object of a power failure test: its data, and how far its put and its delete got before the failure.
 struct ObjectOutcome {
     key: String,
     data: Bytes,

@@ -29,8 +29,8 @@ use crate::{
 
 /// Bytes preallocated ahead of the incoming data.
 const PREALLOCATE_BYTES: u64 = 64 << 20;
-/// Maximum number of retries when a cleanup takes a new temporary file before it is locked. Only one cleanup runs at a
-/// time.
+/// Maximum number of retries when the cleanup of unfinished uploads takes a new temporary file before the upload can
+/// lock it. A few are enough, because only one cleanup runs at a time.
 const CREATE_ATTEMPTS: u32 = 10;
 
 /// A guard that removes a temporary file when dropped, unless the file was published. It is moved into the blocking
@@ -41,8 +41,8 @@ struct TempFileGuard {
 }
 
 impl TempFileGuard {
-    /// Renames the file to its key. The guard never removes it after that, because the key's owner may have deleted it
-    /// in the meantime and another object may have the name.
+    /// Renames the temporary file to `key`, and disarms the guard. Removing the file after that would be unsafe,
+    /// because it may have been deleted in the meantime and another object may have its name.
     fn publish(&mut self, key: &str) -> io::Result<()> {
         if let Some(name) = &self.name {
             self.disk.rename(name, key)?;
@@ -97,13 +97,13 @@ impl Drop for TempFileGuard {
     }
 }
 
-/// Where and how to write a run of bytes, and what space to check or allocate first.
+/// One write to an upload's temporary file: its offset, whether zero blocks become holes, and how to secure disk space.
 struct WritePlan {
     offset: u64,
     thin: bool,
     /// The range to preallocate before writing.
     preallocate: Option<Range<u64>>,
-    /// Whether to check the free space for this run's own bytes.
+    /// Whether to check first that this write leaves `keep_free` bytes free on the disk.
     checks_space: bool,
 }
 
@@ -168,9 +168,9 @@ pub(super) struct FileWrite {
     /// The block that is being filled, and its offset in the file.
     block: Block,
     offset: u64,
-    /// The write of the previous run, which may still be in progress.
+    /// The previous write to the file, which may still be running in the background.
     writing: Option<JoinHandle<Result<WriteData>>>,
-    /// Set when a run was lost to an error or a cancelled call. The upload cannot continue.
+    /// Set when data was lost to a failed write or a cancelled call. The upload cannot continue.
     broken: bool,
 }
 
@@ -339,7 +339,8 @@ impl Write for FileWrite {
                     file.set_size(size)?;
                 }
                 file.sync()?;
-                // The caller timed out or was cancelled, so the key may belong to another upload by now.
+                // Do not publish if the caller timed out or was cancelled, because another upload may own the key by
+                // now.
                 if abandoned.load(Ordering::Acquire) {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
@@ -365,7 +366,7 @@ impl Write for FileWrite {
     }
 }
 
-/// Creates and locks a temporary file. Retries under a new name if a cleanup got to the file before the lock.
+/// Creates and locks a temporary file. Retries under a new name if the cleanup of unfinished uploads locked it first.
 fn create_temp_file(
     disk: &dyn Disk,
     key: &str,

@@ -11,8 +11,8 @@ use crate::{Result, StoreError};
 /// Timeout multiplier for operations that consist of many requests, each of which has the driver's own timeout.
 const MULTI_REQUEST_FACTOR: u32 = 40;
 
-/// A layer that fails a call with `Unavailable` if the store does not respond within this time. Writes, deletes and
-/// listings get a multiple of it.
+/// A layer that fails a call with `Unavailable` if the store does not respond within this time. Writing, deleting and
+/// listing objects can take many requests, so they get `MULTI_REQUEST_FACTOR` times as long.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadline(pub Duration);
 

@@ -9,8 +9,8 @@ use tokio::sync::Semaphore;
 use super::{Call, Layer, Open, Operation};
 use crate::{Pieces, Result};
 
-/// A layer that limits concurrent calls and open read streams. Writes are not counted, because the code that starts
-/// uploads limits them.
+/// A layer that limits concurrent calls and open read streams. Writes to an open upload take no permit, because the
+/// node limits the number of uploads elsewhere.
 #[derive(Debug)]
 pub struct Limit(Arc<Semaphore>);
 

@@ -57,12 +57,12 @@ pub type Open = Box<dyn Fn(Range<u64>) -> Call<'static, Pieces> + Send + Sync>;
 /// Middleware for store calls. The default methods pass each call through unchanged.
 #[async_trait]
 pub trait Layer: Send + Sync + 'static {
-    /// Wraps a call that cannot be repeated.
+    /// Wraps a store call that can run only once, so the layer cannot retry it.
     async fn once<T: Send>(&self, _operation: Operation, call: Call<'_, T>) -> Result<T> {
         call.await
     }
 
-    /// Wraps a call that may be repeated.
+    /// Wraps a store call that the layer may retry, by invoking `call` again.
     async fn call<'a, T: Send + 'a>(
         &self,
         operation: Operation,
@@ -217,7 +217,7 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
-        // Do not retry the whole call, because drivers retry each page themselves.
+        // Do not retry the whole listing of unfinished uploads, because drivers retry each of its pages themselves.
         let call = self.inner.attempts(key);
         self.layer.once(Operation::List, call).await
     }

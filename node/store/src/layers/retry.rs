@@ -41,8 +41,8 @@ impl Retry {
         self.repeat(call, self).await
     }
 
-    /// Like [`Retry::run`], with twice the retries while the server throttles. A read may have another copy to turn to, but one
-    /// failed request of an upload loses all that was sent.
+    /// Retries `call` like [`Retry::run`], but twice as often while the server asks for fewer requests. Uploads get
+    /// more retries because one failed request loses all that was sent, whereas a read may fall back to another copy.
     pub(crate) async fn run_for_upload<T, F: Future<Output = Result<T>>>(
         self,
         call: impl Fn() -> F,
@@ -51,7 +51,7 @@ impl Retry {
         self.repeat(call, Self { retries, ..self }).await
     }
 
-    /// Repeats `call` under this policy, or under the policy `throttled` while the server throttles.
+    /// Retries `call` under this policy, or under `throttled` after an error that asks for fewer requests, such as 429.
     async fn repeat<T, F: Future<Output = Result<T>>>(
         self,
         call: impl Fn() -> F,
@@ -73,7 +73,8 @@ impl Retry {
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retryable or the retries are used up.
     async fn backoff_or_fail(self, error: StoreError, failures: &mut usize) -> Result<()> {
-        // Jitter keeps calls that failed together from retrying together. It up to doubles a delay, so start at half.
+        // Jitter keeps calls that failed together from retrying together. It can double a delay, so start at half of
+        // `pause`.
         let min_delay = self.pause / 2;
         let backoff = ExponentialBuilder::new()
             .with_min_delay(min_delay)
@@ -151,8 +152,8 @@ impl ResumableRead {
                 }
                 Err(error) => error,
             };
-            // Reset the count only after real progress: a long range may be interrupted often, but not every few
-            // bytes.
+            // Reset the failure count only after a whole block has been read. A long read may then be interrupted many
+            // times, but one that fails every few bytes gives up.
             if self.remaining.start - self.failed_at >= BLOCK as u64 {
                 self.failures = 0;
             }

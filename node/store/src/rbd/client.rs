@@ -105,10 +105,10 @@ impl Client {
             (c"client_mount_timeout", seconds.as_str()),
             (c"rados_mon_op_timeout", &seconds),
             (c"rados_osd_op_timeout", &seconds),
-            // The node has its own cache, and a completed write must be durable.
+            // Disable librbd's cache, because the node has its own and a completed write must be durable.
             (c"rbd_cache", "false"),
             (c"rbd_non_blocking_aio", "true"),
-            // Standard error carries the node's log. Ceph logs to its configured `log_file` instead.
+            // Keep Ceph's messages out of standard error, which carries the node's log. They go to Ceph's `log_file`.
             (c"log_to_stderr", "false"),
             (c"err_to_stderr", "false"),
         ];
@@ -196,8 +196,8 @@ impl std::ops::Deref for AsyncImage {
 impl Drop for AsyncImage {
     fn drop(&mut self) {
         if let Some(image) = self.0.take() {
-            // Use a dedicated thread, because other stores need the runtime's. If it cannot be spawned, the image is
-            // closed here.
+            // Close on a dedicated thread, so that a hanging cluster cannot tie up the runtime's blocking threads,
+            // which other stores need. If it cannot be spawned, the image is closed here.
             let thread = std::thread::Builder::new().name("rbd-close".into());
             drop(thread.spawn(move || drop(image)));
         }

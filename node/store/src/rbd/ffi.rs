@@ -122,9 +122,9 @@ impl Ceph {
     }
 }
 
-/// Makes the process exit without running the libraries' destructors. They free state that Ceph's threads still use,
-/// and a connection to a hanging cluster cannot be shut down first. Exit handlers run in reverse order, so this must be
-/// called after the libraries have registered theirs.
+/// Registers an exit handler that ends the process before the Ceph libraries' destructors run. Those would free state
+/// that Ceph's threads still use, and the threads cannot be stopped while the cluster hangs. Exit handlers run in
+/// reverse order, so call this after the libraries have registered theirs.
 fn skip_destructors() {
     #[cfg(target_env = "gnu")]
     {
@@ -249,8 +249,8 @@ impl Pool {
         }
     }
 
-    /// Creates the object that lists the trash, unless it exists. Every image removal goes through that object, and a
-    /// full pool accepts no new objects. Without it, Ceph 16 reports the image as missing but keeps it.
+    /// Creates the pool's `rbd_trash` object if it is missing. Removing an image needs that object, and a full pool can
+    /// no longer create it. Ceph 16 would then report the image as missing but keep it.
     pub(super) fn ensure_trash(&self) -> io::Result<()> {
         // SAFETY: the handle is live, the strings are static, and the length is 0.
         check_errno(unsafe {
@@ -258,7 +258,7 @@ impl Pool {
         })
     }
 
-    /// Fails with `ENOENT` unless the image name is reserved, which is the first step of creating an image.
+    /// Fails with `ENOENT` unless Ceph has reserved `name` for an image, which it does first when it creates one.
     pub(super) fn require_name(&self, name: &str) -> io::Result<()> {
         let (object, mut size) = (CString::new(format!("rbd_id.{name}"))?, 0);
         // SAFETY: the handle is live, and the name and `size` outlive the call. The time pointer may be null.

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{Attempt, remote::mark};
 
-/// The image metadata key that holds the ownership [`mark`].
+/// The RBD metadata key whose value, the [`mark`], records which upload created the image.
 pub(super) const MARK_KEY: &CStr = c"glimpse.put";
 
 /// Maps the `expected` errors to `Ok(None)`.
@@ -27,8 +27,8 @@ fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     ignore_errors(&[Errno::NOENT], result)
 }
 
-/// Returns the image's ownership [`mark`], if any. Format 1 images have no metadata, and an overlong value is not a
-/// mark.
+/// Returns the [`mark`] that records which upload created the image. Returns `None` if there is none, if the image is
+/// of RBD format 1, which has no metadata, or if the value is too long to be a mark.
 pub(super) fn read_mark(image: &Image) -> io::Result<Option<String>> {
     let no_mark = [Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE];
     ignore_errors(&no_mark, image.metadata(MARK_KEY))
@@ -53,7 +53,8 @@ pub(super) fn find_attempt(
         return Ok(None);
     }
     let is_own = match read_mark(&image)? {
-        // An image is created empty and then marked, so a process killed in between leaves an empty, unmarked image.
+        // An upload creates an empty image and then marks it as ours. If an unmarked image is empty, assume that our
+        // upload was killed in between.
         None => image.size()? == 0,
         mark => mark::is_own_mark(mark.as_deref(), owner, key),
     };
@@ -68,7 +69,8 @@ pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Resul
         ignore_missing(image.and_then(|image| image.id()))
     };
     if id()?.is_some_and(|id| id == attempt.id) {
-        // A step may stall while another node removes the image and puts a new one under its name.
+        // Recheck the image's ID before each step of the removal. While a step stalls, another node may remove the
+        // image and create a new one with the same name.
         let is_same = || !matches!(id(), Ok(Some(id)) if id != attempt.id);
         let removed = remove(pool, &attempt.key, SNAPSHOT, &is_same);
         ignore_errors(&[Errno::NOENT, Errno::CANCELED], removed)?;
@@ -79,8 +81,8 @@ pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Resul
 /// Removes an image and its snapshot `snapshot`, resuming an interrupted earlier removal. Fails with `EBUSY` while the
 /// image has clones or is being written. An image with other snapshots is moved to the trash, where they remain usable.
 ///
-/// A librbd call cannot be interrupted, so `is_wanted` is checked before each destructive step. Once the caller has
-/// given up, its lease may have expired and the name may belong to a new image.
+/// Calls `is_wanted` before each destructive step, and fails with `ECANCELED` if it returns false. A librbd call can
+/// outlast the caller's timeout and its lease on the key, and by then the name may belong to a new image.
 pub(super) fn remove(
     pool: &Arc<Pool>,
     name: &str,
@@ -104,7 +106,8 @@ pub(super) fn remove(
         image.snapshot(SnapshotOp::Remove, snapshot)?;
     }
     check_wanted()?;
-    // If this call stalls and then meets a new image, Ceph refuses it: that image is open or has its snapshot.
+    // Even if this call stalls, it cannot remove a newer image of the same name: Ceph refuses to remove an image that
+    // is open for an upload or has a snapshot.
     if ignore_errors(&[Errno::NOTEMPTY], pool.remove(name))?.is_none() {
         check_wanted()?;
         pool.move_to_trash(name)?;

@@ -79,7 +79,7 @@ impl RbdStore {
         Ok(names)
     }
 
-    /// Returns the listing entry for `key`, or `None` if the image has no snapshot yet or is gone.
+    /// Describes the image `key` for `Store::list`, or returns `None` if it has no snapshot yet or is gone.
     async fn listing_entry(self, key: String) -> Result<Option<Listed>> {
         let url = self.url(&key)?;
         let stat = self.stat(&url).await.optional()?;

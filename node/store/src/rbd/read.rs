@@ -40,7 +40,7 @@ impl RbdStore {
             })
         };
         let is_other = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
-        // The cached handle may be the outdated one, so reopen the image before failing.
+        // The cached handle may refer to an earlier image with this name. If its ID differs, reopen before failing.
         let mut cached = session.readers.get_or_default(url);
         if cached.get().is_some_and(is_other) {
             session.readers.remove(url);

@@ -34,7 +34,7 @@ pub(super) struct RbdWrite {
     client: Arc<Client>,
     session: Arc<Session>,
     attempt: Attempt,
-    /// The open image. `None` once there is nothing left to undo.
+    /// The open RBD image. `None` once the upload has finished or its cleanup has started.
     image: Option<Arc<AsyncImage>>,
     count: SizeCheck,
     /// The image's current size, and the offset of the next piece.
@@ -163,7 +163,8 @@ impl RbdWrite {
     }
 }
 
-/// Creates an empty image with its ownership mark, and returns the open image and its ID. Blocks.
+/// Creates an empty image, records in its metadata that this upload created it, and returns it open with its ID.
+/// Blocks.
 fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
     let order = client.settings.part_size.max(1).ilog2();
     pool.ensure_trash()?;
@@ -181,7 +182,7 @@ impl Write for RbdWrite {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.count.add(data.len())?;
         while !data.is_empty() {
-            // Copy the data, because the caller has few buffers and needs this one back.
+            // Copy the data, because the caller has few buffers and cannot wait for Ceph to finish with this one.
             let mut buffer = match self.filling.take() {
                 Some(buffer) => buffer,
                 None => self.buffers.take().await,

@@ -20,14 +20,14 @@ use crate::{Result, StoreError, key::encode};
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
 
-/// Total time allowed for a body that is not image data, as a multiple of the timeout. S3 sends whitespace while it
-/// joins parts.
+/// Total time allowed for reading a response body that is not image data, as a multiple of the store's timeout. It is
+/// long because S3 keeps sending whitespace while it assembles a multipart upload.
 const DOCUMENT_TIMEOUT_FACTOR: u32 = 10;
 
 /// How long an idle connection is kept. It is short enough that we close it before the server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The text that precedes the status code in a [`error_for_status`] message.
+/// The text that precedes the HTTP status code in the messages of [`error_for_status`]. `is_throttled` searches for it.
 const STATUS_PREFIX: &str = "the server returned ";
 
 /// A request without credentials, which can be sent more than once.
@@ -119,13 +119,13 @@ impl HttpClient {
     /// Creates the client and loads the trusted certificates, without connecting. Blocks.
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
         let trust = Trust::new(settings.ca_file.as_deref(), settings.insecure);
-        // The cause is left out because it names a path.
+        // Leave the cause out of the error, because it contains a file path, which users must not see.
         let tls = glimpse_tls::client_config_or_plain(trust, None).map_err(|_| {
             StoreError::unavailable("no certificates could be loaded from its CA file")
         })?;
         let mut builder = Client::builder()
             .no_proxy()
-            // Following a redirect would send the credentials along.
+            // Never follow redirects, because that would send the credentials to another server.
             .redirect(Policy::none())
             .retry(reqwest::retry::never())
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
@@ -144,7 +144,7 @@ impl HttpClient {
         })
     }
 
-    /// Sends `request` using `head`, which includes the credentials, and returns the response whatever its status.
+    /// Sends the body of `request` with the URI and authenticated headers in `head`. Any HTTP status counts as success.
     pub(crate) async fn send(&self, head: Parts, request: &Request) -> Result<Response> {
         let not_before = *self.not_before.lock();
         if not_before > Instant::now() {
@@ -216,7 +216,7 @@ pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> Stor
     }
 }
 
-/// Whether [`error_for_status`] made this error from a status by which a server asks for fewer requests, such as S3's `SlowDown`.
+/// Returns true if [`error_for_status`] made this error from a status that asks for fewer requests: 429, 498 or 503.
 pub(crate) fn is_throttled(error: &StoreError) -> bool {
     let StoreError::Unavailable(text) = error else {
         return false;
@@ -248,7 +248,7 @@ pub(crate) fn content_length(response: &Response) -> Option<u64> {
     header(response, "content-length")?.parse().ok()
 }
 
-/// Returns the ETag without its quotes, which Swift sends only for some objects.
+/// Returns the ETag without any surrounding quotes. Swift quotes the ETags of only some objects.
 pub(crate) fn etag(response: &Response) -> Option<&str> {
     Some(header(response, "etag")?.trim_matches('"'))
 }

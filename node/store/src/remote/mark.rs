@@ -1,9 +1,10 @@
 //! The ownership mark, a metadata value on each object that records which upload created it.
 //!
-//! A bucket, container or pool may be shared with another service, whose objects must never be cleaned up. An upload
-//! whose response was lost also has to recognize its own object.
+//! The mark has two uses. It keeps cleanups from removing the objects of another service that shares the bucket,
+//! container or pool. It also lets an upload whose final response was lost recognize the object that it created.
 
-/// Creates a unique mark for one upload. It includes the key because copies and clones inherit their source's metadata.
+/// Creates the unique metadata value (mark) that identifies one upload's object. It includes the key, so that a copy or
+/// clone that inherits the metadata under another name is not mistaken for an object of this store.
 pub(crate) fn new(owner: &str, key: &str) -> String {
     format!("{owner}/{key}/{:016x}", rand::random::<u64>())
 }

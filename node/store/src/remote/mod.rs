@@ -14,17 +14,20 @@ use crate::{Result, Secret, layers::Retry};
 /// Protocol-independent settings of a remote store.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The owner recorded on each uploaded object. Objects without this owner are [`crate::Stat::foreign`].
+    /// The name that the store records in the metadata of each object that it uploads. Objects without this name count
+    /// as written by other software ([`crate::Stat::foreign`]).
     pub owner: String,
     /// How long to wait for the server to respond.
     pub timeout: Duration,
-    /// Retry policy for each part of an upload. The layers cannot resend a part, so the driver does.
+    /// Retry policy for each part of an upload. The driver applies it itself, because only the driver still has the
+    /// part's data.
     pub retry: Retry,
     /// Minimum size in bytes of a part (`s3`) or segment (`swift`), or the size of a RADOS object (`rbd`).
     pub part_size: u64,
     /// Maximum number of parts of one upload that are in flight at once.
     pub parallel_parts: usize,
-    /// `s3`, `swift`: bytes of parts that all uploads together may buffer, in addition to one part each.
+    /// `s3`, `swift`: bytes of memory that all uploads share for buffering parts. Each upload may hold one part beyond
+    /// that.
     pub upload_memory: u64,
     /// `s3`, `swift`: whether the server verifies each part against its checksum.
     pub checksums: bool,
@@ -74,8 +77,8 @@ pub(crate) async fn read_text(path: &str) -> std::io::Result<String> {
     tokio::task::spawn_blocking(move || glimpse_text::read(path)).await?
 }
 
-/// Runs the cleanup of a dropped upload in the background. Anything that it leaves behind remains as an
-/// [`crate::Attempt`].
+/// Runs `undo`, which removes the data of a dropped upload, in the background. If it fails, the store later reports the
+/// data as an unfinished upload ([`crate::Attempt`]).
 pub(crate) fn spawn_cleanup(undo: impl Future<Output = Result<()>> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(async { log_cleanup_failure(undo.await) });

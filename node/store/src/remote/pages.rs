@@ -1,4 +1,4 @@
-//! Paginated listings, in which each page returns the marker of the next.
+//! Streams a server's paginated listing of objects or uploads. Each page gives the marker at which the next one starts.
 
 use std::{collections::HashSet, hash::Hash};
 

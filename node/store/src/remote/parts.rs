@@ -30,11 +30,11 @@ const MAX_PARTS: u64 = 10_000;
 /// Maximum size of a part in bytes, in both S3 and Swift.
 const MAX_PART_BYTES: u64 = 5 << 30;
 
-/// Number of parts that have the configured size in an upload that may need more than [`MAX_PARTS`].
+/// In an upload that might exceed [`MAX_PARTS`], this many parts have the configured size, and the later ones grow.
 const EQUAL_PARTS: u64 = MAX_PARTS / 2;
 
-/// Each later part's size is the number of bytes before it divided by this. [`MAX_PARTS`] parts then hold a million
-/// times the configured size.
+/// After the first `EQUAL_PARTS` parts, a part's size is the number of bytes uploaded so far divided by this.
+/// [`MAX_PARTS`] parts then hold a million times the configured part size.
 const PART_GROWTH_DIVISOR: u64 = 900;
 
 /// The protocol-specific requests of an upload.
@@ -44,10 +44,10 @@ pub(crate) trait UploadProtocol: Store + Clone {
     fn checksum(blocks: &[Bytes]) -> String;
     /// Fetches the current metadata of the object under `key`.
     async fn head(&self, key: &str) -> Result<ObjectHead>;
-    /// Called after a 404. Creates the bucket or container for `key` if it is missing, or returns the reason why it
-    /// cannot.
+    /// Creates the bucket or container for `key` if it is missing, or fails if that is not allowed or not possible. An
+    /// upload calls this after a 404.
     async fn ensure_container(&self, key: &str) -> Result<()>;
-    /// Uploads a single-part object with its ownership [`mark`].
+    /// Uploads a whole object in one request, and stores in its metadata the [`mark`] that identifies this upload.
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()>;
     /// Starts a multipart upload.
     async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt>;
@@ -70,7 +70,8 @@ pub(crate) struct ObjectHead {
 }
 
 impl ObjectHead {
-    /// Parses a HEAD response. The second argument names the header that holds the ownership [`mark`].
+    /// Parses a HEAD response. The second argument names the header whose [`mark`] says which upload created the
+    /// object.
     pub(crate) fn from_response(response: &Response, mark: &str) -> Result<Self> {
         Ok(Self {
             size: http_client::content_length(response)
@@ -117,7 +118,7 @@ pub(crate) struct UploadedPart {
 /// State shared by all uploads to one store.
 pub(crate) struct Uploads {
     pub(crate) settings: Settings,
-    /// The shared memory budget for parts, with one permit per block.
+    /// The memory that all uploads share for buffering parts, as one permit per `BLOCK` bytes.
     memory: Arc<Semaphore>,
 }
 
@@ -162,8 +163,9 @@ impl Uploads {
 
 /// Returns the size of the part that follows `before` bytes.
 ///
-/// Cloudflare R2 requires that all parts but the last have one size, so parts grow only where they might not suffice. A
-/// declared size never makes them larger: a client could otherwise claim memory with a header.
+/// Cloudflare R2 requires that all parts but the last have one size, so parts grow only if `MAX_PARTS` equal ones might
+/// not hold the object. They never start larger for a large declared size, or a client could claim memory with a
+/// header.
 fn part_size(min_size: u64, declared: Option<u64>, before: u64) -> u64 {
     // Round up to whole blocks, so that no chunk spans two parts.
     let equal = min_size.max(1).next_multiple_of(BLOCK as u64);
@@ -216,7 +218,8 @@ impl<S: UploadProtocol> Target<S> {
         let begin = || async {
             let begun = self.server.begin_multipart(&self.key, &self.mark).await;
             if let Err(StoreError::Unavailable(_)) = begun {
-                // The server may have started the upload anyway, under an ID that was lost with the response.
+                // The server may have started the multipart upload although its response, with the ID, was lost.
+                // Discard all unfinished uploads to this key, so that the retry leaves none behind.
                 log_cleanup_failure(crate::discard_attempts(&self.server, &self.key).await);
             }
             begun
@@ -224,8 +227,8 @@ impl<S: UploadProtocol> Target<S> {
         self.send_with_retry(begin).await
     }
 
-    /// Creates the object with `request`, unless it already exists, and then checks its mark and size. An existing
-    /// object may come from another writer, or from an earlier request whose response was lost.
+    /// Creates the object with `request` unless it already exists, then checks that it comes from this upload and has
+    /// `size` bytes. An existing object may be another writer's, or ours from a request whose response was lost.
     async fn commit<F: Future<Output = Result<()>>>(
         &self,
         size: u64,
@@ -268,7 +271,7 @@ struct PartWrite<S: UploadProtocol> {
     filling: Vec<BytesMut>,
     filled: u64,
     earlier_bytes: u64,
-    /// The multipart upload. Set from the first part until there is nothing left to undo.
+    /// The multipart upload on the server. Set from the first part until the upload completes or its cleanup starts.
     attempt: Option<Attempt>,
     parts: u32,
     sending: JoinSet<Result<UploadedPart>>,
@@ -289,7 +292,7 @@ impl<S: UploadProtocol> PartWrite<S> {
         let number = self.parts;
         let needed = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
         let memory = Arc::clone(&target.uploads.memory).try_acquire_many_owned(needed);
-        // Never wait for memory that other uploads hold. Without a share of the budget, continue one part at a time.
+        // If other uploads hold all the shared memory, do not wait for it. Send one part at a time instead.
         let max_in_flight = match memory {
             Ok(_) => target.uploads.settings.parallel_parts.saturating_sub(1),
             Err(_) => 0,
@@ -361,7 +364,7 @@ impl<S: UploadProtocol> Write for PartWrite<S> {
             if self.filled == part_size(min_size, self.count.declared, self.earlier_bytes) {
                 self.send_part().await?;
             }
-            // Copy the data, because the caller has few buffers and needs this one back.
+            // Copy the data, because the caller has few buffers and cannot wait until the server has the whole part.
             let begun = self.filling.pop_if(|block| block.len() < BLOCK);
             let mut block = begun.unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
             let taken = data.split_to(data.len().min(BLOCK - block.len()));

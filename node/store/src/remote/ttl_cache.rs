@@ -1,4 +1,5 @@
-//! A small cache of state for recently read objects. It helps because images are read one range at a time.
+//! A small cache with a TTL, for state such as open RBD images or Swift segment lists that successive range reads
+//! reuse.
 
 use std::{
     collections::VecDeque,

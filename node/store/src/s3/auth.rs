@@ -31,15 +31,15 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Signs the requests of one store.
 pub(super) struct Auth {
     context: Context,
-    /// The signer with its cached credentials, and when they were last discarded.
+    /// The signer with its cached credentials, and when the cached credentials were last discarded.
     signer: Mutex<(Signer<Credential>, Option<Instant>)>,
 }
 
 impl Auth {
     /// Creates the signer without looking up credentials yet. Blocks.
     pub(super) fn new(config: &Config, timeout: Duration) -> Result<Self> {
-        // Credential providers are verified against the system's CAs, whatever the store's TLS settings. The shorter
-        // timeout leaves time to report that no provider responded.
+        // Servers that provide credentials are verified against the system's CAs, whatever the store's TLS settings.
+        // They get a quarter of the timeout, so that missing credentials are reported before the whole call times out.
         let settings = Settings {
             timeout: timeout / 4,
             ..Settings::default()

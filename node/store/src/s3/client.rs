@@ -93,7 +93,7 @@ impl Client {
             has_moved = true;
             self.set_route(&route);
         };
-        // An expired session gives a 400, and a HEAD response has no body to confirm that cause.
+        // A 400 without a body, as for HEAD, may mean that the session token has expired, so reload the credentials.
         if status == StatusCode::BAD_REQUEST && body.is_empty() {
             self.auth.discard_credentials();
         }
@@ -164,7 +164,7 @@ fn parse_error_document(status: StatusCode, body: &[u8]) -> Option<StoreError> {
         "QuotaExceeded" | "EntityTooLarge" | "XMinioAdminBucketQuotaExceeded" => StoreError::Full,
         "BucketAlreadyOwnedByYou" => StoreError::Exists,
         "ExpiredToken" => http_client::error_for_status(StatusCode::FORBIDDEN, reason),
-        // CompleteMultipartUpload sends its status before it knows the result.
+        // CompleteMultipartUpload can send 200 and then a `SlowDown` body. Treat that as a 503, so that it is retried.
         "SlowDown" if status.is_success() => {
             http_client::error_for_status(StatusCode::SERVICE_UNAVAILABLE, reason)
         }

@@ -36,7 +36,8 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Addressing {
-    /// In the host for AWS, if its certificates cover the resulting name. Otherwise in the path.
+    /// In the host name for AWS, unless the bucket name has a `.` or `_`, which AWS's certificates do not cover.
+    /// Otherwise in the path.
     Auto,
     /// Path style: `host/bucket/key`.
     Path,

@@ -19,7 +19,8 @@ pub(super) fn url(config: &Config, name: &str) -> String {
 pub(super) fn object_name<'a>(config: &Config, url: &'a str) -> Result<&'a str> {
     let parse = || {
         let (scheme, rest) = url.split_once("://")?;
-        // The secret may contain any character, including slashes.
+        // Skip the credentials by splitting at the last `@`, because the secret may contain slashes or any other
+        // character.
         let (place, name) = rest.rsplit('@').next()?.rsplit_once('/')?;
         let (host, bucket) = place.rsplit_once('/')?;
         let is_ours = matches!(scheme, "s3" | "s3+http" | "s3+https")

@@ -19,7 +19,8 @@ use crate::{
 
 const MARK_HEADER: &str = "x-amz-meta-glimpse-put";
 
-/// The checksum header. It is part of the signature, which makes it the only checksum that every server verifies.
+/// The header with the SHA-256 of the body. It is part of the request's signature, so unlike other checksum headers it
+/// is verified by every server.
 const CHECKSUM_HEADER: &str = "x-amz-content-sha256";
 
 /// Creates a request that refers to a multipart upload.
@@ -54,8 +55,8 @@ impl UploadProtocol for S3Store {
     }
 
     async fn ensure_container(&self, _: &str) -> Result<()> {
-        // An aborted upload also gives a 404, so check the bucket first. In us-east-1, CreateBucket resets the ACL of
-        // an existing bucket.
+        // The 404 may have meant an aborted multipart upload rather than a missing bucket, so check first. In
+        // us-east-1, CreateBucket on an existing bucket would reset its ACL.
         let bucket = self.client.send(&Request::new(Method::HEAD, [])).await;
         if bucket.optional()?.is_some() {
             return Ok(());

@@ -28,8 +28,8 @@ pub(super) struct Login {
     /// The token's lifetime. With `None`, it is used until the server rejects it.
     pub(super) lifetime: Option<Duration>,
     pub(super) account: String,
-    /// The IDs of the authenticated user and project, with version 3. Version 1 provides only the account name, as
-    /// `project`.
+    /// The IDs of the authenticated user and project, if `auth_version` is 3. With version 1, `user` is empty and
+    /// `project` is the account name.
     pub(super) user: String,
     pub(super) project: String,
 }
@@ -196,7 +196,8 @@ impl Authenticator<'_> {
     }
 }
 
-/// Refers to a user or project by name. The domain's name overrides its ID, because the ID has a default.
+/// Builds a Keystone reference to the user or project `name`. Its domain is `domain_name` if that is set, and otherwise
+/// `domain_id`, which always has a default.
 fn in_domain<'a>(name: &'a str, domain_id: &'a str, domain_name: &'a str) -> Reference<'a> {
     match domain_name {
         "" => Reference::Name(name, Domain::Id(domain_id)),

@@ -22,8 +22,8 @@ use crate::{
     },
 };
 
-/// Fraction of a token's lifetime after which it is renewed. The margin is needed because the server checks the token
-/// again for each segment that it reads.
+/// Fraction of a token's lifetime after which it is renewed. A token must outlast a download, because the server checks
+/// it again for each segment of a large object.
 const TOKEN_RENEWAL_FRACTION: f64 = 0.8;
 
 /// Backoff after a password is rejected, because repeated failures may make Keystone lock the user.
@@ -80,7 +80,7 @@ impl Client {
             .map_err(|_| http_client::malformed_response())
     }
 
-    /// Returns a valid login other than `refused`, logging in again if necessary.
+    /// Returns the cached login. Logs in again if its token is due for renewal, or is the one that was `refused`.
     pub(super) async fn login(&self, refused: Option<&Arc<Login>>) -> Result<Arc<Login>> {
         let requested_at = Instant::now();
         let mut last = self.last_login.lock().await;

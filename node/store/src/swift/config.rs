@@ -65,8 +65,8 @@ pub struct Config {
     /// Multi-tenant: whether every authenticated user may read the containers of public and community images
     /// (OSSN-0025).
     pub public_acl: bool,
-    /// Multi-tenant: how many leftover containers per account, and unfinished uploads per container, one scan examines.
-    /// A scan always takes the first ones, because a leftover is removed only after it was seen twice.
+    /// Multi-tenant: how many unused containers per account, and unfinished uploads per container, one scan examines.
+    /// Each scan takes the first ones by name, because they are removed only after two scans have seen them.
     pub max_leftovers: usize,
 }
 

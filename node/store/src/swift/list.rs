@@ -21,12 +21,12 @@ use crate::{
     remote::{http_client::Request, pages},
 };
 
-/// Maximum number of names in a listing of a project's account, where users can create any number of objects. It is
-/// enough for the largest image and its segments.
+/// Maximum number of names that are read when listing a project's account or one of its containers, where users can
+/// create any number of objects. It is enough for the largest image and its segments.
 const MAX_TENANT_LISTING: usize = 10_001;
 
-/// An entry of a listing or of a static large object's manifest. The aliases are the field names that Ceph's gateway
-/// uses.
+/// An item of a Swift account or container listing, or a segment in a static large object's manifest. The serde aliases
+/// are the field names that Ceph's gateway uses.
 #[derive(Deserialize)]
 pub(super) struct Entry {
     /// The entry's name. Empty for data that is inlined in a manifest.
@@ -74,7 +74,7 @@ impl SwiftStore {
                 Ok((page, next))
             }
         });
-        // Check the prefix here too, because the listed entries may get deleted.
+        // Do not rely on the server to filter by prefix, because callers may delete every object that is listed.
         let prefix = prefix.to_owned();
         all.take(self.tenant_limit(MAX_TENANT_LISTING))
             .try_filter(move |entry| ready(entry.name.starts_with(&prefix)))
@@ -109,7 +109,8 @@ impl SwiftStore {
         }
         let key = name.clone();
         let url = Object { container, name }.url(&self.config);
-        // The listing may give the size of a manifest rather than of its image, so look up small entries.
+        // For a segmented image, the container listing may give its manifest's size. Ask for the real size of any
+        // object that is small enough to be a manifest.
         let size = match bytes < segments::MAX_MANIFEST_BYTES {
             true => {
                 let stat = self.uploads.settings.retry.run(|| self.stat(&url)).await;
@@ -141,8 +142,8 @@ impl SwiftStore {
         let limit = self.tenant_limit(self.config.max_leftovers);
         for of_key in attempts.chunk_by(|one, other| one.key == other.key) {
             for attempt in of_key.iter().take(limit) {
-                // If an object has just one group of segments next to it, assume that the group is its own. This saves
-                // a request per image.
+                // If the finished object exists and only one upload left segments for its key, assume that they are the
+                // object's segments. This saves a request per image.
                 let is_own = objects.contains(&attempt.key)
                     && (of_key.len() == 1 || self.is_finished(attempt).await?);
                 unfinished.extend((!is_own).then(|| attempt.clone()));

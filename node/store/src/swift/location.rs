@@ -22,8 +22,8 @@ pub(super) struct Object {
 }
 
 impl Object {
-    /// Returns the object that `key` is uploaded to. Dashes in the container suffix are counted the same way as in
-    /// Glance.
+    /// Returns the container and name under which `key` is stored. With `multiple_containers_seed`, the container name
+    /// ends in that many leading characters of the key, not counting dashes, as in Glance.
     pub(super) fn from_key(config: &Config, key: &str) -> Self {
         let (mut container, seed) = (config.container.clone(), config.multiple_containers_seed);
         if config.multi_tenant {
@@ -89,11 +89,11 @@ impl Object {
     }
 }
 
-/// Returns true if `container` may hold this store's images, whichever `multiple_containers_seed` they were uploaded
-/// with.
+/// Returns true if `container` is the configured container, with or without a suffix from any past or present
+/// `multiple_containers_seed`, and so may hold this store's images.
 pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
     let of_id = |c: char| c.is_ascii_hexdigit() || c == '-';
-    // Keys that are not UUIDs can contain other letters.
+    // Also allow letters that are not hex digits in the suffix, because a key need not be a UUID.
     let of_key = |c: char| config.multiple_containers_seed > 0 && c.is_ascii_alphabetic();
     let is_seed = |seed: &str| seed.chars().all(|c| of_id(c) || of_key(c));
     let rest = container.strip_prefix(&config.container);

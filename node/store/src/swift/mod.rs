@@ -93,7 +93,7 @@ impl Store for SwiftStore {
 
     fn locate(&self, url: &str) -> Option<Located> {
         let object = Object::from_url(&self.config, url).ok()?;
-        // Clients must not supply a location that refers to the node's own credentials (OSSA-2015-002).
+        // Reject `swift+config` URLs from clients, because they use the node's own credentials (OSSA-2015-002).
         (!url.starts_with("swift+config")).then(|| Located {
             url: object.url(&self.config),
             name: Some(object.name),
@@ -119,7 +119,8 @@ impl Store for SwiftStore {
     }
 
     async fn find_place(&self) -> Result<()> {
-        // With multiple containers, none of them has to exist yet.
+        // Skip the check if uploads create containers, or if images are spread over several, none of which must exist
+        // yet.
         if !self.config.create_container && self.config.multiple_containers_seed == 0 {
             let request = Request::new(Method::HEAD, [self.config.container.as_str()]);
             self.account.send(&request).await?;

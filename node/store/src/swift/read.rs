@@ -21,14 +21,15 @@ use crate::{
     remote::{http_client, range},
 };
 
-/// How long a layout is cached. It is not configurable: segments are checked against their ETags, so a stale layout
-/// only costs a request.
+/// How long an object's list of segments is cached. It is not configurable: each segment is checked against its ETag,
+/// so a stale list only costs a request.
 pub(super) const LAYOUT_TTL: Duration = Duration::from_secs(300);
 
-/// Length in bytes from which computing an MD5 costs the server more than an extra request.
+/// A read of this many bytes or more from the start of a segment is split into two requests. Swift then skips computing
+/// an MD5 of the data, which at this size costs more than the extra request.
 const SPLIT_READ_BYTES: u64 = 4 << 20;
 
-/// The cache entry for an object's layout, which is set once it has been fetched.
+/// The cache entry for a large object's list of segments. `layout` is empty until the list has been fetched.
 pub(super) struct CachedLayout {
     fetch_once: Once,
     pub(super) layout: OnceLock<Layout>,
@@ -57,8 +58,8 @@ pub(super) struct Segment {
 }
 
 impl Layout {
-    /// Builds the layout from a list of segments. Returns `None` unless they are all plain segments and together match
-    /// `etag`, which a stale listing does not.
+    /// Builds a large object's layout from its segments. Returns `None` if any segment is partial or itself a manifest,
+    /// or if their ETags do not hash to the object's `etag`, as happens with a stale container listing.
     pub(super) fn from_segments(etag: String, entries: Vec<Entry>) -> Option<Self> {
         let (mut segments, mut all, mut start) = (Vec::new(), Md5::new(), 0_u64);
         for entry in entries {
@@ -118,7 +119,8 @@ impl SwiftStore {
         {
             cached.fetch_once.call_once(|| {
                 let (store, cached, etag) = (self.clone(), Arc::clone(&cached), etag.to_owned());
-                // If this fails, reads continue to let the server find the segments.
+                // Fetch the segment list in the background. If that fails, later reads just keep requesting the large
+                // object.
                 tokio::spawn(async move {
                     let entries = store.segments(&object, &manifest).await.ok()?;
                     let layout = Layout::from_segments(etag, entries)?;

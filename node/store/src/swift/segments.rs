@@ -109,8 +109,8 @@ impl SwiftStore {
                 let segments = self.segments(&object, &Manifest::Static).await?;
                 let mark = http_client::header(&head, MARK_HEADER);
                 match segments.as_slice() {
-                    // If the mark is missing, assume that the upload finished, since any user may have removed the
-                    // mark.
+                    // The server does not list the segments, so check which upload the object's metadata names. If it
+                    // names none, assume that this one finished, since any user may have removed the metadata.
                     [] => mark.is_none_or(|mark| mark.ends_with(&attempt.id)),
                     all => all.iter().any(|one| one.name.contains(&prefix.name)),
                 }
@@ -130,7 +130,7 @@ impl SwiftStore {
     pub(super) async fn remove(&self, object: &Object) -> Result<()> {
         match Manifest::from_response(&self.head_newest(object).await?) {
             None => {}
-            // A prefix without the full object name could match other images too.
+            // Keep the segments if their prefix lacks the object's full name, because it could match other images too.
             Some(Manifest::Dynamic(prefix)) if !prefix.name.contains(&object.name) => {
                 tracing::warn!(
                     object = object.name,

@@ -64,7 +64,7 @@ fn containers_are_named_as_the_reference_names_them() {
         };
         let object = Object::from_key(&seeded, "FDAE39A1-bac5-4238-aba4-69bcc726e848");
         assert_eq!(object.container, container);
-        // The object is still found after the seed has changed.
+        // The object is still found after `multiple_containers_seed` has changed.
         assert_eq!(
             Object::from_url(&config(), &object.url(&seeded)).unwrap(),
             object

@@ -24,7 +24,7 @@ use crate::{
 
 const CHECKSUM_HEADER: &str = "etag";
 
-/// Number of times that a listing is polled within one timeout.
+/// How many times, within the store's timeout, an upload checks whether the container listing shows all its segments.
 const MAX_LISTING_POLLS: u32 = 10;
 
 impl SwiftStore {

@@ -230,7 +230,7 @@ async fn the_later_of_two_writers_loses(store: &dyn Store, part: usize) {
 }
 
 async fn one_concurrent_writer_wins(store: &dyn Store) {
-    // Not every server can detect which writer finished first.
+    // Skip the race of concurrent writers for remote stores, because not every server can detect which finished first.
     if store.capabilities().one_server {
         return;
     }

@@ -35,7 +35,7 @@ struct State {
     without_locks: bool,
     /// An offset that is unreadable in every file.
     bad_sector: Option<usize>,
-    /// Number of upcoming files that a cleanup takes as soon as they are created.
+    /// How many of the next new files fail to be locked, as if the cleanup of unfinished uploads had taken them first.
     cleanup_races: u32,
     /// The number of changes so far, and the number of the change at which the power fails.
     changes: u64,
@@ -88,7 +88,7 @@ impl SimDisk {
         self.lock().bad_sector = Some(offset);
     }
 
-    /// Simulates a cleanup that takes each of the next `files` files between its creation and its locking.
+    /// Makes the next `files` file creations fail as if the cleanup of unfinished uploads had locked the file first.
     pub fn race_cleanup(&self, files: u32) {
         self.lock().cleanup_races = files;
     }
@@ -201,7 +201,8 @@ fn to_size(bytes: u64) -> io::Result<usize> {
 }
 
 impl State {
-    /// Counts a change. Returns `false` if the power fails during it, in which case it may or may not take effect.
+    /// Counts one write, sync or directory change. Returns `false` if the power fails during it, in which case it may
+    /// or may not take effect.
     fn change(&mut self) -> io::Result<bool> {
         let number = self.changes;
         self.changes += 1;

@@ -89,7 +89,7 @@ async fn check_conformance(mut place: TestContainer) {
 async fn parts_go_side_by_side() {
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
         let mut place = TestContainer::new(server, driver).await;
-        // Make sure that no part is sent twice, either because the container is missing or after a timeout.
+        // Create the container first and turn off retries, so that no part is sent twice.
         round_trip(&*place.store()).await.unwrap();
         place.settings.retry.retries = 0;
         let (origin, part, both) = (place.origin(), place.part(), Arc::new(Barrier::new(2)));

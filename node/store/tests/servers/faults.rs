@@ -49,7 +49,7 @@ const UNAVAILABLE: Outcomes = &["Unavailable"];
 const DENIED: Outcomes = &["Denied"];
 const FULL: Outcomes = &["Full"];
 const NOT_FOUND: Outcomes = &["NotFound"];
-/// The outcome depends on whether the driver needs the part that the fault corrupts.
+/// Both outcomes are allowed, because the driver may not need the bytes of the response that the fault corrupts.
 const EITHER: Outcomes = &["Ok", "Unavailable"];
 const NONE: Outcomes = &[];
 
@@ -139,7 +139,7 @@ async fn s3_and_swift_bear_every_delay() {
     join_all(all).await;
 }
 
-/// Checks every row against every call. The calls run concurrently, each in its own bucket or container.
+/// Injects the fault of every row into every kind of store call. The calls run concurrently, each in its own container.
 async fn check_faults(place: &TestContainer, rows: &[Row]) {
     let column = async |call: Call, aim: FaultTarget| {
         let rig = FaultFixture::new(place.with_new_name(), call, aim).await;
@@ -198,14 +198,15 @@ impl FaultFixture {
     async fn new(mut place: TestContainer, call: Call, aim: FaultTarget) -> Self {
         let (proxy, origin) = Proxy::start(place.origin()).await;
         if let FaultTarget::Passing = aim {
-            // Each request of a call fails once, which uses up one retry.
+            // Allow many retries, because each request of the call fails once and so uses up one.
             place.settings.retry.retries = 12;
         }
         let store = place.with_origin(&origin).store();
         place.settings = crate::settings(place.part());
-        // The test clock does not stop for requests that bypass the proxy.
+        // Use a long timeout, because the test clock keeps running during requests that bypass the proxy.
         place.settings.timeout = Duration::from_secs(120);
-        // Only in Swift do an object's parts remain separate after its upload.
+        // Use a multipart object for Swift's reads, deletes and listings too, because only Swift keeps its parts
+        // separate.
         let is_large = matches!(call, Call::Part | Call::Join)
             || call != Call::Small && place.driver != Driver::S3;
         let data = sample(usize::from(is_large) * place.part() + 100_000, 0);

@@ -4,7 +4,7 @@
 //! buckets, containers or pools. However, the tests also stop Ceph's OSD for a while, so nothing else should use that
 //! cluster during a run.
 
-// Clippy's exemption covers test functions only, not what they call.
+// `allow-unwrap-in-tests` covers only test functions, not the helpers that they call.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 /// Asserts that a call fails with an error that matches the pattern.

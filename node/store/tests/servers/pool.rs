@@ -82,7 +82,7 @@ impl Pool {
         SERVERS.write().await
     }
 
-    /// Asserts that the pool has no objects of any image. Their names all contain a dot.
+    /// Asserts that the pool has no RADOS objects of any image, which are the objects with a dot in their name.
     pub(crate) async fn assert_empty(&self) {
         let objects = self.run("rados -p $POOL ls").await;
         assert!(!objects.contains('.'), "{objects}");

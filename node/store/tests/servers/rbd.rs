@@ -61,7 +61,8 @@ async fn a_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
         assert!(store.has_clones(&url).await.unwrap());
         fails!(store.delete(&url), StoreError::InUse);
         assert_has(&*store, &url, &data).await;
-        // The clone has its parent's mark and no snapshot, but must not be taken for an unfinished upload.
+        // The clone inherits the metadata of our upload and has no snapshot, but must not be taken for an unfinished
+        // upload.
         assert_eq!(store.attempts(None).await.unwrap(), []);
         pool.run("rbd rm $POOL/disk").await;
     }

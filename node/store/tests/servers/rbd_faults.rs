@@ -208,7 +208,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
             _ = &mut waiting => panic!("it has answered"),
             _ = async { tokio::task::spawn_blocking(|| ()).await } => drop(stopped),
         }
-        // If the other blocking task had waited for these calls, they would have timed out.
+        // The store's calls must all succeed. Had they starved the unrelated blocking task, they would have timed out.
         assert!(waiting.await.iter().all(Result::is_ok));
 
         pool.settings.timeout = Duration::from_secs(2);

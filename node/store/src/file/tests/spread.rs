@@ -34,7 +34,7 @@ async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
     let store = spread_store(&[(1, &low), (7, &high), (7, &higher)]);
     let mib = MIB as u64;
     for (rooms, declared, directory) in [
-        // Among the highest weight, the directory with the most free space wins.
+        // Among the directories with the highest weight, the one with the most free space wins.
         ([90, 5, 9], None, Some("2")),
         ([90, 9, 5], None, Some("1")),
         ([90, 0, 0], Some(mib), Some("0")),

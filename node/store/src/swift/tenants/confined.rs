@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// Maximum number of bytes by which a segment's name may be longer than its object's name. The limit is needed because
-/// layouts are kept in memory.
+/// Maximum number of bytes by which a segment's name may be longer than its object's name. Users can choose these
+/// names, and the store caches them in memory.
 const MAX_SEGMENT_SUFFIX_BYTES: usize = 32;
 
 impl SwiftStore {
@@ -113,8 +113,8 @@ impl SwiftStore {
             let account = account.clone();
             async move {
                 let response = account.send(&request).await?;
-                // Check the ETag first, so that an odd response caused by a user's replacement is not taken for a
-                // server fault.
+                // Check the ETag before the range. If a user has replaced the segment, the error must say that it
+                // changed, not that the server misbehaved.
                 match http_client::etag(&response) == Some(&etag) {
                     true => range::stream_range(response, &within, None),
                     false => Err(StoreError::changed()),
@@ -122,18 +122,18 @@ impl SwiftStore {
             }
         });
         let mut reads = reads.boxed();
-        // Send the first request now, so that a stale layout is detected before the stream is returned.
+        // Send the first request now, so that the caller can still refetch the segment list if it is stale.
         let first = stream::iter(reads.try_next().await?).flatten();
         Ok(first.chain(reads.try_flatten()).boxed())
     }
 
-    /// Removes an object, one listing's worth of objects named after it, and its container. If the object is missing,
-    /// still removes the others and then returns `NotFound`.
+    /// Removes an object, the objects whose names start with its name (up to `MAX_TENANT_LISTING`), and its container.
+    /// If the object is missing, still removes the rest and then returns `NotFound`.
     pub(in crate::swift) async fn remove_confined(&self, object: &Object) -> Result<()> {
         self.layouts.remove(&object.url(&self.config));
         let head = self.head_newest(object).await.optional()?;
         if let Some(manifest) = head.as_ref().and_then(Manifest::from_response) {
-            // Use the manifest, because the listing may not show the segments yet.
+            // Find the segments through the manifest, because the container listing may not show them yet.
             let segments = self.own_segments(object, &manifest).await?;
             self.remove_segments(segments).await?;
         }
@@ -144,8 +144,8 @@ impl SwiftStore {
         head.map(drop).ok_or(StoreError::NotFound)
     }
 
-    /// Removes an object's container, unless the object exists. A container that holds anything else is kept, but its
-    /// readers are revoked.
+    /// Removes an object's container, unless the object exists. If the container holds anything else, keeps it and only
+    /// revokes other projects' read access.
     pub(in crate::swift) async fn remove_container(&self, object: &Object) -> Result<()> {
         if self.head_newest(object).await.optional()?.is_some() {
             return Ok(());

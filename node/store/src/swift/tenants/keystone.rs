@@ -1,7 +1,7 @@
 //! Keystone requests for trusts.
 //!
-//! Keystone lists trusts without pagination or limit, and any user can grant the store's user any number of them,
-//! containing arbitrary text. A listing is therefore parsed as it streams in, and only the IDs are kept.
+//! Keystone lists trusts without pagination or limit. Any user can grant any number of trusts, with arbitrary text in
+//! them, to the store's user. To bound memory, the list is parsed as it streams in, and only the IDs are kept.
 
 use std::io::{self, BufReader, Read};
 
@@ -69,8 +69,8 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
     Ok(all)
 }
 
-/// Returns the trust that `user` has granted to the store, creating it if there is none. Does not depend on the trusts
-/// of other users.
+/// Returns the trust that `user` has granted to the store, creating it if there is none. Lists only that user's trusts,
+/// so it works however many other users have granted.
 pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
     let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
@@ -109,7 +109,7 @@ async fn parse_trusts(mut response: Response) -> Result<Vec<TrustRecord>> {
     let ((sender, receiver), piece) = (mpsc::channel(1), Bytes::new());
     let body = BufReader::new(BlockingBodyReader { piece, receiver });
     let parsing = spawn_blocking(|| serde_json::from_reader(body));
-    // An interrupted body is reported by the parser as invalid JSON.
+    // Stop at a read error without reporting it. The parser then fails on the truncated JSON.
     while let Ok(Some(piece)) = response.chunk().await
         && sender.send(piece).await.is_ok()
     {}

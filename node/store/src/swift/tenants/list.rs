@@ -1,7 +1,7 @@
 //! Finds leftover objects and unfinished uploads in the projects' accounts.
 //!
-//! An unfinished upload's ID is `<project>/<upload ID>`, because a deleted image no longer has an owner to look up.
-//! `<project>/` denotes a container without its object.
+//! An unfinished upload's ID is `<project>/<upload ID>`. It includes the project because the owner of a deleted image
+//! can no longer be looked up. The ID `<project>/` stands for an image's container that lacks the image's object.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,7 +25,7 @@ impl TenantStore {
         let is_tenant = |urls: &AccountUrls| urls.service_project != project;
         match found {
             Err(error) if self.account_urls.get().is_some_and(is_tenant) => {
-                // These errors are normal for owners that have never used the store.
+                // Do not log these two errors, which are normal for projects that have never used the store.
                 if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
                     tracing::warn!(project, %error, "cannot list a Swift account; skipping it");
                 }

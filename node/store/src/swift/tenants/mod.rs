@@ -40,14 +40,15 @@ const PLACEHOLDER_URL_PREFIX: &str = "swift+key:";
 
 /// A Swift store that keeps each object in its owner's account.
 pub struct TenantStore {
-    /// The store that is cloned for each account, so that all share its state.
+    /// The store for the service user's own account. It is cloned for each project, so that all share connections and
+    /// caches.
     base_store: SwiftStore,
     trusts: Arc<Trusts>,
     account_urls: OnceLock<AccountUrls>,
     owners: OnceLock<Arc<dyn Owners>>,
 }
 
-/// The location of the accounts, learned from the store's login.
+/// What is needed to build the URL of any project's Swift account. It comes from the store's own login.
 struct AccountUrls {
     /// URL prefix of all accounts. Appending a project ID gives that project's account.
     prefix: String,

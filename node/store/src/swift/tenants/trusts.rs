@@ -2,8 +2,8 @@
 //! Keystone trusts that those users granted to the store's user, or from that user's own permissions. Keystone is the
 //! only record of the trusts, so all nodes see the same ones.
 //!
-//! A trust ends when its trustor leaves the project. Every user therefore grants one, and the store uses any that
-//! works.
+//! A trust ends when the user who granted it leaves the project. The store therefore asks every user for one, and uses
+//! any that works.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,24 +26,25 @@ use crate::{
     swift::client::Client,
 };
 
-/// How long a result is reused before the same request is sent to Keystone again. Repeats are often futile: a token
-/// from an application credential can never create a trust, and a project may never have one.
+/// How long the result of creating or listing trusts is reused before Keystone is asked again. Asking again is often
+/// futile: a token from an application credential can never create a trust, and a project may never have one.
 const KEYSTONE_RESULT_TTL: Duration = Duration::from_secs(10);
 
 type ResultCache = TtlCache<OnceCell<Result<()>>>;
 
-/// The known trusts, by project and trustor. At most one token is held for each, and none for a trust that no longer
-/// exists.
+/// The known Keystone trusts, by project ID and then by the ID of the granting user. The store thus holds at most one
+/// token per user and project, and drops it with the trust.
 type TrustsByProject = BTreeMap<String, BTreeMap<String, Arc<Trust>>>;
 
 pub(super) struct Trusts {
     service_client: Arc<Client>,
     known: Mutex<TrustsByProject>,
-    /// The start time and result of the last listing. The lock is held during a listing.
+    /// When the trusts were last reloaded from Keystone, and the result. The lock is held during a reload.
     last_listing: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     /// Recent attempts to create a trust, by user token.
     recent_creations: ResultCache,
-    /// Recent listings triggered by a denial, by project.
+    /// By project ID, the results of recently reloading the trusts because Swift denied access to the project's
+    /// account.
     recent_relists: ResultCache,
     /// One lock per project, read-locked while a trust is being created. Requests that need the trust wait by taking
     /// the write lock.
@@ -65,7 +66,7 @@ async fn cached_or_run(
 ) -> Result<()> {
     let run = || async {
         let outcome = request.await;
-        // Start the TTL when the request ends, or a hanging Keystone would use all of it up.
+        // Reinsert the result so that its TTL starts now. A slow Keystone could otherwise have used up the whole TTL.
         cache.remove(name);
         let _ = cache.get_or_default(name).set(outcome.clone());
         outcome
@@ -98,7 +99,7 @@ impl Trusts {
         self.known.lock().get(project).cloned().unwrap_or_default()
     }
 
-    /// Reloads the trusts from Keystone. One listing serves all callers that were waiting before it started.
+    /// Reloads the trusts from Keystone. Callers that were already waiting when a reload started share its result.
     async fn refresh(&self) -> Result<()> {
         let requested_at = Instant::now();
         let mut listed = self.last_listing.lock().await;
@@ -115,7 +116,7 @@ impl Trusts {
         Ok(())
     }
 
-    /// Updates the known trusts from a listing. Keeps those that were granted after the listing began.
+    /// Replaces the known trusts with `all`, which was requested from Keystone at `began`. Keeps trusts learned since.
     fn replace(&self, began: Instant, all: Vec<TrustRecord>) {
         let ids = BTreeSet::from_iter(all.iter().map(|record| Some(&record.id)));
         self.known.lock().retain(|_, trusts| {
@@ -168,8 +169,8 @@ pub(in crate::swift) struct Project {
     pub(super) trusts: Arc<Trusts>,
     pub(super) id: String,
     pub(super) url: String,
-    /// Whether a denial triggers a new listing of trusts. A scan of all accounts turns this off, because it has just
-    /// listed them.
+    /// Whether to reload the trusts from Keystone when Swift denies a request. A scan of all accounts turns this off,
+    /// because it has just reloaded them.
     pub(super) relists_on_denial: bool,
 }
 
@@ -192,7 +193,8 @@ impl Project {
         if let Some(response) = self.send_with_trusts(request, false).await {
             return response;
         }
-        // Another node may have obtained a trust, or a trustor may have rejoined the project.
+        // Reload the trusts and try them all again: another node may have obtained one, or a user who granted one may
+        // have rejoined the project.
         let listed = match self.relists_on_denial {
             true => cached_or_run(&trusts.recent_relists, &self.id, trusts.refresh()).await,
             false => Ok(()),
@@ -208,8 +210,8 @@ impl Project {
         )))
     }
 
-    /// Tries the project's trusts whose last outcome matches `was_denied`, and returns the first result that is not a
-    /// denial.
+    /// Sends the request with each of the project's trusts that Swift denied last time (if `was_denied`) or did not
+    /// deny (otherwise). Returns the first result that is not a denial.
     async fn send_with_trusts(
         &self,
         request: &Request,
