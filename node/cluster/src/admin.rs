@@ -74,7 +74,7 @@ const QUICK_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct ClusterStatus {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Name of the reporting node. Only the leader knows how far the other nodes' logs have progressed.
+    /// Name of the reporting node. Only if that is the leader does it know how far behind the other nodes are.
     pub told_by: String,
     /// Name of the leader, if one is known.
     pub leader: Option<String>,
@@ -173,7 +173,7 @@ pub(crate) async fn handle_admin_request(
         return Err("the certificate does not belong to a cluster member".into());
     }
     let status = registry.status();
-    // Only these requests go to the leader. Any member can handle the others.
+    // Status reports, leadership transfers and promotions go to the leader. Any member can handle other requests.
     let is_for_leader = matches!(
         question,
         AdminRequest::Status | AdminRequest::Transfer(_) | AdminRequest::Promote(_)
@@ -377,7 +377,7 @@ fn build_status(
     }
 }
 
-/// Sends a request to the node that `config` configures. Returns the cluster status if the reply contains one.
+/// Sends an admin request to the local node, at `cluster.listen`. Returns the cluster status if the reply has one.
 pub async fn request_local_status(
     config: &Config,
     question: AdminRequest,
@@ -392,7 +392,7 @@ pub async fn request_local_status(
     }
 }
 
-/// Asks the node that `config` configures what `node` still has to move to other nodes before it is drained.
+/// Asks the local node (at `cluster.listen`) how much data `node` must still move to other nodes to be drained.
 pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainBacklog, String> {
     let Reply::Left(left) = request_local(config, AdminRequest::Left(node.to_owned())).await?
     else {
@@ -427,7 +427,7 @@ pub(crate) async fn request_node(
     let tls =
         PeerTls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
     let tls = tls.map(|tls| tls.configs());
-    // The other node may have to wait for its leader.
+    // The contacted node may have to wait for the Raft leader, so allow for registry timeouts too.
     let limit = config.cluster.timeout + config.registry.timeout * 2;
     exchange(name, address, tls, limit, wants).await
 }

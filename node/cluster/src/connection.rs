@@ -59,7 +59,7 @@ pub(crate) async fn connect(
             Box::new(connector.connect(name, stream).await?)
         }
     };
-    // A greeting describes this node's state, so it is built only once the connection is open.
+    // The first message may describe this node's current state, so build it only once the connection is open.
     let (version, wants) = (wire::VERSION, wants());
     wire::write_json_line(&mut stream, &Hello { version, wants }).await?;
     let reply = wire::read_json_line(&mut stream).await?;

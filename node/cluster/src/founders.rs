@@ -2,8 +2,8 @@
 //! registry knows them, because each registers itself only once it is running. A founding node that never started can
 //! still be listed, removed and replaced.
 //!
-//! Each founding node proposes a random cluster id in the marker of its data directory. The registry lists nodes in the
-//! order in which they registered, so all members adopt the proposal of the first node in that list.
+//! Each founding node proposes a cluster id by putting it in the random marker that identifies its data directory. The
+//! registry lists nodes in the order in which they registered, and all members adopt the first node's proposal.
 
 use glimpse_registry::{
     Error, Registry,
@@ -15,7 +15,7 @@ use crate::members::{Member, Members};
 
 const PROPOSAL_PREFIX: &str = "founder-";
 
-/// Returns a marker for a new data directory that also proposes a cluster id.
+/// Returns a random marker that identifies a founding node's data directory and doubles as its proposed cluster id.
 pub(crate) fn new_founder_marker() -> String {
     format!("{PROPOSAL_PREFIX}{}", uuid::Uuid::new_v4())
 }
@@ -48,7 +48,8 @@ fn placeholder_node(member: Member) -> Node {
         disk: String::new(),
         version: String::new(),
         removed: false,
-        // Do not use the level that the cluster currently requires, because that rises when the first node registers.
+        // Use this binary's feature level. The level that the cluster requires rises when the first node registers, so
+        // it could be too low by the time this record is written.
         features: FEATURES,
     }
 }
@@ -59,7 +60,7 @@ pub(crate) async fn register_absent_founder(registry: &Registry, node: &Node) ->
         return Ok(());
     }
     match registry.put_node(node.clone(), false).await {
-        // The node has registered itself in the meantime.
+        // The node has registered itself in the meantime, so the placeholder record is no longer needed.
         Err(Error::Rejected(Rejection::NodeHasOtherDisk)) => Ok(()),
         noted => noted,
     }

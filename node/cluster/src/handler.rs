@@ -20,7 +20,7 @@ use crate::{
     wire::{DrainBacklog, SoleData},
 };
 
-/// The parts of a running node that other nodes and the cluster commands need.
+/// The callbacks through which the cluster port reaches the rest of the node, to serve peers and `glimpse cluster`.
 #[async_trait]
 pub trait PeerHandler: Send + Sync {
     /// Returns true if the registry is in an SQL database.
@@ -29,13 +29,14 @@ pub trait PeerHandler: Send + Sync {
     async fn handle(&self, from: u64, request: Request<Body>) -> Response;
     /// Finds the images that would be lost without the named node.
     async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String>;
-    /// Counts the copies that the named node still has to hand over.
+    /// Counts the image copies that the named node must still move to other nodes before it is drained.
     async fn copies_left(&self, node: &str) -> Result<DrainBacklog, String>;
     /// Starts or stops draining a node.
     async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()>;
 }
 
-/// Holds the handler once the node has started. A founding node listens to its peers before that.
+/// Holds the `PeerHandler` once the node has fully started. It is empty at first, because a founding node must accept
+/// Raft connections to form a quorum before it can finish starting.
 pub type HandlerSlot = Arc<SetOnce<Arc<dyn PeerHandler>>>;
 
 /// Serves HTTP requests on a connection from the peer `from` until the connection closes.

@@ -40,8 +40,8 @@ pub(crate) async fn handle_join(
         cluster_id: cluster.members.cluster_id().to_owned(),
         members: cluster.members.all(),
     };
-    // If the registry was imported from a database, that database's nodes are already members and only need a Raft
-    // log.
+    // After a registry is imported from an SQL database, the nodes that used that database are already registered. They
+    // only lack a Raft log, so accept them without registering them again.
     let is_same_node = |one: &Node| {
         (one.raft_id, &one.name, Some(&one.disk)) == (node.raft_id, &node.name, node.disk.as_ref())
     };

@@ -4,9 +4,9 @@
 //! others opened. A message that cannot be sent immediately is dropped, which Raft tolerates. The same port accepts
 //! joining nodes, answers `glimpse cluster`, and passes other nodes' requests for data to a [`handler`].
 //!
-//! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` persists the part that this
-//! node needs to find its peers at startup. The leader's membership controller (`membership_controller`) changes the Raft group to
-//! match the registry.
+//! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` saves a copy of the member
+//! list, with which this node finds its peers at startup. The leader's membership controller (`membership_controller`)
+//! changes the Raft group to match the registry.
 
 mod admin;
 mod connection;
@@ -71,15 +71,16 @@ pub struct Cluster {
     members: Arc<Members>,
     tls: Option<PeerTls>,
     config: ClusterConfig,
-    /// The value of `cache.peer_timeout`.
+    /// How long a peer may stay silent while it reads data for this node (`cache.peer_timeout`).
     peer_timeout: Duration,
     unresponsive: UnresponsivePeers,
     slow_peers: SlowPeers,
     peers: PeerQueues,
     pools: PeerPools,
     snapshot_receiver: SnapshotReceiver,
-    /// When a node of another cluster last tried to connect to this address, and whether this node had no images when
-    /// those attempts began. A node that had images was restored from a backup and supersedes that cluster.
+    /// When a node of another cluster last tried to connect here, and whether this node had no images when those
+    /// attempts began. If it had none, it probably lost its data directory. Otherwise it was restored from a backup and
+    /// supersedes that cluster.
     last_foreign_probe: Mutex<Option<(Instant, bool)>>,
     /// The most recent error from connecting to a peer.
     last_connect_error: Mutex<Option<String>>,
@@ -172,7 +173,7 @@ impl Cluster {
         if let Some(registry) = self.registry.get()
             && let Ok(known) = registry.read_local().cluster()
         {
-            // The membership controller makes the same update and logs any failure.
+            // Ignore errors: the membership controller makes the same update and logs any failure.
             drop(self.members.update(&known, &registry.status().members));
         }
     }
@@ -221,7 +222,7 @@ impl Cluster {
         self.tls.as_ref().map(PeerTls::configs)
     }
 
-    /// Builds the greeting that this node sends to the node `to`.
+    /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.
     fn greeting(&self, to: u64) -> Greeting {
         self.members.greeting(to, self.status().applied)
     }

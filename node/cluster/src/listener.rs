@@ -33,8 +33,7 @@ use crate::{
 const MAX_CONNECTIONS_PER_MEMBER: usize = 6;
 /// Additional concurrent connections allowed for callers that are not members.
 const MAX_NON_MEMBER_CONNECTIONS: usize = 16;
-/// Number of connection attempts, and (below) the delay between them, when checking whether a peer's process has
-/// exited.
+/// Number of times to try connecting to a peer when checking whether its process has exited.
 const EXIT_PROBE_ATTEMPTS: u32 = 5;
 const EXIT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Size of a connection's read buffer in bytes.
@@ -107,13 +106,13 @@ impl Listener {
 /// A connection whose peer has not identified itself yet.
 struct UnidentifiedConnection {
     address: IpAddr,
-    /// Loses its last strong reference once the peer has identified itself.
+    /// The connection's task holds the only strong reference, and drops it once the peer has identified itself.
     unidentified: Weak<()>,
     connection: AbortHandle,
 }
 
-/// Serves one incoming connection. `pending` is dropped once the peer has sent its hello and, with TLS, presented a
-/// certificate.
+/// Serves one incoming connection. Dropping `pending` tells the accept loop that the peer has identified itself, by
+/// sending its `Hello` and, with TLS, a certificate.
 async fn receive(
     stream: TcpStream,
     pending: Arc<()>,
@@ -150,7 +149,7 @@ async fn receive(
                 "the contacted node is waiting for a quorum of the nodes in cluster.bootstrap";
             return reply(stream, Err(cause.into())).await;
         }
-        // The joining node would wait forever for a Raft log.
+        // Refuse to join: with a database backend there is no Raft log, and the new node would wait forever for one.
         (ConnectionPurpose::Join { .. }, Some(_)) if is_database => {
             let cause = "the contacted node keeps its registry in a database: give this node the same [registry] and \
                 start it without joining. After an import, join the node that ran the import";
@@ -208,6 +207,7 @@ async fn receive(
     let welcome = Reply::Welcome(cluster.greeting(from));
     wire::write_json_line(&mut stream, &welcome).await?;
     if calls {
+        // With TLS, read cached chunks from their files, since a disk error in mapped memory would crash the process.
         // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
         let mappings = match identity {
             PeerIdentity::Certificate(_) => Arc::clone(&cluster.mappings),
@@ -230,7 +230,7 @@ async fn receive(
     };
     let ended = tokio::select! {
         ended = messages => ended,
-        // The peer was removed. It is told why when it reconnects.
+        // The peer was removed from the cluster, so close the connection. It is told why when it reconnects.
         () = cluster.members.wait_until_removed(from) => return Ok(()),
     };
     if let Some(peer) = cluster.members.get(from)
@@ -254,7 +254,7 @@ async fn has_process_exited(address: &str, limit: Duration) -> bool {
     for _ in 0..EXIT_PROBE_ATTEMPTS {
         match timeout(limit, TcpStream::connect(address)).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
-            // An exiting process may close its listener after its connections.
+            // Something still listens, but an exiting process may close its listener last, so check again shortly.
             Ok(Ok(_)) => tokio::time::sleep(EXIT_PROBE_INTERVAL).await,
             Ok(Err(_)) | Err(_) => return false,
         }

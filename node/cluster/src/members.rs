@@ -4,8 +4,8 @@
 //! The founding nodes share one list (`cluster.bootstrap`), from which they all derive the same Raft ids. A node that
 //! lost its disk would come back with the same id and an empty log, and could undo writes that it had acknowledged. So
 //! could a node whose disk was restored to an older state. To prevent this, each data directory has a random marker and
-//! each start has a sequence number. Members remember the last values they saw from each peer, and reject a peer that
-//! presents a different marker or an older start.
+//! each process start has a sequence number. Members remember the last values they saw from each peer, and reject a
+//! peer that presents a different marker or an outdated sequence number.
 
 use std::{
     collections::HashSet,
@@ -68,9 +68,9 @@ pub(crate) struct Member {
     pub(crate) name: String,
     /// The address at which the member is reached, as `host:port`.
     pub(crate) address: String,
-    /// The random marker of the member's data directory, once it has been seen.
+    /// The random marker that identifies the member's data directory. `None` until this node has learned it.
     pub(crate) disk: Option<String>,
-    /// The most recent start of the member that has been seen.
+    /// The member's latest process start that this node knows of, used to detect a rolled-back data directory.
     #[serde(default)]
     pub(crate) start: Option<ProcessStart>,
     /// The member's address as recorded in the registry.
@@ -79,7 +79,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Creates a member that has not been seen yet.
+    /// Creates a member whose data directory marker and process start are not known yet.
     pub(crate) fn new(raft_id: u64, name: &str, address: &str) -> Self {
         Self {
             raft_id,
@@ -95,13 +95,13 @@ impl Member {
 /// Identifies one start of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessStart {
-    /// A sequence number greater than that of every earlier start on the same Raft log. It is 0 with a database
-    /// backend, where there is no log.
+    /// The start's sequence number, greater than that of every earlier start with the same Raft log. It is 0 with a
+    /// database backend, where there is no log.
     pub(crate) run: u64,
     /// Index of the last entry in the node's log at the time of the start.
     #[serde(default)]
     pub(crate) last: Option<u64>,
-    /// Distinguishes two starts from the same disk state.
+    /// A unique id of the process, which tells apart two starts from the same disk state, such as a restored backup.
     pub(crate) incarnation: String,
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct PersistedMembers {
 
 /// All members of the cluster, as far as this node knows.
 pub(crate) struct Members {
-    /// The cluster id that was in `FORMAT` at startup.
+    /// The cluster id that was in the data directory's `FORMAT` file at startup.
     initial_id: String,
     /// The cluster id. Unset until the founding members of a new cluster have agreed on it.
     agreed_id: OnceLock<String>,
@@ -185,7 +185,7 @@ fn find_by_name<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Mem
     })
 }
 
-/// Returns a random marker for a new data directory.
+/// Returns a random marker that identifies a new data directory, so that peers notice if it is replaced.
 pub(crate) fn new_marker() -> String {
     uuid::Uuid::from_bytes(rand::random()).to_string()
 }
@@ -261,8 +261,8 @@ impl Members {
         self.agreed_id.get_or_init(|| id.to_owned());
     }
 
-    /// Returns true if a greeting is addressed to this node in this cluster. A node that does not know the cluster id
-    /// yet is recognized only by the Raft ids and the marker of its data directory.
+    /// Returns true if a peer's handshake is addressed to this node in this cluster. The cluster id is compared only if
+    /// both sides know it. Until then, only Raft ids and data directory markers identify the founding nodes.
     pub(crate) fn is_addressed_by(&self, greeting: &Greeting) -> bool {
         let is_same = |id: &String| greeting.is_founding || greeting.cluster_id == *id;
         greeting.to == self.own_id && self.agreed_id.get().is_none_or(is_same)
@@ -277,7 +277,8 @@ impl Members {
         }
     }
 
-    /// Records this node's current start. `last` is the index of the last entry in its log, if known.
+    /// Records this process's start, which peers check to detect a rolled-back disk. `run` is the start's sequence
+    /// number, and `last` is the index of the last entry in this node's Raft log, if known.
     pub(crate) fn record_start(&self, run: u64, last: Option<u64>, incarnation: u128) {
         if let Some(own) = find_by_id(&mut self.persisted.lock().members, self.own_id) {
             own.start = Some(ProcessStart {
@@ -304,11 +305,12 @@ impl Members {
         self.persisted.lock().members.clone()
     }
 
-    /// Builds the greeting that this node sends to the node `to`.
+    /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.
     pub(crate) fn greeting(&self, to: u64, applied: u64) -> Greeting {
         let placeholder = || Member::new(self.own_id, "", "");
         Greeting {
-            // Read this before the id, which another thread may be setting.
+            // Read this flag before the id. If another thread sets the id in between, the provisional id is still never
+            // sent as if it were the agreed one.
             is_founding: self.agreed_id.get().is_none(),
             cluster_id: self.cluster_id().to_owned(),
             // This node is always in its own member list, so the fallback is never used.
@@ -347,7 +349,7 @@ impl Members {
                 };
                 member.name.clone_from(&node.name);
                 member.disk = Some(node.disk.clone());
-                // An address that the member reported itself is newer than an unchanged address in the registry.
+                // Take the registry's address only when it changes: the member may have reported a newer one.
                 if member.registered.as_ref() != Some(&node.address) {
                     member.address.clone_from(&node.address);
                     member.registered = Some(node.address.clone());
@@ -357,7 +359,7 @@ impl Members {
         })
     }
 
-    /// Returns true if a greeting could come from a node that joined while this node was down or unreachable.
+    /// Returns true if a handshake could come from a node that joined while this node was down or unreachable.
     pub(crate) fn may_be_new_member(&self, greeting: &Greeting, applied: u64) -> bool {
         let id = greeting.from.raft_id;
         self.is_addressed_by(greeting)
@@ -367,8 +369,8 @@ impl Members {
             && !self.removed.lock().contains(&id)
     }
 
-    /// Verifies that a greeting comes from a valid member. An error is a message for the operator. `status` is this
-    /// node's Raft status. `is_new` allows a sender that joined without this node's knowledge.
+    /// Verifies that a peer's handshake comes from a valid member. An error is a message for the operator. `status` is
+    /// this node's Raft status. `is_new` allows a sender that joined without this node's knowledge.
     pub(crate) async fn check(
         self: &Arc<Self>,
         greeting: &Greeting,
@@ -392,7 +394,7 @@ impl Members {
         }
         let (members, identity) = (Arc::clone(self), identity.clone());
         let from = greeting.from.clone();
-        // Only the leader knows what a peer has acknowledged, and only for its own term.
+        // Find the last log index that the peer has acknowledged. Only the leader knows it, and only for its own term.
         let mut peers = status.members.iter();
         let peer = peers.find(|one| one.raft_id == from.raft_id);
         let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
@@ -401,8 +403,8 @@ impl Members {
         known.await.map_err(|error| error.to_string())?
     }
 
-    /// Verifies that `from` is a member, that it presents the expected data directory marker and no outdated start, and
-    /// that its log still contains what it has `acknowledged`. Blocks on disk I/O if the member's record changes.
+    /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back, and that its log
+    /// still reaches the index `acknowledged`. Blocks on disk I/O if the member's record changes.
     fn verify_member(
         &self,
         from: &Member,
@@ -446,8 +448,8 @@ impl Members {
             }
             member.address.clone_from(&from.address);
             member.disk.clone_from(&from.disk);
-            // A Raft member keeps the last start at which a peer had a log, even if that peer now uses a database
-            // backend.
+            // If this node uses Raft, ignore a start at which the peer used a database backend and had no log. The
+            // peer's last start with a log is still needed to detect a rollback.
             if has_log(from) || !is_in_group {
                 member.start.clone_from(&from.start);
             }

@@ -14,8 +14,8 @@ use crate::{
     plan::{self, MembershipStep},
 };
 
-/// Interval between passes of the controller. It is not configurable: a pass reads only one row, and a joining node has
-/// to wait for it.
+/// How often the controller checks the membership. It is not configurable: a check reads only one row, and a joining
+/// node has to wait for the next one.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a node confirms that its registry is up to date, even if no client request makes it do so.
@@ -38,8 +38,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     }
 }
 
-/// Periodically confirms with the Raft group that the local registry is up to date, so that reads which tolerate more
-/// staleness than this interval (`api/staleness.rs`) need no other node. Runs for as long as the future is polled.
+/// Periodically confirms with the Raft group that the local registry is up to date. API reads that tolerate more
+/// staleness than `FRESHNESS_INTERVAL` then need no other node. Runs for as long as the future is polled.
 pub(crate) async fn stay_fresh(registry: Registry) {
     let mut interval = tokio::time::interval(FRESHNESS_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -59,7 +59,7 @@ pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Resu
     Ok(known)
 }
 
-/// Runs one pass of the membership controller.
+/// Updates the local member list once, registers this node if needed and, on the leader, adjusts the Raft group.
 pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
     let known = sync_members(cluster, registry).await;
     let known = known.map_err(|error| error.to_string())?;
@@ -68,7 +68,7 @@ pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft
-/// group match the registry. For `timeout`, see `plan::next_step`.
+/// group match the registry. A peer that has been silent for longer than `timeout` counts as down.
 pub async fn reconcile(
     registry: &Registry,
     known: &Known,

@@ -25,8 +25,8 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct UnresponsivePeers(Mutex<HashMap<u64, Instant>>);
 
-/// How long a slow peer is skipped. Afterwards it gets its work back, and if it is still slow, some chunks are delayed
-/// again.
+/// How long a slow peer is skipped when choosing the node that reads a chunk. Afterwards it is chosen again, and if it
+/// is still slow, some chunks are delayed again.
 const SLOW_PEER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Peers that respond but were slower than others within the last [`SLOW_PEER_BACKOFF`].
@@ -83,8 +83,8 @@ impl UnresponsivePeers {
 }
 
 impl Cluster {
-    /// Returns the peers that rank above this node for `key`, best first. An empty list means that this node is the
-    /// owner. Peers that are unresponsive or were recently slow are skipped.
+    /// Returns the peers to ask for the chunk or image `key`: those that rendezvous hashing ranks above this node, best
+    /// first. Unresponsive and recently slow peers are skipped. If none is left, this node does the work itself.
     pub fn owners(self: &Arc<Self>, key: &[u8]) -> Vec<Peer> {
         let mut peers = self.others(None);
         let above = rendezvous::rank(key, self.members.own_id, &mut peers, |peer| peer.raft_id);
@@ -118,7 +118,7 @@ impl Cluster {
         health == PeerHealth::Responsive
     }
 
-    /// Records that a peer was slower than another node that was asked later.
+    /// Marks a peer as slow, so that it is skipped for a while, because a source that was asked later answered first.
     pub fn record_slow(&self, peer: &Peer) {
         // A peer that is already marked as unresponsive need not be reported as slow too.
         if !self.unresponsive.0.lock().contains_key(&peer.raft_id)
@@ -131,7 +131,7 @@ impl Cluster {
         }
     }
 
-    /// Records whether a peer responded to a request to do work on behalf of the cluster.
+    /// Records whether a peer answered a request for image data. If not, it is skipped until it answers a probe.
     pub fn record_response(&self, peer: &Peer, error: Option<&io::Error>) {
         // The request was never sent because the concurrency limit was reached, so it says nothing about the peer.
         if error.is_some_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {

@@ -1,6 +1,6 @@
 //! Sends HTTP/1.1 requests to other nodes over pooled connections, which are separate from the Raft connections. The
-//! requests fetch data that this node lacks (`stores/elsewhere.rs`, manifests), fetch data that one node reads on
-//! behalf of the whole cluster (`data/once`), and forward client requests that only another node can handle.
+//! requests fetch objects and manifests that this node lacks, fetch chunks that one node reads from a store on behalf
+//! of the whole cluster, and forward client requests that only another node can handle.
 
 use std::{
     collections::HashMap,
@@ -31,7 +31,7 @@ use crate::{Cluster, members::Member, raft_sender, wire::ConnectionPurpose};
 /// The purpose of a request to a peer. Each purpose has its own concurrency limit, so that one cannot starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RequestPurpose {
-    /// Fetches data that this node lacks.
+    /// Accesses objects or manifests on the peer, or fetches its inventory of cached chunks.
     Data,
     /// Forwards a client's request, which may be a slow upload.
     Client,
@@ -39,7 +39,7 @@ pub enum RequestPurpose {
     Snapshot,
     /// Fetches a chunk that the peer reads on behalf of the cluster. The peer may in turn need data from other nodes.
     Chunk,
-    /// Follows an image that the peer reads on behalf of the cluster.
+    /// Streams an image's chunk digests from the peer that reads the image to compute its manifest.
     Reading,
 }
 
@@ -53,8 +53,7 @@ impl RequestPurpose {
     }
 }
 
-/// The connection pools, one for each peer and purpose. Each has idle connections and permits that limit concurrent
-/// requests.
+/// One connection pool per peer and request purpose. Each holds idle connections and limits concurrent requests.
 #[derive(Default)]
 pub(crate) struct PeerPools(Mutex<HashMap<(u64, RequestPurpose), Arc<ConnectionPool>>>);
 
@@ -80,8 +79,8 @@ impl Cluster {
     pub fn others(&self, first: Option<&str>) -> Vec<Peer> {
         let mut others = self.members.all();
         if first.is_some_and(|first| others.iter().all(|member| member.name != first)) {
-            // With a database backend, a node can hold data right after its first start, before the membership
-            // controller has seen it.
+            // The member list may be stale: with a database backend, a new node can hold data before this node's
+            // membership controller has seen it.
             self.refresh_members();
             others = self.members.all();
         }
@@ -184,7 +183,7 @@ impl Cluster {
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
-        // The task ends when the sender is dropped.
+        // Drive the connection in a task, which ends when `sender` is dropped.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(peer.name, %error, "a request connection to a peer failed");

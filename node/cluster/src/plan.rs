@@ -41,7 +41,7 @@ pub(crate) fn next_step(
         nodes.any(|node| node.raft_id == peer.raft_id && node.removed)
     };
     let staying = voters.iter().filter(|peer| !removed(peer)).count();
-    // If no voter would remain, another node must be promoted first.
+    // Remove a voter only if another voter remains. Otherwise a learner must be promoted first.
     let leaves = status.members.iter().find(removed);
     if let Some(peer) = leaves.filter(|peer| !peer.votes || staying > 0) {
         if peer.raft_id == own {

@@ -47,7 +47,7 @@ impl PeerQueues {
     pub(crate) fn sync_members(&self, cluster: &Arc<Cluster>) {
         let mut members = cluster.members.all();
         let own = cluster.config.advertised();
-        // Also skip a member whose address this node has taken over.
+        // Send neither to this node nor to a replaced member whose address this node has taken over.
         members.retain(|member| member.raft_id != cluster.members.own_id && member.address != own);
         let mut queues = self.0.lock();
         queues.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
@@ -144,7 +144,7 @@ pub(crate) async fn open(
     let Reply::Welcome(greeting) = reply else {
         return Err(io::Error::other(wire::UNEXPECTED_REPLY));
     };
-    // The TLS handshake has already verified the peer's name.
+    // The TLS handshake has already verified the peer's name, so the check below needs no certificate.
     let status = cluster.status();
     let checked = cluster
         .members

@@ -40,19 +40,19 @@ const MAX_ATTEMPTS: u32 = 5;
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A transfer is aborted if the receiver accepts no data for this long, or has all the data and does not confirm the
-/// installation. Until then, whatever the snapshot needs is retained in the log and in the tables.
+/// installation. While a transfer runs, the sender cannot free the log entries and table data that the snapshot needs.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the receiver checks that the sender is still the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Multiplier for the timeout of the first block. When resuming, the sender must first read past the bytes that the
-/// receiver already has.
+/// The receiver waits this many times longer for a snapshot's first block than for later ones. When resuming, the
+/// sender must first read past the bytes that the receiver already has.
 const FIRST_BLOCK_TIMEOUT_FACTOR: u32 = 10;
 /// Number of bytes that are read at a time.
 const BLOCK_BYTES: usize = 1 << 20;
 /// Number of bytes written between fsyncs. A single fsync of the whole snapshot would delay the fsyncs of other files.
 const BYTES_PER_FSYNC: u64 = 4 << 20;
-/// A snapshot file that is no longer needed is truncated by this many bytes at a time, with the delay below between
-/// steps. Freeing a lot of space at once keeps the disk busy and delays writes to the log.
+/// A snapshot file that is no longer needed is truncated by this many bytes every `TRUNCATE_STEP_DELAY`. Freeing a lot
+/// of space at once keeps the disk busy and delays writes to the Raft log.
 const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
 const TRUNCATE_STEP_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of blocks queued for sending.
@@ -73,7 +73,7 @@ struct PartialSnapshot {
 }
 
 impl SnapshotReceiver {
-    /// Sets up the receive file in the data directory `root`.
+    /// Creates a receiver that writes incoming snapshots to a file in the data directory `root`.
     pub(crate) fn new(root: &Path) -> Self {
         let path = root.join("SNAPSHOT.incoming");
         // Remove any file left behind by a killed process. Usually there is none.
@@ -187,8 +187,8 @@ impl Cluster {
         let path = request.uri().path();
         let id = path.trim_start_matches("/snapshots/").to_owned();
         let receiver = &self.snapshot_receiver;
-        // A later request supersedes a transfer in progress. That transfer either uses a lost connection, or comes
-        // from a former leader and is aborted below.
+        // Wait for any transfer in progress to end. It will soon: either its connection is lost and it times out, or it
+        // comes from a former leader and is aborted.
         let mut current = receiver.partial.lock().await;
         let received = current.as_ref().filter(|partial| partial.id == id);
         let received = received.map_or(0, |partial| partial.bytes);
@@ -227,13 +227,13 @@ impl Cluster {
         match result {
             Ok((message, installed)) => {
                 registry.receive(message);
-                // This also completes if Raft discards the snapshot.
+                // Wait until Raft has installed or discarded the snapshot.
                 drop(installed.await);
                 StatusCode::OK.into_response()
             }
             Err(error) => {
                 if current.as_ref().is_none_or(|partial| partial.bytes == 0) {
-                    // The file cannot be resumed, and it may be filling the disk.
+                    // The transfer cannot be resumed, so delete its file, which may be filling the disk.
                     drop(tokio::fs::remove_file(&receiver.path).await);
                 }
                 tracing::warn!(peer.id = from, %error, "receiving a snapshot was interrupted");
@@ -297,7 +297,7 @@ impl SnapshotReceiver {
 /// Verifies the received snapshot and turns it into a Raft message. Also returns a channel that closes when Raft no
 /// longer needs the snapshot. Blocks.
 fn load_message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
-    /// Maximum size of the Raft message, which only lists a few members.
+    /// Maximum size of the Raft message that precedes the snapshot data. The message only lists a few members.
     const MAX_MESSAGE_BYTES: u32 = 1 << 20;
     let mut file = fs::File::options().read(true).write(true).open(path)?;
     // Once unlinked, the file cannot be changed by anyone else, and it is freed when its last reader closes it.

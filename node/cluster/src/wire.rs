@@ -53,7 +53,7 @@ pub(crate) enum ConnectionPurpose {
     },
 }
 
-/// The line that the accepting side sends in response to the hello.
+/// The first line that the accepting side sends, in response to the connecting side's `Hello`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Welcome(Greeting),
@@ -70,14 +70,14 @@ pub(crate) enum Reply {
     Left(DrainBacklog),
 }
 
-/// Identifies the sender and the intended recipient of a connection.
+/// The handshake message between members, which identifies the sender and the intended recipient of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) cluster_id: String,
     /// True if the sender is a founding member that does not know the agreed cluster id yet.
     #[serde(default)]
     pub(crate) is_founding: bool,
-    /// The sender, including its data directory marker and its current start.
+    /// The sender, with the data directory marker and process start that reveal a replaced or rolled-back disk.
     pub(crate) from: Member,
     pub(crate) to: u64,
     /// Index of the last log entry that the sender's registry has applied.
@@ -87,7 +87,7 @@ pub(crate) struct Greeting {
     pub(crate) features: u32,
 }
 
-/// Returns the feature level of versions that do not send one.
+/// Returns the registry feature level assumed for older nodes, whose handshake does not include one.
 fn default_features() -> u32 {
     1
 }
@@ -152,7 +152,7 @@ pub(crate) async fn read(
     }
 }
 
-/// What a node still stores on its local disks.
+/// The images that a node must still move from its local disks to other nodes before it is drained.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainBacklog {
     /// Number of images.
@@ -176,7 +176,7 @@ impl fmt::Display for SoleData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count {
             1 => write!(f, "image {}", self.example),
-            // The count is an upper bound, because only two images of each group are checked.
+            // An upper bound: images are grouped by where they are stored, and only two per group are checked.
             count => write!(f, "up to {count} images, such as {}", self.example),
         }
     }

@@ -58,7 +58,7 @@ enum QueuedChunk {
     Failed,
 }
 
-/// A response body for a byte range of an image. It holds its download slot until it is dropped.
+/// A response body for a byte range of an image. It counts against the limit on concurrent downloads until dropped.
 pub struct ChunkBody {
     plane: Arc<DataPlane>,
     digests: ChunkDigests,
@@ -176,7 +176,7 @@ impl ChunkBody {
             Some(QueuedChunk::Fetching(_, Turn::Ahead))
         );
         let mut result = self.poll_due(cx);
-        // This fetch began as a prefetch and failed only after the chunk became needed, so it also gets a retry.
+        // The fetch began as a prefetch. Retry it once, as for a prefetch that failed before its chunk was needed.
         if ahead && matches!(result, Poll::Ready(Err(_))) {
             self.retry_front();
             result = self.poll_due(cx);
@@ -251,7 +251,7 @@ impl ChunkBody {
                     self.chunks.record_hit(index, None);
                     return QueuedChunk::Ready(Cache::zeros(len as usize));
                 }
-                // Fast path: a cache hit needs neither a source nor a future.
+                // Fast path: a cache hit needs neither a `ChunkSource` nor a future.
                 ChunkRef::Data(name) => {
                     if let Some((bytes, tier)) = self.plane.cache.get_from(name) {
                         self.chunks.record_hit(index, Some(tier));
@@ -298,9 +298,9 @@ impl ChunkBody {
         QueuedChunk::Fetching(fetch, turn)
     }
 
-    /// Returns the byte offset up to which this node must read every chunk after `index` from the store, so that one
-    /// request can cover them. The length is limited by how fast the client reads. Returns `None` if no such chunks are
-    /// known or the store does not benefit from long ranges.
+    /// Returns the end offset of the consecutive chunks after `index` that this node must also read from the store, so
+    /// that one request can cover them all. Faster clients get longer spans. Returns `None` if no such chunks are known
+    /// or the store does not benefit from long ranges.
     fn run_end(&self, index: u32) -> Option<u64> {
         let first = self.locations.iter().next()?;
         let (ChunkDigests::Known(known), true) =

@@ -22,17 +22,18 @@ pub struct ImportJobs {
     pub wake: Notify,
     /// The jobs that are running on this node, by task.
     pub running: Mutex<HashMap<TaskId, RunningImport>>,
-    /// The caller whose token each task needs to fetch its data. Tokens are never persisted.
+    /// For each task that needs a user's token to fetch its data: when it was stored, and the user with that token.
+    /// Tokens are never persisted.
     pub callers: Mutex<HashMap<TaskId, (Instant, Caller)>>,
 }
 
-/// The state of a running job that other tasks can see.
+/// The state of a running import job that the API and the importer can see.
 pub struct RunningImport {
     /// The image that the job works on.
     pub image: ImageId,
     /// The project that owns the task.
     pub owner: Option<String>,
-    /// Whether the job transfers data. A location import only reads data, possibly for a long time.
+    /// Whether the job copies data into a store. A location import only reads data, possibly for a long time.
     pub transfers_data: bool,
     /// Whether the job has failed and is only waiting to complete its rollback.
     pub is_rolling_back: bool,
@@ -83,18 +84,18 @@ impl ImportJobs {
         }
     }
 
-    /// Remembers the caller of a task that is about to be created.
+    /// Keeps the user and token that a task will need to fetch its data. Call it before creating the task.
     pub fn keep_caller(&self, id: TaskId, caller: Caller) {
         self.callers.lock().insert(id, (Instant::now(), caller));
     }
 
-    /// Discards the stored caller of a task.
+    /// Discards the user and token that were kept for a task.
     pub fn forget_caller(&self, id: TaskId) {
         self.callers.lock().remove(&id);
     }
 
-    /// Discards the callers of tasks that have ended or were never created. `is_open` returns whether a task is still
-    /// open, or `None` if it does not exist.
+    /// Discards the users and tokens kept for tasks that have ended or were never created. `is_open` returns whether a
+    /// task is still open, or `None` if it does not exist.
     pub fn forget_callers(&self, is_open: impl Fn(TaskId) -> Option<bool>) {
         self.callers.lock().retain(|id, (since, _)| {
             is_open(*id).unwrap_or_else(|| since.elapsed() < UNUSED_TOKEN_TTL)

@@ -5,8 +5,8 @@
 //! is kept in memory only.
 //!
 //! Any user can name any key in their own image, so a key is deleted only if it belongs to the image's project. The key
-//! manager does not reveal a key's project, only whether it is the caller's (`delete_as`), so the caller must be in
-//! the image's project. The service account is used only on behalf of a caller who could have deleted the key.
+//! manager reveals only whether a key belongs to the caller's project (see `delete_as`), so the caller must be in the
+//! image's project. The service account is used only on behalf of a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -53,7 +53,7 @@ enum DeletePermission {
     Unproven,
     /// The key manager has confirmed the caller's permission.
     Proven,
-    /// The key manager was unavailable. This user counts as permitted if they created the key.
+    /// The key manager could not be asked. The user with this ID may delete the key if they turn out to be its creator.
     IfCreator(String),
 }
 
@@ -98,7 +98,7 @@ pub async fn queue_key_deletion(
     let is_requested = property(DELETION_POLICY) == Some("on_image_deletion");
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
     let Some(secret) = secret.filter(|_| is_requested && !image.attributes.protected) else {
-        // Cancel any entry left by a failed delete from when the image's properties were different.
+        // No key is to be deleted. Cancel any key deletion queued by an earlier, failed attempt to delete the image.
         remove_pending_deletion(services, image.id).await?;
         return Ok(None);
     };
@@ -136,8 +136,8 @@ pub async fn queue_key_deletion(
     Ok(Some(to_delete))
 }
 
-/// Returns true if the image's project may record another key deletion. A project must hold fewer entries than remain
-/// free, so one project gets at most half of them, and the next at most half of the rest.
+/// Returns true if the image's project may queue another key deletion. It must have fewer queued than there are free
+/// slots, so one project gets at most half of the queue, and the next at most half of the rest.
 fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
     let mut all_pending = pending_key_deletions(&services.registry.read_local())?;
     all_pending.remove(&image.id);
@@ -216,7 +216,8 @@ impl PendingKeyDeletion {
             return Ok(());
         };
         let deleted = async {
-            // A lost or expired token has no service catalog either, so treat a missing endpoint as a refusal.
+            // Without a valid user token there is no service catalog to find the key manager in. So a missing endpoint,
+            // like a refusal, leads to an attempt with the service account.
             let refusal = match delete_as(services, secret, manager.tokens.get(image).as_ref())
                 .await
             {

@@ -9,8 +9,7 @@ use moka::sync::Cache;
 /// Minimum interval between identical messages. It is not configurable, since a line a minute is neither noisy nor slow
 /// to appear.
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of entries. While all of them are recent, further messages are dropped; the metrics still count the
-/// events.
+/// Maximum number of (image, event) pairs remembered. Beyond it, messages are dropped; metrics still count the events.
 const MAX_ENTRIES: u64 = 1024;
 
 /// The events that were logged for each image within the last minute.
@@ -19,7 +18,7 @@ pub struct LogThrottle(Cache<(ImageId, &'static str), ()>);
 
 impl Default for LogThrottle {
     fn default() -> Self {
-        // `first` enforces the size limit, because an evicted event would be logged again too early.
+        // Set no capacity, because an evicted event would be logged again too early. `Self::first` limits the size.
         Self(Cache::builder().time_to_live(MIN_INTERVAL).build())
     }
 }

@@ -19,10 +19,10 @@ use glimpse_registry::image::ManifestRef;
 pub use self::loaded::{LoadedManifest, ManifestError};
 use self::rebuild_table::Rebuilds;
 
-/// Approximate size in bytes of a manifest, excluding its chunk digests.
+/// Approximate memory in bytes that a decoded manifest takes in addition to its chunk digests.
 const OVERHEAD: usize = 512;
-/// Number of shards. They are few because each gets an equal part of the size limit. A manifest that is larger than a
-/// shard evicts the shard's other entries and is still kept.
+/// Number of shards of the manifest cache. They are few because each gets an equal part of the size limit. A manifest
+/// that is larger than a shard evicts the shard's other entries and is still kept.
 const SHARDS: usize = 4;
 
 /// Caches decoded manifests in memory and tracks the rebuilds of missing ones.
@@ -97,7 +97,7 @@ async fn load(
     Ok(LoadedManifest::new(name, manifest))
 }
 
-/// Checks a manifest against the image record. Matching its own digest is not enough for it to be served.
+/// Returns the manifest if its length and chunk size agree with the image record. A correct digest is not enough.
 fn check(
     loaded: &Arc<LoadedManifest>,
     reference: &ManifestRef,

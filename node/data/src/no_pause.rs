@@ -1,16 +1,16 @@
-//! Lets the data path keep a worker from being paused while the worker holds something that clients may wait for.
+//! Keeps a background worker from being paused while it holds something that clients may need, such as a read permit.
 
 use std::sync::Arc;
 
-/// A guard that prevents the current step from being paused, because the step holds a resource that clients may be
-/// waiting for.
+/// Prevents the running step of a background worker from being paused, because the step holds a resource that clients
+/// may be waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct NoPauseGuard {
     _counter: Option<Arc<()>>,
 }
 
 impl NoPauseGuard {
-    /// Creates a guard for the current step. It has no effect outside a step.
+    /// Creates a guard for the worker step that this task is running. It has no effect in other tasks.
     pub(crate) fn new() -> Self {
         let _of = GUARDS.try_with(Arc::clone).ok();
         Self { _counter: _of }
@@ -18,16 +18,16 @@ impl NoPauseGuard {
 }
 
 tokio::task_local! {
-    /// Each guard of the current worker step holds a clone.
+    /// Counts the live guards of the current worker step: each `NoPauseGuard` holds a clone of this `Arc`.
     static GUARDS: Arc<()>;
 }
 
-/// Runs one step of a worker, and counts the guards that the step creates.
+/// Runs one step of a background worker, tracking the `NoPauseGuard`s that it creates so that `is_guarded` sees them.
 pub fn count_guards<F: Future>(step: F) -> impl Future<Output = F::Output> {
     GUARDS.scope(Arc::default(), step)
 }
 
-/// Returns true if the current step holds a guard.
+/// Returns true if the current worker step holds a `NoPauseGuard` and so must not be paused.
 pub fn is_guarded() -> bool {
     GUARDS
         .try_with(|guards| Arc::strong_count(guards) > 1)

@@ -29,7 +29,7 @@ pub struct DataPlane {
     pub registry: Registry,
     /// The chunk cache.
     pub cache: Arc<Cache>,
-    /// Storage for manifest bodies.
+    /// The manifests that are saved on this node's disk.
     pub manifests: Arc<Manifests>,
     /// The image stores, by configured name.
     pub stores: Stores,
@@ -64,13 +64,14 @@ impl DataPlane {
         }
     }
 
-    /// Calls [`quarantine::quarantine_object`] with this node's registry and configuration.
+    /// Saves a quarantine copy of the object under the key `id`, and returns whether the original may now be deleted.
+    /// See [`quarantine::quarantine_object`].
     pub async fn quarantine(&self, named: &NamedStore, id: ImageId) -> glimpse_store::Result<bool> {
         let period = self.config.workers.reaper.orphan_quarantine;
         quarantine::quarantine_object(&self.registry, period, named, id).await
     }
 
-    /// Returns the files in which the log has saved writes that were torn or damaged. Blocks briefly.
+    /// Returns the files in which the Raft log has set aside torn or damaged writes. Blocks briefly.
     pub fn torn_writes(&self) -> io::Result<Vec<PathBuf>> {
         glimpse_replication::torn_writes(&self.config.node.data_dir.join("registry/log"))
     }

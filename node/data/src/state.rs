@@ -27,7 +27,7 @@ use crate::{
     worker_state::SharedWorkerState,
 };
 
-/// Maximum number of leftover objects queued for the reaper.
+/// Maximum number of objects queued for the reaper because they were left under an image's key and blocked an upload.
 const MAX_LEFTOVERS: usize = 1024;
 
 /// State shared by all uploads and downloads on this node.
@@ -56,9 +56,9 @@ pub struct DataState {
     pub reaper_wake: watch::Sender<()>,
     /// State shared between this node's workers.
     pub worker_state: Arc<SharedWorkerState>,
-    /// The tasks running on this node.
+    /// The import jobs running on this node.
     pub jobs: ImportJobs,
-    /// The store and key of each leftover object that blocked an upload.
+    /// The store and key of each object that was left under an image's key and blocked an upload, for the reaper.
     leftovers: Mutex<BTreeSet<(String, ImageId)>>,
     /// The uploads running in this process, each with its image and a token that cancels it when the image is deleted.
     /// The reaper skips these uploads.
@@ -93,8 +93,8 @@ impl DataState {
         }
     }
 
-    /// Reports to the reaper an object that blocked an upload. If the queue is full, the object is left for the next
-    /// upload or the next sweep to find.
+    /// Queues for the reaper an object that was left under an image's key and blocked an upload. If the queue is full,
+    /// the next upload or the reaper's next scan of the store finds the object again.
     pub fn report_leftover(&self, store: String, id: ImageId) {
         let mut leftovers = self.leftovers.lock();
         if leftovers.len() < MAX_LEFTOVERS {
@@ -103,7 +103,7 @@ impl DataState {
         }
     }
 
-    /// Removes and returns the reported leftovers of the stores for which `of` returns true.
+    /// Dequeues the objects that blocked uploads (see `report_leftover`) in the stores for which `of` returns true.
     pub fn take_leftovers(&self, of: impl Fn(&str) -> bool) -> BTreeSet<(String, ImageId)> {
         self.leftovers
             .lock()
@@ -111,7 +111,7 @@ impl DataState {
             .collect()
     }
 
-    /// Puts back leftovers that could not be checked, so that they are retried.
+    /// Requeues objects from `take_leftovers` that the reaper could not check, so that it tries again.
     pub fn return_leftovers(&self, left: BTreeSet<(String, ImageId)>) {
         self.leftovers.lock().extend(left);
     }

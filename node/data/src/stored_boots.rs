@@ -1,5 +1,5 @@
-//! Stores the boots that edges have reported for an image. They are kept in an internal key-value record of the
-//! registry, so every node sees them.
+//! Stores the boots that edges have reported for an image. A boot is the list of chunks that a machine read while it
+//! started. They are kept in an internal key-value record of the registry, so every node sees them.
 
 use std::cmp::Reverse;
 
@@ -7,7 +7,7 @@ use glimpse_protocol::boot_set::BootSet;
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use serde::{Deserialize, Serialize};
 
-/// The reported boots of one image, oldest first. It holds no more than a [`BootSet`] does.
+/// The chunks that machines read in recent boots from one image, oldest boot first. It keeps as many as a [`BootSet`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBoots(Vec<Boot>);
 
@@ -23,14 +23,14 @@ fn key(image: ImageId) -> String {
 }
 
 impl StoredBoots {
-    /// Loads an image's boots. An unparsable record counts as empty, since boots are only hints.
+    /// Loads the boot traces that edges reported for an image. They are only hints, so a bad record counts as empty.
     pub fn load(view: &View, image: ImageId) -> Result<Self> {
         let note = view.note(&key(image))?;
         let kept = note.and_then(|note| serde_json::from_str(&note).ok());
         Ok(kept.unwrap_or_default())
     }
 
-    /// Returns the boots of an image with `count` chunks as callers see them, without the reporting projects.
+    /// Returns the boot traces of an image with `count` chunks for API callers, without the reporting projects.
     pub fn boot_set(&self, count: u32) -> BootSet {
         let mut set = BootSet::default();
         for boot in &self.0 {
@@ -39,8 +39,8 @@ impl StoredBoots {
         set
     }
 
-    /// Adds a boot and returns whether it was valid. If the list is full, the oldest boot of the project with the most
-    /// boots is dropped, so that one project cannot displace all the others.
+    /// Adds the chunk indexes that one boot read, and returns whether they were valid. If the list is full, the oldest
+    /// boot of the project with the most boots is dropped, so that one project cannot displace all the others.
     pub fn add(&mut self, project: Option<&str>, chunks: Vec<u32>, count: u32) -> bool {
         let mut alone = BootSet::default();
         alone.add(chunks, count);
@@ -62,16 +62,16 @@ impl StoredBoots {
         true
     }
 
-    /// Saves the boots, replacing the image's previous record.
+    /// Saves an image's boot traces in the registry, replacing the previous ones.
     pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
         let note = serde_json::to_string(self).ok();
         registry.put_note(&key(image), note).await?;
-        // The image may have been deleted, and the reaper may have run, before this write.
+        // If the image was deleted and reaped before this write, nothing else would remove the new record.
         delete_if_no_data(registry, image).await
     }
 }
 
-/// Deletes the stored boots of an image if it no longer has data.
+/// Deletes an image's boot traces from the registry if the image no longer has data.
 pub async fn delete_if_no_data(registry: &Registry, image: ImageId) -> Result<()> {
     if !registry.has_note(&key(image))? {
         return Ok(());

@@ -52,8 +52,8 @@ pub struct StoreOpenError {
     pub cause: String,
 }
 
-/// Opens the configured stores. Also returns every directory that each store has ever used, because locations outlive a
-/// move. If `cluster` is given, objects may also be on its other nodes. Blocks.
+/// Opens the configured stores. Also returns every directory that each store has ever used, because image locations
+/// still name the old directory after a move. If `cluster` is given, objects may also be on its other nodes. Blocks.
 pub fn open(
     config: &Config,
     known: &StoreRoots,
@@ -171,7 +171,7 @@ const NETWORK_FILE_SYSTEMS: [i64; 13] = [
 /// Decides which cache tiers keep data read from a store.
 fn cache_tiers(store: &StoreConfig, is_remote: bool) -> Keep {
     let near = |(path, _): (&Path, i64)| {
-        // A directory that is not mounted yet could turn out to be remote.
+        // Require the store's marker file. Without it, the directory may be a network share that is not mounted yet.
         let is_there = path.join(file::MARKER).exists();
         let found = rustix::fs::statfs(path);
         is_there && found.is_ok_and(|found| !NETWORK_FILE_SYSTEMS.contains(&found.f_type))
@@ -261,7 +261,7 @@ fn open_directory(
     .map_err(|cause| cause.to_string())
 }
 
-/// Returns the driver settings for one directory of a file store, without the owner.
+/// Returns the driver settings for one directory of a file store, leaving `owner` (its cluster and store) unset.
 pub fn file_config(
     config: &Config,
     store: &StoreConfig,
@@ -273,7 +273,7 @@ pub fn file_config(
         true => config.node.keep_free,
         false => 0,
     };
-    // The store's other current directories serve their own files, so they are not earlier roots of this one.
+    // Leave the store's other current directories out of this one's former paths: each serves its own files.
     let others = store.places().filter(|(other, _)| *other != path);
     let others: Vec<PathBuf> = others
         .flat_map(|(other, _)| [absolute(other), other.canonicalize()])
@@ -311,8 +311,8 @@ pub fn directory_problem(
     }
 }
 
-/// Returns whether a directory claimed by `other` indicates a renamed store, which is the case if `other` belongs to
-/// this cluster and is no longer configured.
+/// Returns whether a directory that is marked as belonging to the store `other` was left by renaming that store. This
+/// is assumed if `other` belongs to this cluster and is no longer configured.
 fn is_renamed(config: &Config, owner: &Owner, other: &Owner) -> bool {
     let configured = |name: &String| config.stores.iter().any(|store| store.name == *name);
     other.cluster == owner.cluster && !configured(&other.store)

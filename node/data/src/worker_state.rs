@@ -1,4 +1,4 @@
-//! State that the workers of one node share, including the suspect copies that downloads report to them.
+//! State that the workers of one node share, including the copies that downloads found missing or corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,17 +13,18 @@ pub struct SharedWorkerState {
     pub missed_heartbeats: Mutex<BTreeMap<u64, MissedHeartbeats>>,
     /// URLs of objects on this node's disks that their image's record does not list, by image and store.
     pub unrecorded_copies: Mutex<BTreeMap<(ImageId, String), String>>,
-    /// Suspect copies that the store auditor checks ahead of its regular pass.
+    /// Copies that a read found missing or corrupt. The store auditor checks them ahead of its regular scan.
     pub suspect_copies: Mutex<BTreeSet<SuspectCopy>>,
-    /// Images that may be in this node's spool, and when each last needed its spooled copy.
+    /// Images that may be in this node's spool, the directory that holds an image while its only copy is being
+    /// replaced, and when each last needed its spooled copy.
     pub spooled: Mutex<BTreeMap<ImageId, Instant>>,
     /// Stores that had no space for a copy, and when that happened.
     pub full_stores: Mutex<BTreeMap<String, Instant>>,
-    /// Stores with suspiciously many orphans, each with the time at which an operator confirmed them, if any.
+    /// Stores with too many orphans to remove unasked, each with the time at which an operator allowed it, if any.
     pub orphan_alarms: Mutex<BTreeMap<String, Option<Instant>>>,
 }
 
-/// A copy in which a reader has encountered a defect.
+/// A stored copy of an image that a read found missing or corrupt.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SuspectCopy {
     /// The image that the copy belongs to.
@@ -35,8 +36,8 @@ pub struct SuspectCopy {
 }
 
 impl SharedWorkerState {
-    /// Queues a copy for an early audit. If the queue already has `max_queued` entries, the next regular pass checks the
-    /// copy instead.
+    /// Queues a copy for an early check by the store auditor. If `max_queued` copies are already queued, the auditor's
+    /// next regular scan checks it instead.
     pub fn report_suspect_copy(&self, copy: SuspectCopy, max_queued: usize) {
         let mut queue = self.suspect_copies.lock();
         if queue.len() < max_queued {

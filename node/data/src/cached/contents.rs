@@ -17,8 +17,8 @@ use glimpse_registry::{
 use super::tracker::AccessStats;
 use crate::plane::DataPlane;
 
-/// Maximum number of chunk lookups per survey, about one second of CPU time. The most recently read images go first,
-/// and those that do not fit are skipped.
+/// Maximum number of chunk lookups in one scan of the cache, about one second of CPU time. The most recently read
+/// images are scanned first, and those that would exceed the limit are skipped.
 const MAX_LOOKUPS: usize = 4 << 20;
 
 /// The cache status of one image.
@@ -89,15 +89,15 @@ pub fn survey(
 /// Evicts images from the cache and forgets their statistics. A chunk stays if another image that is tracked, pinned or
 /// queued uses it, even if that image is only partly cached.
 ///
-/// The caller must have read the registry first, so that the local copy is recent enough. Blocks for about a second per
-/// 4 TiB of other images.
+/// The caller must call `Registry::read` first, so that this node's copy of the registry is recent enough. Blocks for
+/// about a second per 4 TiB of other images.
 pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), Error> {
     let cached = &plane.data.cached;
     let accounts = images.iter().map(|id| (*id, cached.forget(*id)));
     let accounts: Vec<_> = accounts.collect();
     let others = cached.accounts().into_iter().map(|(id, _)| id);
     let others: HashSet<ImageId> = others.chain(cached.queue()).collect();
-    // Take the view after listing the other images, so that it contains all of them that still exist.
+    // Read the registry after listing the other images, so that a newly created one is not mistaken for deleted.
     let view = plane.registry.read_local();
     let mut own: HashSet<ChunkName> = HashSet::new();
     for (id, account) in accounts {

@@ -1,6 +1,7 @@
 //! Finds images that are stored complete on a local disk and therefore count as cached.
 //!
-//! A location alone is not enough: a prefetch must have read the whole file, and the file must still exist.
+//! A local location in the image's record is not enough: a prefetch must have verified the whole file, and the file
+//! must still exist.
 
 use std::{collections::HashSet, future::ready, sync::Arc};
 
@@ -28,7 +29,7 @@ pub async fn verified_local_images(
             continue;
         };
         let locations = Locations::of(&image, &plane.stores, &[]);
-        // The image may have moved since it was verified.
+        // Count the file only if it is still the image's first location, which may have changed since the verification.
         if let Some(place) = locations.near().filter(|place| place.url == verified) {
             let store = Arc::clone(&place.store);
             checks.push(async move {

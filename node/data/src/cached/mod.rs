@@ -1,4 +1,5 @@
-//! The images in this node's cache. `tracker` holds their state, and the other modules apply it to the cache.
+//! Tracks, pins and evicts the images in this node's cache. `tracker` holds the per-image statistics, pins and prefetch
+//! queue. The other modules save that state, or use it to inspect and change the chunk cache.
 
 mod contents;
 mod local_copies;

@@ -14,8 +14,8 @@ use crate::plane::DataPlane;
 /// Tells the cache to pin exactly the chunks of the pinned images. Unpins images that are deleted or do not fit
 /// alongside those pinned earlier. Blocks.
 ///
-/// `known` lists the images that were pinned before `view` was taken. Only these are treated as deleted if `view` lacks
-/// them, since others may be newer than the view.
+/// `known` lists the images that were pinned before the registry snapshot `view` was taken. Only these are treated as
+/// deleted if `view` lacks them, since other images may be newer than the snapshot.
 pub fn apply_pins(
     plane: &DataPlane,
     view: &View,

@@ -1,5 +1,5 @@
-//! Saves the per-image cache state to its file. This is not a worker, because pausing workers or limiting them to a
-//! time window must not delay it.
+//! Saves the per-image cache statistics, pins and prefetch queue to disk. This does not run as a background worker,
+//! because operators can pause workers or limit them to a time window, and that must not delay saving.
 
 use std::sync::Arc;
 

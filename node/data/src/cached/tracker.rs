@@ -68,7 +68,7 @@ pub struct CachedImageTracker {
     write_lock: Mutex<()>,
     /// Serializes updates of the set of pinned chunks.
     pub(super) pin_lock: Mutex<()>,
-    /// Allows one cache survey at a time, because a survey is expensive.
+    /// Allows one scan for cached images (`survey`) at a time, because a scan is expensive.
     pub survey_limiter: Arc<Semaphore>,
     /// Wakes the prefetcher.
     pub wake: Notify,
@@ -80,12 +80,12 @@ struct TrackerState {
     queue: VecDeque<ImageId>,
     /// Pinned images, in the order they were pinned.
     pins: Vec<ImageId>,
-    /// The images that are pinned only because they match one of the `pinned_sets`.
+    /// The images that are pinned only because they match a query in the `pinned_sets` setting.
     pinned_by_sets: HashSet<ImageId>,
     failures: VecDeque<PrefetchFailure>,
     /// Whether there are changes that have not been saved.
     changed: bool,
-    /// Time of the oldest read that has not been saved.
+    /// Time of the oldest download whose statistics have not been saved.
     unsaved_since: Option<Timestamp>,
 }
 
@@ -165,7 +165,7 @@ impl CachedImageTracker {
         state.unsaved_since.get_or_insert(now);
     }
 
-    /// Returns the time of the oldest read that has not been saved.
+    /// Returns the time of the oldest download whose statistics have not been saved.
     pub fn unsaved_since(&self) -> Option<Timestamp> {
         self.state.lock().unsaved_since
     }
@@ -259,13 +259,13 @@ impl CachedImageTracker {
         fits
     }
 
-    /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
+    /// Returns whether any image is pinned only because it matched a query in the `pinned_sets` setting.
     pub fn has_pins_of_sets(&self) -> bool {
         !self.state.lock().pinned_by_sets.is_empty()
     }
 
-    /// Replaces the pins that come from `pinned_sets` with `members`, keeping manual pins. Returns the newly pinned
-    /// images.
+    /// Pins `members`, the images that now match the `pinned_sets` queries, and unpins those that no longer match.
+    /// Manual pins are kept. Returns the newly pinned images.
     pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
         let mut state = self.state.lock();
         let left = state
@@ -386,7 +386,7 @@ impl CachedImageTracker {
         let mut state = self.state.lock();
         state.changed |= written.is_err();
         if written.is_ok() {
-            // Reads that arrived during the write go unreported until the next read sets this again.
+            // This also hides downloads that ended during the write, until the next download sets the time again.
             state.unsaved_since = None;
         }
         written

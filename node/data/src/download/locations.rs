@@ -21,7 +21,7 @@ use crate::stores::{
 pub struct ReadLocation {
     /// The name of the store.
     pub name: String,
-    /// The store, or the part of it that serves this location.
+    /// The store's driver. In a cluster, it may be restricted to the nodes that hold this copy.
     pub store: Arc<dyn Store>,
     /// The URL of the object.
     pub url: String,
@@ -42,12 +42,13 @@ pub struct Locations {
     pub version: Version,
     /// The locations, with the preferred one first.
     pub list: Vec<ReadLocation>,
-    /// The read limiters of the first store: one for chunks that this node reads, and one for chunks that a peer reads
-    /// for it.
+    /// The concurrency limiters of the first location's store: one for chunks that this node reads, and one for chunks
+    /// that it asks a peer to read.
     pub limiters: Option<(Arc<ReadLimiter>, Arc<ReadLimiter>)>,
     /// The client on whose behalf the data is read.
     pub reader: Reader,
-    /// Whether a location is externally hosted. If so, the node that owns the image may have read and cached all of it.
+    /// Whether a location is on an external server. If so, the peer that computed the image's manifest has read all of
+    /// the data and may still have it cached.
     pub(crate) has_external: bool,
 }
 
@@ -87,7 +88,7 @@ impl Locations {
                 health: Arc::clone(&named.health),
                 trusted: named.trusted && keep == named.keep,
             };
-            // Fall back to the other nodes, in case the local object of that name is not the right one.
+            // Add a fallback that reads from other nodes, in case the local object of that name is a different one.
             let away = named.away(location);
             let away = away.map(|store| place(store, Keep::Both));
             let first = place(named.of(location), named.keep_of(location));
@@ -168,7 +169,7 @@ impl Locations {
         Some(self.local_limiter()?.take(&self.reader).await)
     }
 
-    /// Returns a permit to prefetch an unrequested chunk from the first location's store, or `None` if none is free.
+    /// Returns a permit to prefetch a chunk that no client has asked for yet, or `None` if the store has none free.
     pub(crate) fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.local_limiter()?.room_ahead()
     }

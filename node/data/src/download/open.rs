@@ -38,14 +38,14 @@ pub struct DownloadOptions<'a> {
 }
 
 impl Services {
-    /// Opens the data of an image whose locations have been repaired. Returns `None` if the image has no data. Fails if
-    /// no download permit is free or the manifest is unavailable.
+    /// Opens an image's data for download. The caller must first repair its locations (`location_repair`). Returns
+    /// `None` if the image has no data. Fails if no download permit is free or the manifest is unavailable.
     pub async fn open_download<'a>(
         &'a self,
         image: &'a Arc<Image>,
         options: DownloadOptions<'a>,
     ) -> Result<Option<Download<'a>>, ApiError> {
-        // A location left on a queued image points to data that was rejected.
+        // A queued image has no data to serve even if it has a location, because that location's data was rejected.
         if image.locations.is_empty() || image.status == Status::Queued {
             return Ok(None);
         }
@@ -123,7 +123,7 @@ impl<'a> Download<'a> {
 /// The bytes of a [`Download`] that the client asked for.
 pub struct DownloadRange<'a> {
     services: &'a Services,
-    /// The names of the image's chunks.
+    /// The digests of the image's chunks.
     pub names: ChunkDigests,
     /// The locations to read from, in order.
     pub locations: Arc<Locations>,
@@ -172,7 +172,7 @@ pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, Api
     })
 }
 
-/// Counts a download whose first chunk cannot be read and returns its 503 error.
+/// Returns the 503 error for a download whose first chunk cannot be read, and counts it in the metrics.
 pub fn unreadable(services: &Services, error: &glimpse_cache::Error) -> ApiError {
     let no_room = *error == glimpse_cache::Error::NoRoom;
     services

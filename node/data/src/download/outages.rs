@@ -1,8 +1,8 @@
 //! Backoff for failures of external servers: an unreachable server, a missing or forbidden object, or a corrupt chunk.
 //!
-//! After a failure, the target is not retried for half as long as it has been failing, up to `[cache] outage_pause`.
-//! Meanwhile callers get the last error immediately. A short outage therefore costs little, and a long one does not
-//! cause a retry storm.
+//! After a failure, the target is not retried for half as long as it has been failing, up to
+//! `cache.max_outage_backoff`. Meanwhile callers get the last error immediately. A short outage therefore costs little,
+//! and a long one does not cause a retry storm.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +11,13 @@ use glimpse_registry::image::Version;
 use glimpse_store::StoreError;
 use moka::{policy::EvictionPolicy, sync::Cache};
 
-/// Maximum number of failures remembered. A limit is needed because users can name any server.
+/// Maximum number of failures remembered. A limit is needed because users can add locations on any server.
 const MAX_OUTAGES: u64 = 4096;
 
 /// An outage is over once no failure has been seen for this long plus the maximum backoff.
 const OUTAGE_EXPIRY: Duration = Duration::from_secs(60);
 
-/// Upper limit on the lifetime of an entry. moka panics if it exceeds 1,000 years.
+/// Upper limit on how long a failure is remembered. The moka cache panics if its TTL exceeds 1,000 years.
 const MAX_TTL: Duration = Duration::from_hours(365 * 24);
 
 /// Identifies a read of one chunk from one location.
@@ -76,7 +76,7 @@ impl ChunkRead<'_> {
 }
 
 impl Outages {
-    /// Creates an empty table.
+    /// Creates a table with no failures recorded. No backoff will be longer than `max_backoff`.
     pub(crate) fn new(max_backoff: Duration) -> Self {
         let table = Cache::builder()
             .max_capacity(MAX_OUTAGES)

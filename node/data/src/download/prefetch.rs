@@ -22,7 +22,7 @@ impl SequentialStream {
             if let ChunkRef::Data(name) = known.manifest.chunk(index)
                 && !plane.cache.has_or_gets(name)
             {
-                // A later call fetches the remaining chunks once permits are free.
+                // No prefetch permit is free, so stop here. A later call fetches the remaining chunks.
                 let Some(permit) = locations.try_prefetch_permit() else {
                     return;
                 };

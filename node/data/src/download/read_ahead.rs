@@ -1,30 +1,31 @@
-//! Sizes the read-ahead window of one reader, so that chunks arrive just in time and no more are fetched than needed.
+//! Sizes a downloading client's read-ahead window: the number of chunks that are fetched before the client needs them.
+//! The aim is that chunks arrive just in time and no more are fetched than needed.
 //!
-//! The window doubles each time the reader has to wait. The size it needs is the time to fetch a chunk divided by the
-//! time the reader takes to consume one. While the window is more than twice that size, it shrinks by one for each
-//! chunk consumed.
+//! The window doubles each time the client has to wait. The ideal size is the time to fetch a chunk divided by the time
+//! the client takes to consume one. While the window is more than twice that size, it shrinks by one for each chunk
+//! consumed.
 
 use std::time::{Duration, Instant};
 
 use glimpse_cache::CHUNK_SIZE;
 
-/// Each new sample has a weight of one over this value in the moving averages.
+/// Smoothing of the moving averages of fetch and consume times: a new sample has weight `1 / SMOOTHING_DIVISOR`.
 const SMOOTHING_DIVISOR: u32 = 4;
 
-/// A gap of this length between two range requests counts as idle time and is left out of the reader's measured speed.
+/// A gap this long between two range requests counts as idle time and is left out of the client's measured speed.
 const IDLE_GAP: Duration = Duration::from_secs(1);
 
-/// The read-ahead window of one reader. It stays at zero until the reader first has to wait.
+/// How many chunks to fetch ahead of one downloading client. It stays at zero until the client first has to wait.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAheadWindow {
     chunks: usize,
     /// Moving average of the time to fetch a chunk.
     fetch_time: Option<Duration>,
-    /// Moving average of the time the reader takes to consume a chunk's worth of bytes.
+    /// Moving average of the time the client takes to consume a chunk's worth of bytes.
     consume_time: Option<Duration>,
-    /// Bytes consumed since the last speed sample, and the time the reader took for them.
+    /// Bytes that the client has consumed since its speed was last sampled, and the time it took for them.
     consumed: (u64, Duration),
-    /// When the reader last received data. Cleared when it asks for more.
+    /// When the client last received data. Cleared when it asks for more.
     last_sent_at: Option<Instant>,
 }
 
@@ -34,7 +35,7 @@ impl ReadAheadWindow {
         self.chunks
     }
 
-    /// Doubles the window, up to `max_chunks` chunks, because the reader has to wait.
+    /// Doubles the window, up to `max_chunks` chunks. Called when the client has to wait for a chunk.
     pub(crate) fn grow(&mut self, max_chunks: usize) {
         self.chunks = (2 * self.chunks).max(1).min(max_chunks);
     }
@@ -44,21 +45,21 @@ impl ReadAheadWindow {
         self.fetch_time = Some(moving_average(self.fetch_time, after));
     }
 
-    /// Records that the reader has requested another range.
+    /// Records that the client has requested another range.
     pub(crate) fn record_new_range(&mut self, now: Instant) {
         let is_recent = |sent_at: &Instant| now.saturating_duration_since(*sent_at) < IDLE_GAP;
         self.last_sent_at = self.last_sent_at.filter(is_recent);
         self.record_demand(now);
     }
 
-    /// Records that the reader is ready for more data.
+    /// Records that the client is ready for more data, which ends the time measured for consuming the last bytes.
     pub(crate) fn record_demand(&mut self, now: Instant) {
         if let Some(sent_at) = self.last_sent_at.take() {
             self.consumed.1 += now.saturating_duration_since(sent_at);
         }
     }
 
-    /// Records that `bytes` were handed to the reader, and shrinks the window if it is larger than needed.
+    /// Records that `bytes` were handed to the client, and shrinks the window if it is larger than needed.
     pub(crate) fn record_sent(&mut self, bytes: usize, now: Instant) {
         self.last_sent_at = Some(now);
         self.consumed.0 += bytes as u64;

@@ -26,15 +26,15 @@ pub struct RecentDownload {
     pub chunks: Arc<ChunkUse>,
 }
 
-/// The most recent downloads. Those that waited for a chunk have their own ring, because the others can be a thousand
-/// times as frequent and would displace them.
+/// The most recent downloads, in two ring buffers. Downloads that waited for a chunk have their own, because pure cache
+/// hits can be a thousand times as frequent and would displace them.
 pub struct RecentDownloads {
     waited: Ring,
     others: Ring,
 }
 
 impl RecentDownloads {
-    /// Creates two rings with room for `capacity` downloads each.
+    /// Creates an empty history that keeps `capacity` downloads that waited for a chunk, and as many that did not.
     pub fn new(capacity: usize) -> Self {
         Self {
             waited: Ring::new(capacity),
@@ -77,7 +77,7 @@ impl Ring {
     fn put(&self, recent: RecentDownload) {
         let next = self.next.fetch_add(1, Ordering::Relaxed) % self.slots.len();
         if let Some(slot) = self.slots.get(next) {
-            // The previous entry is dropped after the lock is released.
+            // Bind the replaced download to a variable, so that it is dropped after the lock is released.
             let _before = slot.lock().replace(recent);
         }
     }

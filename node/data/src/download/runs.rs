@@ -1,9 +1,9 @@
 //! Reads consecutive chunks with one request (a "run"), for stores where a request costs more than transferring a
 //! chunk.
 //!
-//! Each chunk still has its own cache fill. The first fill that knows the following chunks will be needed requests all
-//! of them, and the other fills take their chunks from that response. A fill that arrives out of order reads up to its
-//! own chunk and buffers the earlier ones, so no fill waits for one that has not started.
+//! The cache still fetches each chunk separately (a "fill"). The first fill that knows the following chunks will be
+//! needed requests all of them, and the other fills take their chunks from that response. A fill that arrives out of
+//! order reads up to its own chunk and buffers the earlier ones, so no fill waits for one that has not started.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,21 +19,22 @@ use glimpse_cache::{CHUNK_SIZE, ChunkBuffer};
 use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
 
-/// Maximum number of chunks in a run. A run never crosses a multiple of this, which aligns it with segment boundaries.
+/// Maximum number of chunks that one store request (a "run") covers. A run never crosses a multiple of this chunk
+/// index, which aligns it with the boundaries of segmented objects.
 pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
 
-/// Maximum number of open runs. Each holds a connection and at worst all of its chunks. The limits on runs are not
-/// configurable, because a fill without a run simply reads its chunk alone.
+/// Maximum number of open multi-chunk requests. Each holds a connection and at worst buffers all of its chunks. The
+/// limits on such requests are not configurable, because a chunk can always be read with a request of its own.
 const MAX_OPEN_RUNS: usize = 16;
-/// How long a run stays open.
+/// How long a multi-chunk request stays open for cache fills to take their chunks from it.
 const RUN_TTL: Duration = Duration::from_secs(10);
 
-/// The runs in progress.
+/// The open store requests that each cover several consecutive chunks.
 #[derive(Default)]
 pub(crate) struct MultiChunkReads {
     open: Arc<Mutex<Vec<Arc<MultiChunkRead>>>>,
-    /// The URLs and start offsets of recent reads, in runs or not. Fills start in any order, so a new run must end
-    /// before data that was already read.
+    /// The URLs and start offsets of recent store reads. Chunks are fetched in any order, so a new multi-chunk request
+    /// is cut short where one of these began, to avoid reading data twice.
     recent_starts: Mutex<VecDeque<(String, u64)>>,
 }
 
@@ -43,8 +44,8 @@ struct MultiChunkRead {
     response: tokio::sync::Mutex<RunResponse>,
 }
 
-/// The state of a run's response. All of it is kept here and none in the reading future, which may be cancelled at any
-/// time.
+/// The progress of a multi-chunk response. It is kept here and not in the future that reads the response, so that no
+/// data is lost if that future is cancelled.
 struct RunResponse {
     pieces: Pieces,
     /// The remaining byte range, from the start of the chunk being read.
@@ -52,14 +53,14 @@ struct RunResponse {
     chunk: ChunkBuffer,
     /// Bytes received beyond the current chunk.
     piece: Bytes,
-    /// Complete chunks that no fill has taken yet, by offset.
+    /// Chunks that have been received completely but that no caller has asked for yet, by offset.
     unclaimed: HashMap<u64, Vec<Bytes>>,
     failure: Option<StoreError>,
 }
 
 impl MultiChunkReads {
-    /// Returns the first chunk of `wanted`, unverified, on the expectation that the rest will be needed soon. Returns
-    /// `None` if the caller should read the chunk with its own request.
+    /// Reads the first chunk of the byte range `wanted`, unverified, from a shared request that also covers later
+    /// chunks. Returns `None` if the caller should read the chunk with its own request.
     pub(crate) async fn read(
         &self,
         store: &Arc<dyn Store>,
@@ -81,7 +82,7 @@ impl MultiChunkReads {
         match (chunk, &response.failure) {
             (Some(chunk), _) => Some(Ok(chunk)),
             (None, Some(error @ StoreError::Unavailable(_))) => Some(Err(error.clone())),
-            // Either the chunk was already taken, or the failure may concern a different chunk.
+            // The chunk was already taken, or the failure may concern another chunk, so the caller reads it separately.
             (None, _) => None,
         }
     }
@@ -124,7 +125,7 @@ impl MultiChunkReads {
 }
 
 impl RunResponse {
-    /// Creates the state. The request is sent when the first chunk is read.
+    /// Prepares a request for `range`. It is not sent until the first chunk is read.
     fn new(store: Arc<dyn Store>, url: String, range: Range<u64>) -> Self {
         Self {
             remaining: range.clone(),

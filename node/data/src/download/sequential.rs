@@ -17,16 +17,16 @@ use parking_lot::Mutex;
 
 use super::read_ahead::ReadAheadWindow;
 
-/// Maximum number of tracked readers, each a pair of client and image. The limits are not configurable: an
-/// entry takes a few hundred bytes, and an evicted reader merely waits once more.
+/// Maximum number of (client, image) pairs whose sequential reads are tracked. The limits in this module are not
+/// configurable: a pair takes a few hundred bytes, and an evicted client merely waits for a chunk once more.
 const MAX_READERS: usize = 1024;
-/// Maximum number of sequential streams per reader, which may be reading several files inside the image at once.
+/// Maximum number of range sequences tracked per client and image. A guest may read several files at once.
 const MAX_STREAMS_PER_READER: usize = 8;
 /// Number of shards. Every range request updates one, so sharding keeps clients from contending for a lock.
 const SHARDS: usize = 16;
 
-/// The sequential streams of recent readers. Every range request updates this table, so it is a plain sharded map: a moka
-/// cache would add a lock per reader and its own bookkeeping to each lookup.
+/// Remembers which ranges clients have recently read, to detect sequential reading. Every range request updates it, so
+/// it is a plain sharded map: a moka cache would add a lock per entry and its own bookkeeping to each lookup.
 #[derive(Default)]
 pub struct SequentialReadDetector {
     shards: [Mutex<HashMap<ReaderKey, RecentReader>>; SHARDS],
@@ -37,11 +37,11 @@ type ReaderKey = (ImageId, Option<IpAddr>);
 
 struct RecentReader {
     at: Instant,
-    /// Each stream with its last range, most recently used last.
+    /// Each sequence of adjacent ranges that the client is reading, with its latest range. The most recent is last.
     streams: Vec<(Range<u64>, Arc<SequentialStream>)>,
 }
 
-/// The read-ahead state of one sequential stream.
+/// The read-ahead state of one client's sequence of adjacent reads of an image.
 #[derive(Default)]
 pub struct SequentialStream(pub(super) Mutex<StreamState>);
 
@@ -53,7 +53,7 @@ pub(super) struct StreamState {
 }
 
 impl SequentialReadDetector {
-    /// Returns the stream for a client's non-empty `range`, and whether the range continues an existing stream.
+    /// Returns the read-ahead state for a client's non-empty `range`, and whether the range continues an earlier one.
     pub fn of(
         &self,
         image: ImageId,
@@ -109,7 +109,7 @@ impl SequentialStream {
         self.0.lock().window.chunks()
     }
 
-    /// Grows the read-ahead window, up to `max_chunks` chunks, because the reader has to wait.
+    /// Grows the read-ahead window, up to `max_chunks` chunks. Called when the client has to wait for a chunk.
     pub fn grow(&self, max_chunks: usize) {
         self.0.lock().window.grow(max_chunks);
     }
@@ -119,17 +119,17 @@ impl SequentialStream {
         self.0.lock().window.record_fetch_time(after);
     }
 
-    /// Records that the reader has requested another range.
+    /// Records that the client has requested another range.
     pub fn record_new_range(&self) {
         self.0.lock().window.record_new_range(Instant::now());
     }
 
-    /// Records that the reader is ready for more data.
+    /// Records that the client is ready for more data.
     pub fn record_demand(&self) {
         self.0.lock().window.record_demand(Instant::now());
     }
 
-    /// Records that `bytes` were handed to the reader.
+    /// Records that `bytes` were handed to the client.
     pub(crate) fn record_sent(&self, bytes: usize) {
         self.0.lock().window.record_sent(bytes, Instant::now());
     }

@@ -1,8 +1,8 @@
 //! Fetches a chunk after a cache miss.
 //!
-//! In a cluster the chunk comes from the node that owns it (`peers`), and otherwise from the image's locations in order
-//! (`locations`). If a location fails or returns data that fails verification, the next one is tried. If it is slow, a
-//! hedged request goes to the next one.
+//! In a cluster the chunk comes from its owner, the node chosen to read it for all nodes (`peers`). Otherwise it comes
+//! from the image's locations in order (`locations`). If a location fails or returns data that fails verification, the
+//! next one is tried. If it is slow, a hedged request goes to the next one.
 
 use std::{
     future,
@@ -45,13 +45,13 @@ pub struct ChunkSource {
     locations: Arc<Locations>,
     chunk: ChunkName,
     offset: u64,
-    /// End offset of the following chunks that this node will also have to read from the store.
+    /// The byte offset up to which one store request may extend, because this node needs those later chunks too.
     run_end: u64,
     /// When the chunk was requested.
     began: Instant,
-    /// Set for a prefetch that no client has requested. It has the lowest priority until this token is cancelled.
+    /// Set for a prefetch, which has the lowest priority. It is cancelled to raise that once a client needs the chunk.
     prefetch_token: Option<CancellationToken>,
-    /// The owners that rank ahead of this node for reading the chunk.
+    /// The peers to ask for the chunk, best first. Empty if this node should read it from the store itself.
     owners: Vec<Peer>,
     /// Whether a read has returned data that failed verification.
     failed_verification: AtomicBool,
@@ -59,8 +59,8 @@ pub struct ChunkSource {
     damaged: Mutex<Vec<usize>>,
     /// Name of the peer that supplied the last read. `None` if a store did, or nothing has been read.
     supplied_by: Mutex<Option<String>>,
-    /// Index of the location to try first on the next read. It points past the last one that responded, because a
-    /// second read means that its data failed verification.
+    /// Index of the location to try first on the next read. It is the one after the location that last returned data,
+    /// because the cache reads again only if that data failed verification.
     next: AtomicUsize,
 }
 
@@ -80,7 +80,7 @@ impl ChunkSource {
         }
     }
 
-    /// Creates a source for a chunk that a peer has asked this node to read. It never asks other owners.
+    /// Creates a source for a chunk that a peer has asked this node to read. It never delegates the store read.
     pub fn for_peer(
         plane: Arc<DataPlane>,
         locations: Arc<Locations>,
@@ -129,7 +129,7 @@ impl ChunkSource {
         }
     }
 
-    /// Fetches the chunk from its owners, or else from a peer that has it cached.
+    /// Fetches the chunk from the peers chosen to read it for the cluster, or else from a peer that has it cached.
     async fn fetch_from_peers(
         &self,
         wanted: &chunks::ChunkRequest,
@@ -166,7 +166,8 @@ impl ChunkSource {
     /// Reads the chunk from whichever of the image's locations delivers it first.
     async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
         *self.supplied_by.lock() = None;
-        // If the chunk has other owners, the cache's permit is one for remote reads, so a local read needs its own.
+        // If peers were to read this chunk, the permit that the cache holds is for reads through a peer. Reading the
+        // store from this node then needs a permit from the local limiter too.
         let _permit = match self.owners.is_empty() {
             true => None,
             false => self.locations.acquire_permit().await,
@@ -232,7 +233,7 @@ impl ChunkSource {
     ) -> Result<Vec<Bytes>, String> {
         let (store, url) = (&location.store, &location.url);
         let outages = self.outages(location);
-        // The data may have been corrupted in transit, so the fill that detected it retries without backoff.
+        // Skip the backoff if this fetch found the corruption itself: it may have happened in transit, so retry now.
         let backoff = outages.filter(|_| !self.damaged.lock().contains(&index));
         if let Some(cause) = backoff.and_then(|(outages, request)| outages.backoff_reason(&request))
         {
@@ -252,16 +253,16 @@ impl ChunkSource {
         let too_slow =
             || StoreError::Unavailable(format!("a chunk took longer than {time_limit:?}"));
         let read = read.await.unwrap_or_else(|_| Err(too_slow()));
-        // For one of our own stores, `Unavailable` indicates overload. For external locations it only means that one
-        // server is down.
+        // From a writable store, `Unavailable` indicates overload. From the read-only store of external URLs, it only
+        // means that one of many servers is down.
         let is_overloaded =
             store.capabilities().writable && matches!(read, Err(StoreError::Unavailable(_)));
         if is_overloaded {
             location.health.note_late();
         }
         let limiter = self.locations.local_limiter();
-        // Only the first location feeds the limiter, which belongs to its store, and only full chunks have comparable
-        // timings.
+        // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
+        // full chunk, so that timings are comparable.
         if let Some(limiter) = limiter.filter(|_| index == 0)
             && (is_overloaded || read.is_ok() && len == CHUNK_SIZE)
         {
@@ -296,8 +297,8 @@ impl ChunkSource {
         Ok(bytes)
     }
 
-    /// Returns the backoff table and this read's key in it, if the location is external. Other stores are tried every
-    /// time.
+    /// Returns the table of recent failures and this read's key in it, if the location is on an external server. Other
+    /// stores have no backoff.
     fn outages<'a>(&'a self, location: &'a ReadLocation) -> Option<(&'a Outages, ChunkRead<'a>)> {
         let request = ChunkRead {
             url: &location.url,
@@ -367,8 +368,8 @@ impl Source for ChunkSource {
         let limiter = match (work, &self.locations.limiters) {
             (Work::Check, _) => &self.plane.data.checks,
             (Work::Read, None) => return None,
-            // Use separate limiters, so that an owner never waits for permits held by reads that are themselves
-            // waiting for an owner.
+            // Reads through a peer have their own limiter. Otherwise two nodes could deadlock, each holding all of its
+            // permits while it waits for the other to read a chunk.
             (Work::Read, Some((local, _))) if self.owners.is_empty() => local,
             (Work::Read, Some((_, remote))) => remote,
         };
@@ -412,7 +413,7 @@ impl Source for ChunkSource {
         let nodes = pin!(self.fetch_from_peers(&wanted, &hedge));
         let turn = pin!(async {
             match self.owners.len() {
-                // This node is the first owner and is only looking for cached copies, so there is nothing to hedge.
+                // This node reads the store itself and asks peers only for cached copies, so there is nothing to hedge.
                 0 => future::pending().await,
                 owners => hedge.wait_for_turn(owners).await,
             }

@@ -30,7 +30,7 @@ pub struct TrustedBody {
     rest: BoxStream<'static, Result<Bytes, StoreError>>,
     /// Bytes still to be sent.
     left: u64,
-    /// The download slot, held until the body is dropped.
+    /// Counts this download against the limit on concurrent downloads until the body is dropped.
     _permit: Option<Slot>,
 }
 
@@ -69,7 +69,7 @@ impl TrustedBody {
         })
     }
 
-    /// Attaches the download slot and counts the download as started.
+    /// Makes the body hold the download permit `slot` until it is dropped, and counts the download as started.
     pub fn holding(mut self, slot: Slot) -> Self {
         self.plane.data.counters.downloads.add(1);
         self._permit = Some(slot);

@@ -53,7 +53,7 @@ pub struct HashBackfill {
     pieces: BoxStream<'static, Result<Bytes, StoreError>>,
     algorithm: Algorithm,
     hashers: Hashers,
-    /// Checks the format for safety. `None` if the image has a manifest, which means that it was already inspected.
+    /// Checks the disk format for safety. `None` if the image has a manifest, because such data was already inspected.
     inspector: Option<Inspector>,
 }
 

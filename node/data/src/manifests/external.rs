@@ -1,4 +1,4 @@
-//! Discovers and records the properties of externally hosted data, such as an `http` location.
+//! Finds and records the size, manifest and hashes of data on an external server, such as an `http` location.
 //!
 //! The size is checked before the location is accepted, and the manifest is recorded after the first full read. From
 //! then on every chunk is verified against the manifest, so a later change at the origin is detected (OSSN-0065,
@@ -21,8 +21,8 @@ use crate::{plane::DataPlane, stores::named::NamedStore};
 /// Maximum number of attempts to update a record that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 16;
 
-/// Checks `url` against the outbound filter. Stores bound to one configured server are exempt, because their URLs
-/// cannot lead anywhere else.
+/// Checks that the URL filter for outgoing requests allows `url`. Stores bound to one configured server are exempt,
+/// because their URLs cannot lead anywhere else.
 pub async fn check_outbound_filter(
     plane: &DataPlane,
     store: &NamedStore,
@@ -56,8 +56,8 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
     None
 }
 
-/// Records the manifest computed from `url`, and the hashes if a task is adding that location. Fails if the image's
-/// data has changed since `read` was loaded.
+/// Writes the manifest computed from `url` to the image's record, with the hashes if a task is adding that location.
+/// `read` is the record from before the computation. Fails if the image's data has changed since.
 pub(crate) async fn record(
     plane: &DataPlane,
     read: &Image,
@@ -93,7 +93,7 @@ pub(crate) async fn record(
         data.manifest = Some(reference);
         if plane.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
             if digests.md5.is_empty() {
-                // The read began before the task did, so it computed no hashes.
+                // The data was read without hashing, because the task did not exist yet. It must be read again.
                 return Err(ManifestError::Busy);
             }
             data.checksum = Some(digests.md5.clone());

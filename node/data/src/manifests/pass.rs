@@ -34,7 +34,7 @@ use crate::{
     upload,
 };
 
-/// Interval between progress messages during a long pass.
+/// Interval between progress messages in the log while an image is read to compute its manifest.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of chunks that are hashed and written to the cache concurrently.
@@ -51,7 +51,7 @@ pub(crate) struct ManifestPass {
 }
 
 impl ManifestPass {
-    /// Waits for a permit and obtains the manifest, from a peer if possible and otherwise by trying each location.
+    /// Waits for a permit, and obtains the manifest from a peer or else by reading each location in turn.
     pub(crate) async fn run(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
         let Self {
             plane,
@@ -73,7 +73,7 @@ impl ManifestPass {
             None => &manifests.rebuilds.first_read_permits,
         };
         let permit = permits.acquire().await;
-        // A pass over another image with identical data may have produced the manifest meanwhile.
+        // While this task waited for the permit, the manifest may have been computed for an image with identical data.
         if let Some(known) = reference.and_then(|reference| manifests.in_memory(&reference)) {
             return known;
         }
@@ -97,7 +97,7 @@ impl ManifestPass {
             ),
         }
         let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
-        // Stays true only if every location was read in full and rejected.
+        // Stays true only if every location could be read and its data was rejected, as mismatching or unsafe.
         let mut differs = !locations.is_empty();
         let mut unavailable = false;
         for location in locations.iter() {
@@ -116,8 +116,8 @@ impl ManifestPass {
                 Ok(Some(digests))
                     if matches_record(image, *reference, length, &digests, algorithm) =>
                 {
-                    // Save the manifest before recording it. A peer that sees it in the record asks for it, and would
-                    // otherwise read all the data again.
+                    // Save the manifest to disk before adding it to the image record. A peer that sees it in the record
+                    // asks this node for it, and would read all the data again if it were missing.
                     save_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
                         external::record(plane, image, url, &digests, algorithm).await?;
@@ -147,7 +147,7 @@ impl ManifestPass {
         })
     }
 
-    /// Reads an object whose length has been checked. Returns `None` if the data is unsafe.
+    /// Reads and hashes an object whose size the caller has checked. Returns `None` if the data is unsafe.
     async fn read(
         &self,
         locations: &Locations,
@@ -162,7 +162,7 @@ impl ManifestPass {
                 Err(failure) if self.is_needed() => failure,
                 read => return read,
             };
-            // The object may have changed meanwhile, or the server may not allow enough concurrent requests.
+            // Fall back to a single request: the object may have changed, or the server may limit concurrent requests.
             tracing::info!(
                 image.id = %self.image.id,
                 store = location.name,
@@ -190,7 +190,7 @@ impl ManifestPass {
         algorithm: Algorithm,
     ) -> Result<Option<Digests>, String> {
         let image = &self.image;
-        // Data that was added by URL has never been inspected.
+        // Data that never had a manifest was added by URL and has never had a safety inspection, so inspect it now.
         let is_new = self.reference.is_none();
         let mut inspector = is_new.then(|| Inspector::new(safety_rules(image, &self.plane)));
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
@@ -278,8 +278,8 @@ impl ManifestPass {
     }
 }
 
-/// Returns the inspection rules for data at an added location. These are the upload safety checks without the format
-/// match, because Glance does not require such data to match its declared format.
+/// Returns the inspection rules for data that was added by URL. These are an upload's safety checks, except that the
+/// data need not match its declared disk format, because Glance does not require that either.
 pub(crate) fn safety_rules(image: &Image, plane: &DataPlane) -> InspectionRules {
     InspectionRules {
         require_match: false,

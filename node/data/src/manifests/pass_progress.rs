@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::loaded::{LoadedManifest, ManifestError};
 
-/// The shared progress and outcome of a pass over an image's data.
+/// The progress and outcome of one full read of an image that computes its manifest, shared with waiting downloads.
 pub struct PassProgress {
     length: u64,
     state: watch::Sender<PassState>,
@@ -21,7 +21,7 @@ pub struct PassProgress {
 #[derive(Default)]
 struct PassState {
     found: Manifest,
-    /// Whether a later location returned data that differs from chunks already published.
+    /// Whether a retry from another location returned chunks that differ from those already published to downloads.
     differs: bool,
     outcome: Option<Result<Arc<LoadedManifest>, ManifestError>>,
 }
@@ -40,7 +40,7 @@ impl PassProgress {
         self.length
     }
 
-    /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
+    /// Waits until the chunk at `index` (which must be in range) may be served, and returns its manifest entry.
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         let is_last = (u64::from(index) + 1) * u64::from(CHUNK_SIZE) >= self.length;
         let mut state = self.state.subscribe();
@@ -57,12 +57,12 @@ impl PassProgress {
         }
     }
 
-    /// Returns the outcome of the pass, or `None` if it is still running.
+    /// Returns the computed manifest or the error, or `None` if the image is still being read.
     pub fn ended(&self) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
         self.state.borrow().outcome.clone()
     }
 
-    /// Waits for the outcome of the pass.
+    /// Waits until the image has been read, and returns the computed manifest or the error.
     pub async fn outcome(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
         let mut state = self.state.subscribe();
         let ended = state.wait_for(|state| state.outcome.is_some()).await;
@@ -70,8 +70,8 @@ impl PassProgress {
         state.outcome.clone().unwrap_or_else(|| Err(gone()))
     }
 
-    /// Publishes the chunk at `index`, which has `len` bytes. Each location is read from the start, so a repeated index
-    /// is compared with the earlier result.
+    /// Publishes the digest of the chunk at `index`, which has `len` bytes. A retry from another location starts again
+    /// at index 0, so a repeated index is compared with the digest published before.
     pub fn publish_chunk(&self, index: u32, chunk: ChunkRef, len: u32) {
         self.state.send_modify(|state| {
             if index < state.found.chunk_count() {
@@ -82,7 +82,7 @@ impl PassProgress {
         });
     }
 
-    /// Publishes the outcome. Only the first call sets it.
+    /// Hands the computed manifest or the error to all waiters. Only the first call has an effect.
     pub fn publish_outcome(&self, outcome: Result<Arc<LoadedManifest>, ManifestError>) {
         self.state.send_modify(|state| {
             state.outcome.get_or_insert(outcome);
@@ -129,7 +129,7 @@ impl ChunkDigests {
         }
     }
 
-    /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
+    /// Waits until the chunk at `index` (which must be in range) may be served, and returns its manifest entry.
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         match self {
             Self::Known(known) => Ok(known.manifest.chunk(index)),

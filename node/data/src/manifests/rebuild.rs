@@ -1,9 +1,9 @@
 //! Computes a manifest from the image's data when no node has it, either because it was lost or corrupted or because
 //! the data was added by location and never had one.
 //!
-//! A single pass over the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect.
-//! `[cache] manifest_rebuilds` limits the running passes, `manifest_rebuild_queue` limits the queue, and
-//! `manifest_rebuild_pause` is the delay before a failed pass is retried.
+//! One read of the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect. In
+//! `[cache]`, `manifest_rebuilds` limits the concurrent reads, `manifest_rebuild_queue` limits the queue, and
+//! `manifest_retry_delay` is the delay before a failed read is retried.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::{
 use crate::plane::DataPlane;
 
 impl Rebuilds {
-    /// Joins the existing pass for this manifest, or starts one.
+    /// Starts computing the image's manifest, unless that is under way or in backoff, and returns the progress.
     fn join(
         &self,
         plane: &Arc<DataPlane>,
@@ -33,7 +33,7 @@ impl Rebuilds {
         let key = (reference.map(|reference| reference.name), image.id);
         let mut table = self.table.lock();
         let is_in_backoff = |failed: Instant| failed.elapsed() < pause;
-        // Without a manifest to compare, different locations must be assumed to hold different data.
+        // Share a computation only if the image's locations and size are unchanged, or the data may differ.
         let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
         if let Some(rebuild) = table.get(&key)
             && rebuild.failed_at.is_none_or(is_in_backoff)
@@ -63,10 +63,11 @@ impl Rebuilds {
             progress: Arc::clone(&reading),
         };
         tokio::spawn(async move {
-            // The guard marks the pass as failed even if it panics.
+            // The guard marks the computation as failed even if it panics.
             let done = PassGuard { pass: &pass, key };
             let result = pass.run().await;
-            // An unreachable store needs no backoff: nothing was read, so a retry is cheap, and the store may be back.
+            // Remove the entry so that no backoff applies. That includes an unreachable store: nothing was read, so a
+            // retry is cheap, and the store may be back.
             if matches!(result, Ok(_) | Err(ManifestError::Away)) {
                 done.forget();
             }
@@ -76,7 +77,7 @@ impl Rebuilds {
     }
 }
 
-/// Marks a pass as failed when dropped.
+/// When dropped, starts the backoff of a manifest computation that is still in the table, and fails any waiters.
 struct PassGuard<'a> {
     pass: &'a ManifestPass,
     key: RebuildKey,
@@ -91,7 +92,7 @@ impl PassGuard<'_> {
         }
     }
 
-    /// Returns whether `row` belongs to this pass, since a later pass may have replaced it.
+    /// Returns whether `row` is the entry of this guard's computation, since a later one may have replaced it.
     fn owns(&self, row: &Rebuild) -> bool {
         Arc::ptr_eq(&row.progress, &self.pass.progress)
     }
@@ -112,7 +113,7 @@ impl Drop for PassGuard<'_> {
 }
 
 impl ManifestCache {
-    /// Forgets all passes over an image, because its data is being replaced.
+    /// Forgets all running and failed manifest computations of an image, because its data is being replaced.
     pub fn forget(&self, id: ImageId) {
         let mut table = self.rebuilds.table.lock();
         table.retain(|(_, image), _| *image != id);
@@ -135,7 +136,8 @@ impl ManifestCache {
     }
 
     /// Returns the image's chunk digests for a full download. If the image has neither manifest nor hash, the digests
-    /// are streamed during its first read, since no recorded value could contradict them later.
+    /// are streamed during its first read, because there is no recorded hash that the data could fail to match at the
+    /// end.
     pub async fn along(
         &self,
         image: &Arc<Image>,
@@ -148,7 +150,7 @@ impl ManifestCache {
         let reading = self.rebuilds.join(plane, image)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
-            // A later location differs from chunks already published, so this client waits for the final manifest.
+            // Two locations returned different data, so stream nothing and wait for the final manifest.
             Err(ManifestError::Differs) => return reading.outcome().await.map(ChunkDigests::Known),
             first => drop(first?),
         }

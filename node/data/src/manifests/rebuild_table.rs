@@ -1,4 +1,4 @@
-//! The table of passes that compute manifests, and the permits that limit them. `rebuild` starts the passes.
+//! The table of manifest computations, and the permits that limit how many run at once. `rebuild` starts them.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -9,24 +9,24 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::pass_progress::PassProgress;
 
-/// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
-/// identical images share a manifest, and one of them may have lost its object.
+/// Identifies a manifest computation by the manifest's digest (`None` if not yet known) and the image. The image is
+/// included because identical images share a manifest, and one of them may have lost its object.
 pub(super) type RebuildKey = (Option<[u8; 32]>, ImageId);
 
-/// The passes that are running, are queued or failed recently.
+/// The manifest computations that are running, are queued or failed recently.
 pub(crate) struct Rebuilds {
     pub(crate) permits: Semaphore,
-    /// Separate permits for data that never had a manifest, which is usually remote and slow.
+    /// Limits concurrent computations for images that never had a manifest, whose data is usually remote and slow.
     pub(crate) first_read_permits: Semaphore,
     pub(super) table: Mutex<HashMap<RebuildKey, Rebuild>>,
 }
 
-/// One pass in the table.
+/// One running, queued or failed computation of a manifest.
 pub(super) struct Rebuild {
     pub(super) progress: Arc<PassProgress>,
-    /// The image record when the pass began.
+    /// The image record when the computation began.
     pub(super) image: Arc<Image>,
-    /// When the pass failed, if it did.
+    /// When the computation failed, if it did.
     pub(super) failed_at: Option<Instant>,
 }
 

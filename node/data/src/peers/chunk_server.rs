@@ -72,7 +72,7 @@ async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> Result<Bytes, St
     Ok(found.map_err(|error| error.to_string())?.bytes)
 }
 
-/// Returns the current image record if this node's copy, `known`, was missing or had different locations.
+/// Reads the latest image record. Returns it only if this node's copy, `known`, was missing or had other locations.
 async fn refreshed_image(
     plane: &DataPlane,
     id: ImageId,

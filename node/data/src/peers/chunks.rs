@@ -1,4 +1,4 @@
-//! Fetches a chunk through the node that owns it, so that the cluster reads the chunk from its store only once.
+//! Fetches a chunk from its owner, the node chosen to read it from the store, so that the cluster reads it only once.
 //! `chunk_server` answers these requests.
 
 use std::{io, pin::pin, sync::Arc};
@@ -23,11 +23,11 @@ use crate::{
 
 /// Response header with the ID of the node to ask instead.
 pub(super) const REDIRECT_HEADER: HeaderName = HeaderName::from_static("node");
-/// After `cache.peer_timeout` divided by this value, a hedged request goes to peers that may have the chunk cached.
+/// If no chunk has arrived after `cache.peer_timeout / HEDGE_DIVISOR`, peers that may have it cached are asked too.
 const HEDGE_DIVISOR: u32 = 4;
 /// Maximum number of peers asked for a cached copy of a chunk.
 const MAX_PEERS_ASKED: usize = 2;
-/// Stop asking owners after this many have failed to read the chunk.
+/// How many peers may fail to read a chunk from its store before this node reads it itself.
 const MAX_OWNERS_TRIED: usize = 2;
 
 /// A request to a peer for one chunk.
@@ -48,8 +48,8 @@ pub(crate) struct ChunkRequest {
 pub(crate) enum Effort {
     /// Serve the chunk only if it is cached.
     CachedOnly,
-    /// Also wait for a fetch that is in progress. Only requesters redirected by the owner may use this, since the fetch
-    /// could itself be waiting on any other requester.
+    /// Serve the chunk if it is cached or already being fetched. Only a node that the chunk's owner redirected may ask
+    /// for this. The fetch could itself be waiting on any other node, which would deadlock.
     AwaitFetch,
     /// Read the chunk from the image's store if necessary.
     ReadStore {
@@ -57,7 +57,7 @@ pub(crate) enum Effort {
         image: ImageId,
         /// The chunk's byte offset in the image.
         offset: u64,
-        /// Whether redirects are forbidden, because the requester has already followed one without success.
+        /// Whether the peer must serve the chunk itself, because the requester has already followed a redirect in vain.
         insists: bool,
     },
 }
@@ -119,8 +119,8 @@ impl ChunkRequest {
     }
 }
 
-/// Requests a chunk from the owners that rank ahead of this node. The next owner is asked whenever one fails or is
-/// slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
+/// Requests a chunk from `owners`, the peers chosen to read it for the cluster. The next one is asked whenever one
+/// fails or is slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
 pub(crate) async fn fetch_from_owners(
     plane: &Arc<DataPlane>,
     owners: &[Peer],
@@ -152,8 +152,7 @@ pub(crate) async fn fetch_from_owners(
                     mark_slow(plane, laggard, wanted);
                     return Some(chunk);
                 }
-                // The owner could not read it. The failure may be transient, so one more owner tries before each node
-                // reads for itself.
+                // The peer could not read the chunk. That may be transient, so ask one more before reading it here.
                 Ok(None) => tried += 1,
                 Err(_) => {}
             }
@@ -184,8 +183,8 @@ pub(crate) fn mark_slow(plane: &DataPlane, node: Option<Peer>, wanted: &ChunkReq
     }
 }
 
-/// Requests a chunk from peers that appear to have it cached. If `has_external` is set, the image's owner is asked
-/// first, because it read the whole image and may still have it.
+/// Requests a chunk from peers that appear to have it cached. If the image is on an external server (`has_external`),
+/// the peer chosen to compute its manifest is asked first, because it read the whole image and may still have it.
 pub(crate) async fn fetch_from_holders(
     plane: &Arc<DataPlane>,
     wanted: &ChunkRequest,

@@ -1,5 +1,5 @@
-//! Lets the owner of an image without a manifest read it from start to end on behalf of the cluster. The owner streams
-//! the chunk digests to its peers as it computes them, and the peers fetch the chunks by digest.
+//! Lets one node, the image's owner by rendezvous hashing, compute a missing manifest for the whole cluster. It reads
+//! the image and streams the chunk digests to its peers as it computes them. The peers fetch the chunks by digest.
 
 use std::{io, sync::Arc};
 
@@ -20,7 +20,7 @@ use crate::{
     plane::DataPlane,
 };
 
-/// A message from the owner, encoded as a tag byte and a digest. An all-zero chunk has no digest.
+/// A message from the node that computes a manifest: a tag byte and a digest. An all-zero chunk has no digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DigestMessage {
     Chunk(ChunkRef),
@@ -30,7 +30,7 @@ enum DigestMessage {
 
 /// Maximum size of an encoded message in bytes.
 const MAX_MESSAGE_BYTES: usize = 33;
-/// Stop asking owners after this many have failed to read the image.
+/// How many peers may fail to compute an image's manifest before this node reads the image itself.
 const MAX_OWNERS_TRIED: usize = 2;
 /// Maximum number of messages buffered for a slow peer.
 const MAX_QUEUED_MESSAGES: usize = 256;
@@ -57,8 +57,8 @@ impl DigestMessage {
     }
 }
 
-/// Asks the image's owner to read it, and forwards the chunk digests to `progress`. Returns `None` if this node is the
-/// owner or no owner succeeds.
+/// Asks the peer chosen for this image to compute its manifest, and forwards the chunk digests to `progress`. Returns
+/// `None` if this node is the chosen one or no peer succeeds.
 pub(crate) async fn follow_owner(
     plane: &DataPlane,
     image: &Image,
@@ -72,7 +72,7 @@ pub(crate) async fn follow_owner(
         let followed = match received {
             Ok(Some((found, name))) => check(plane, image.id, found, name).await,
             Ok(None) => Err("the peer could not read the image".to_owned()),
-            // The owner is unreachable, so the next one takes over.
+            // The peer is unreachable, so ask the next one.
             Err(_) => continue,
         };
         let cause = match followed {
@@ -86,7 +86,7 @@ pub(crate) async fn follow_owner(
             cause,
             "a peer could not compute the manifest; falling back to another node"
         );
-        // The failure may be transient, so one more owner tries before each node reads for itself.
+        // The failure may be transient, so ask one more peer before reading the image on this node.
         tried += 1;
         if tried == MAX_OWNERS_TRIED {
             break;
@@ -95,8 +95,8 @@ pub(crate) async fn follow_owner(
     None
 }
 
-/// Forwards the digests that `node` streams to `progress`. Returns the complete manifest and its digest, `None` if the
-/// node gives up, or an error if it does not respond.
+/// Receives chunk digests from `node` and publishes them to `progress`. Returns the complete manifest and its digest,
+/// `None` if the node gives up, or an error if it does not respond.
 async fn receive_digests(
     cluster: &Arc<Cluster>,
     node: &Peer,
@@ -140,7 +140,8 @@ async fn check(
     Ok(plane.data.manifests.insert(name, found))
 }
 
-/// Returns the message stream that [`follow_owner`] consumes. The stream ends early if this node cannot read the image.
+/// Returns a response body that streams an image's chunk digests to a peer's [`follow_owner`]. The stream ends early if
+/// this node cannot read the image.
 pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);

@@ -1,4 +1,4 @@
-//! Fetches the peers' Bloom filters of cached chunks, and builds this node's filter for them.
+//! Fetches the peers' Bloom filters of cached chunks, and builds the filter that this node sends to them.
 
 use std::{sync::Arc, time::Instant};
 
@@ -14,11 +14,11 @@ use super::{
 };
 use crate::plane::DataPlane;
 
-/// Maximum size of a peer's filter in bytes. No real node sends a larger one.
+/// Maximum size in bytes of a peer's Bloom filter of cached chunks. No real node sends a larger one.
 const MAX_FILTER_BYTES: usize = 256 << 20;
 
 impl PeerInventories {
-    /// Returns the peers that appear to have a chunk cached. Stale filters are refreshed in the background.
+    /// Returns the peers whose Bloom filters list a chunk as cached. Refreshes stale filters in the background.
     pub(super) async fn peers_with(&self, plane: &Arc<DataPlane>, name: ChunkName) -> Vec<Peer> {
         let Some(cluster) = &plane.cluster else {
             return Vec::new();
@@ -64,7 +64,7 @@ impl PeerInventories {
         *self.filters.lock() = filters;
     }
 
-    /// Returns this node's filter for sending to peers, rebuilding it if it is stale.
+    /// Returns the Bloom filter of this node's cached chunks for sending to peers, rebuilding it if it is stale.
     pub(crate) async fn local_filter(&self, plane: &DataPlane) -> Bytes {
         let mut own = self.local_filter.lock().await;
         let interval = plane.config.cache.holdings_interval / 2;

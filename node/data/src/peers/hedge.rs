@@ -1,9 +1,10 @@
-//! Decides when to send a hedged request for a chunk to the next owner.
+//! Decides when a peer is taking too long to deliver a chunk, so that a hedged request goes to the next node in the
+//! chunk's list of owners.
 //!
-//! Heartbeats show that a peer is alive, but not whether a delay is due to the peer or to the store. The store's
-//! latency is estimated from the chunks that this node reads as their owner, so a persistently slow store is still read
-//! only once per chunk. If a store stalls suddenly, the reads in flight are repeated by one more node each time the
-//! wait doubles, not by all nodes at once.
+//! Keepalives show that a peer is alive, but not whether a delay is due to the peer or to the store. The timeout
+//! therefore follows the store's latency, as measured by this node's own reads, so a persistently slow store is still
+//! read only once per chunk. If a store stalls suddenly, the reads in flight are repeated by one more node each time
+//! the wait doubles, not by all nodes at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,17 +14,17 @@ use tokio::time::{Instant, sleep};
 
 use crate::stores::read_limiter::ReadLimiter;
 
-/// An owner is late once it has taken this many times the usual latency.
+/// A request to a peer for a chunk times out after this many times the store's average latency.
 const LATE_FACTOR: u32 = 8;
 
-/// How many times per minimum timeout a waiter checks again, since the usual latency may have become known meanwhile.
+/// How many times per `cache.peer_timeout` a waiting fetch recomputes its timeout, which follows the store's latency.
 const CHECKS_PER_TIMEOUT: u32 = 4;
 
-/// The hedging state of one chunk fetch.
+/// Tracks the peers asked for one chunk, and decides when they have taken so long that the next node should be asked.
 pub(crate) struct HedgeTimer {
-    /// How many owners are late, and when the next owner's turn began.
+    /// How many of the peers have timed out, and when the timeout of the next one started.
     late: Mutex<(usize, Instant)>,
-    /// The read limiter of the chunk's store, which tracks the usual latency.
+    /// The read limiter of the chunk's store, which tracks that store's average latency.
     limiter: Option<Arc<ReadLimiter>>,
     /// The minimum timeout, `cache.peer_timeout`.
     min_timeout: Duration,
@@ -32,7 +33,7 @@ pub(crate) struct HedgeTimer {
 }
 
 impl HedgeTimer {
-    /// Starts the timer for the first owner.
+    /// Creates a timer and starts the timeout for the first peer.
     pub(crate) fn new(limiter: Option<Arc<ReadLimiter>>, min_timeout: Duration) -> Self {
         Self {
             late: Mutex::new((0, Instant::now())),
@@ -42,7 +43,7 @@ impl HedgeTimer {
         }
     }
 
-    /// Returns the timeout for the first owner. It doubles for each further owner.
+    /// Returns how long to wait for the first peer that is asked for the chunk. The wait doubles for each further peer.
     pub(super) fn timeout(&self) -> Duration {
         let usual = self.limiter.as_ref().and_then(|limiter| limiter.usual());
         let usual = usual.unwrap_or(self.min_timeout);
@@ -54,27 +55,27 @@ impl HedgeTimer {
         self.pending.lock().push(node.clone());
     }
 
-    /// Records that the request to `node` has ended. Returns the [`HedgeTimer::oldest_pending`] if that peer was asked earlier.
+    /// Records that the request to `node` has ended. Returns the first peer asked earlier that has not responded.
     pub(super) fn record_response(&self, node: &Peer) -> Option<Peer> {
         let laggard = self.oldest_pending().filter(|laggard| laggard != node);
         self.pending.lock().retain(|asked| asked != node);
         laggard
     }
 
-    /// Returns the earliest peer that has not responded. Later peers may merely be waiting for that one.
+    /// Returns the peer that has not responded for the longest. Peers asked later may merely be waiting for it.
     pub(crate) fn oldest_pending(&self) -> Option<Peer> {
         self.pending.lock().first().cloned()
     }
 
-    /// Waits until `late` owners have timed out, which makes it the next owner's turn.
+    /// Waits until `late` peers have timed out, at which point the next node should read the chunk.
     pub(crate) async fn wait_for_turn(&self, late: usize) {
         while self.count_late() < late {
             sleep(self.min_timeout / CHECKS_PER_TIMEOUT).await;
         }
     }
 
-    /// Returns how many owners have timed out. Each timeout runs from the start of that owner's turn, so that a
-    /// shrinking timeout does not expire them all at once.
+    /// Returns how many peers have timed out. Each peer's timeout starts when the previous one expires, so that a drop
+    /// in the store's latency does not expire them all at once.
     fn count_late(&self) -> usize {
         let (late, since) = &mut *self.late.lock();
         let times = u32::try_from(*late).map_or(u32::MAX, |late| 2_u32.saturating_pow(late));

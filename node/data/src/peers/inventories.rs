@@ -16,19 +16,18 @@ const BITS_PER_CHUNK: usize = 16;
 const HASH_COUNT: usize = 4;
 /// Maximum number of chunks whose requesters are remembered.
 const MAX_TRACKED_CHUNKS: usize = 4096;
-/// Fan-out of the distribution tree: the owner serves this many peers, then redirects this many to each earlier
-/// requester.
+/// How many peers the chunk's owner serves itself, and how many later requesters it redirects to each earlier one.
 const FAN_OUT: usize = 2;
 
-/// The peers' cache inventories, and the recent requesters of each chunk.
+/// Which chunks each peer has cached, as Bloom filters, and which peers recently requested each chunk from this node.
 #[derive(Default)]
 pub(crate) struct PeerInventories {
-    /// The latest filter of each peer, by node ID.
+    /// Each peer's latest Bloom filter of its cached chunks, by Raft ID.
     pub(super) filters: Mutex<HashMap<u64, BloomFilter>>,
-    /// When the peers were last asked for their filters. `first` is set once the first round has finished.
+    /// When the peers were last asked for their Bloom filters.
     pub(super) refreshed_at: Mutex<Option<Instant>>,
     pub(super) first_round: OnceCell<()>,
-    /// This node's own filter and when it was built.
+    /// When this node last built the Bloom filter of its own cached chunks, and that filter.
     pub(super) local_filter: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     /// The peers that requested each chunk from this node, in request order.
     requesters: Mutex<HashMap<ChunkName, Vec<u64>>>,

@@ -1,10 +1,10 @@
 //! Cluster-wide single flight: one node reads a chunk, or an image that has no manifest yet, on behalf of all nodes, so
 //! that the store is read only once.
 //!
-//! Each chunk or image has an owner ([`Cluster::owners`](glimpse_cluster::Cluster::owners)). Other nodes ask the owner,
-//! then the next owner if it is unresponsive or slow (`hedge`), and finally the store. A node that receives a chunk
-//! request never forwards it to another owner, but it does look for a peer that already has the chunk. Data from peers
-//! is verified like any other data.
+//! Rendezvous hashing ranks the nodes as owners of each chunk or image
+//! ([`Cluster::owners`](glimpse_cluster::Cluster::owners)). A node asks the first owner, then the next if that one is
+//! unresponsive or slow (`hedge`), and finally the store. A node that receives a chunk request never forwards it to
+//! another owner, but it does look for a peer that already has the chunk. Data from peers is verified like any other.
 
 mod chunk_server;
 pub mod chunks;

@@ -64,7 +64,8 @@ fn unknown() -> StoreError {
     StoreError::Unsupported("the peer does not support this request")
 }
 
-/// Handles a request to `/{kind}/{store}/{what}` against this node's own part of a store.
+/// Handles a peer's request to read, stat or delete an object in this node's directory of a store. The request's path
+/// is `/{kind}/{store}/{what}`, where `what` is a URL or a key.
 pub async fn serve_store(
     named: &NamedStore,
     kind: &str,

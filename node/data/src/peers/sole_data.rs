@@ -1,4 +1,4 @@
-//! Finds the images that would be lost with a node, because their only data is in that node's part of a file store.
+//! Finds the images that would be lost with a node, because their only copy is in a file store on that node's own disk.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -23,12 +23,12 @@ struct ImageGroup {
     last: Arc<Image>,
 }
 
-/// Decides from a location's metadata alone which nodes may hold its data.
+/// Decides from a location's metadata alone whether its data may be on the node being checked, or is surely elsewhere.
 struct HolderClassifier {
     node: String,
     /// The other nodes that can be assumed to still have the data that they wrote.
     others: HashSet<String>,
-    /// The stores in which each node may have its own separate part.
+    /// The file stores for which each node may have a directory of its own.
     per_node_stores: HashSet<String>,
 }
 
@@ -48,7 +48,8 @@ impl HolderClassifier {
         }
     }
 
-    /// Returns true if the node may hold this location's data. A node that started standalone recorded no holder name.
+    /// Returns true if the node being checked may hold this location's data. A location that was written by a
+    /// standalone node names no node, so it may be on any.
     fn may_be_here(&self, location: &Location) -> bool {
         match location.holder() {
             Some(holder) => holder == self.node,
@@ -56,11 +57,11 @@ impl HolderClassifier {
         }
     }
 
-    /// Returns true if other nodes can certainly reach this location's data.
+    /// Returns true if this location's data is certainly available without the node being checked.
     fn is_elsewhere(&self, location: &Location) -> bool {
         match location.holder() {
-            // One of several replicas may be on a node that has also lost its disk, so that node must confirm that it
-            // has the data.
+            // Do not rely on a defective copy, or on a replica whose node may also have lost its disk. The caller asks
+            // the nodes instead.
             _ if location.defect().is_some() || location.is_exact() => false,
             Some(holder) => self.others.contains(holder),
             None => !self.per_node_stores.contains(&location.store),
@@ -78,7 +79,7 @@ pub async fn find(plane: &DataPlane, node: &str) -> std::result::Result<Option<S
     let held = held.map_err(|error| error.to_string())?;
     let mut found: Option<SoleData> = None;
     for held in held.map_err(|error| error.to_string())? {
-        // Check both the first and the last image, because a node that took over another node's name has only the data
+        // Check the group's first and last image, because a node that took over another node's name has only the data
         // written since then.
         for image in [&held.first, &held.last] {
             if !is_available_without(plane, node, image).await? {
@@ -93,8 +94,7 @@ pub async fn find(plane: &DataPlane, node: &str) -> std::result::Result<Option<S
     Ok(found)
 }
 
-/// Returns the images that the node may hold and that other nodes are not certain to have, grouped by store and by the
-/// node that wrote them.
+/// Returns the images that may exist only on the node being checked, grouped by store and by the node that wrote them.
 fn group_images(view: &View, holders: &HolderClassifier) -> Result<Vec<ImageGroup>> {
     let mut all: BTreeMap<_, ImageGroup> = BTreeMap::new();
     for images in view.pages(PAGE) {

@@ -27,7 +27,7 @@ pub(crate) const FOREIGN_HEADER: HeaderName = HeaderName::from_static("object-fo
 /// Timeout for a peer's disk if the store has no `timeout` configured.
 const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The view of the cluster that a store needs. The simulation has its own implementation.
+/// The cluster operations that `ClusteredFileStore` needs. The cluster simulation has its own implementation.
 #[async_trait]
 pub trait Peers: Send + Sync {
     /// Returns this node's name.
@@ -157,7 +157,7 @@ impl ClusteredFileStore {
         }
     }
 
-    /// Removes what reachable peers have written under `key`. Anything that remains becomes an orphan on its node.
+    /// Deletes the objects under `key` on all reachable peers. Any that cannot be deleted become orphans there.
     pub async fn remove_key(&self, key: &str) {
         for node in self.cluster.peers(None) {
             let removed = self.send_request(node.raft_id, Method::DELETE, "keys", key, None);
@@ -182,7 +182,7 @@ impl ClusteredFileStore {
         without.is_some_and(|name| *name == self.node())
     }
 
-    /// Tries the peers one after another. `own` is the error from the local attempt.
+    /// Sends a request for the object at `url` to one peer after another. `own` is the error from the local directory.
     async fn try_peers(
         &self,
         own: StoreError,
@@ -301,7 +301,7 @@ impl Store for ClusteredFileStore {
         };
         let response = self.try_peers(own, Method::GET, url, Some(&range)).await?;
         let (data, time_limit) = (response.into_body().into_data_stream(), self.timeout);
-        // A truncated body yields an error, because its length was declared.
+        // The peer declares `Content-Length`, so a truncated body yields an error and needs no check here.
         let pieces = stream::try_unfold(data, move |mut data| async move {
             match timeout(time_limit, data.next()).await {
                 Ok(Some(Ok(piece))) => Ok(Some((piece, data))),

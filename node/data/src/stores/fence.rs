@@ -1,4 +1,4 @@
-//! Prevents a cluster from modifying a server-based store after a restore has handed that store to another cluster.
+//! Prevents a cluster from modifying an RBD, S3 or Swift store after a restore has handed it to another cluster.
 //!
 //! A restore writes a fence: a small object whose key names the old cluster and whose content is the ID of the new one.
 //! A node checks for its own cluster's fence before each upload and delete, and in each health probe.
@@ -14,16 +14,16 @@ use glimpse_store::{
 };
 use uuid::Uuid;
 
-/// Maximum length of the chain of restored clusters that a restore follows when placing a fence.
+/// Maximum number of fence objects that a restore follows, from each replaced cluster to the one restored from it.
 const MAX_SUCCESSORS: usize = 64;
 
-/// Returns the key of a cluster's fence. It starts with the nil UUID so that Swift stores it in one of the image
-/// containers.
+/// Returns the key of the object that bars a cluster from changing the store. It starts with the nil UUID so that Swift
+/// stores it in one of the image containers.
 fn key(cluster_id: &str) -> String {
     format!("{}-fence-{cluster_id}", Uuid::nil())
 }
 
-/// Returns the URL of a cluster's fence, if the store has one.
+/// Returns the URL of the fence object that bars a cluster from changing the store, if there is one.
 pub async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>> {
     for url in store.urls(&key(cluster_id))? {
         match store.stat(&url).await {
@@ -35,7 +35,7 @@ pub async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>>
     Ok(None)
 }
 
-/// Fails if the store is fenced against the cluster or cannot be queried.
+/// Fails if a restore has handed the store from this cluster to another, or if the store cannot be queried.
 pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
     match find(store, cluster_id).await? {
         None => Ok(()),
@@ -47,7 +47,8 @@ pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
     }
 }
 
-/// Fences the store against the cluster `old`, and against every cluster that an earlier restore made from it.
+/// Hands the store to the restored cluster `new`, by writing a fence object that bars the cluster `old` from changing
+/// it. Clusters that earlier restores made from `old` are barred too.
 pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> {
     let mut fenced = old.to_owned();
     for _ in 0..MAX_SUCCESSORS {
@@ -68,7 +69,7 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
     ))
 }
 
-/// The layer that refuses changes to a fenced store.
+/// A store layer that refuses uploads and deletes once a restore has handed the store to another cluster.
 pub(super) struct Fence {
     pub(super) driver: Arc<dyn Store>,
     pub(super) cluster_id: String,

@@ -1,7 +1,7 @@
 //! Tracks the health of a store's server. It is reported to operators and used to choose between copies of an image and
 //! to defer background work.
 //!
-//! Only probes decide whether a store is down, because a client's failure may be due to a single corrupt object.
+//! Only periodic probes decide whether a store is down, because a failed download may be due to one corrupt object.
 
 use std::{
     sync::OnceLock,
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::fence;
 use crate::stores::named::NamedStore;
 
-/// A key that no image uses. A "not found" response verifies the server and the credentials at almost no cost.
+/// The key that health probes look up. No image uses it, and a "not found" cheaply verifies server and credentials.
 const PROBE_KEY: &str = "00000000-glimpse-probe";
 
 /// Maximum probe interval while a store is down, since deletes and cleanups are waiting for it to return.
@@ -33,7 +33,7 @@ pub struct Health {
     last_slow_at: Mutex<Option<Instant>>,
     probe_interval: Duration,
     timeout: Duration,
-    /// The cluster whose fence the probes look for.
+    /// This cluster's ID, with which probes check that no restore has handed the store to another cluster.
     cluster_id: String,
     /// How long to wait for a chunk before sending a hedged request to another copy.
     pub hedge_after: Option<Duration>,
@@ -85,8 +85,8 @@ pub async fn probe(store: &dyn Store, time_limit: Duration) -> Result<(), StoreE
             Err(_) => return Err(StoreError::silent(time_limit)),
         }
     }
-    // Only "not found" is an error. Credentials that cannot inspect the bucket or container may still be able to use
-    // its objects.
+    // Check that the bucket or container exists. Ignore other errors: credentials that cannot inspect it may still be
+    // able to use its objects.
     if let Ok(Err(StoreError::NotFound)) = timeout(time_limit, store.find_place()).await {
         let why = "the bucket or container does not exist; create it, or set create_bucket or create_container";
         return Err(StoreError::Unavailable(why.to_owned()));

@@ -22,9 +22,9 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
-/// Maximum number of responses kept open. It is not configurable, because each costs a connection.
+/// Maximum number of responses kept open for a later range to continue. Not configurable: each costs a connection.
 const MAX_OPEN_RESPONSES: usize = 16;
-/// How long a response stays open. It is not configurable, because a reader returns either immediately or never.
+/// How long a partly read response is kept. It is not configurable: the next range is requested at once or never.
 const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 
 /// Opens a store for objects on external HTTP servers. Nothing is fetched yet.
@@ -55,7 +55,7 @@ struct HttpFetcher {
 struct OpenResponses(Mutex<Vec<(String, Fetch)>>);
 
 impl OpenResponses {
-    /// Takes the open response positioned closest before `range` and advances it to that range.
+    /// Takes the open response for `url` that stopped closest before `range`, and advances it to that range.
     fn take(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
         let mut responses = self.0.lock();
         let before = responses
@@ -92,7 +92,7 @@ impl Fetcher for HttpFetcher {
     async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
         let stat = self.outbound.stat(url, RedirectPolicy::Found).await;
         let (size, parts) = stat.map_err(|error| to_store_error(url, error))?;
-        // This service never writes to external servers.
+        // Mark the object as not written by this service, which never writes to external servers.
         Ok(Stat {
             size,
             foreign: true,

@@ -21,23 +21,24 @@ use glimpse_store::{
     layers::{Call, Layer},
 };
 
-/// Key prefix of the notes, followed by the store and the image ID. A note's value is the end of its window.
+/// Prefix of the registry keys that record unanswered deletes. The store and the image ID follow. The value is the time
+/// until which the delete may still take effect.
 const PREFIX: &str = "unanswered-delete/";
 
-/// How many notes one call of [`forget_expired`] examines.
+/// How many records of unanswered deletes one call of [`forget_expired`] examines.
 const MAX_NOTES_PER_STEP: usize = 256;
 
 /// Holds the node's registry, which is set later because it is opened after the stores.
 pub type RegistrySlot = Arc<OnceLock<Registry>>;
 
-/// The layer that records deletes and holds back uploads.
+/// A store layer that records deletes in the registry, and refuses uploads that an unanswered delete could remove.
 pub(super) struct LateDeletes {
     pub(super) store: String,
     pub(super) window: Duration,
     pub(super) registry: RegistrySlot,
 }
 
-/// Returns the end of the window in a note, if it is still in the future.
+/// Parses the time until which an unanswered delete may still take effect. Returns `None` if that time has passed.
 fn open_until(registry: &Registry, note: &str) -> Option<Timestamp> {
     let until = note.parse().ok().map(Timestamp);
     until.filter(|until| *until > registry.clock())
@@ -46,13 +47,13 @@ fn open_until(registry: &Registry, note: &str) -> Option<Timestamp> {
 async fn record(registry: &Registry, key: &str, until: Option<Timestamp>) -> Result<(), Error> {
     let note = until.map(|until| until.0.to_string());
     match registry.put_note(key, note).await {
-        // Nodes too old to support notes never replace objects, so no note is needed.
+        // A node is too old for this kind of record. Such nodes never replace objects, so the record is not needed.
         Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(()),
         recorded => recorded,
     }
 }
 
-/// Removes the notes whose window has passed.
+/// Removes the registry's records of unanswered deletes that are too old to still take effect.
 pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
     let notes = registry
         .read_local()
@@ -66,7 +67,8 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
 }
 
 impl LateDeletes {
-    /// Returns the registry and the note's key if `name` is the id of an image that exists, and so may get a new object.
+    /// Returns the registry and the key under which to record a delete of the object `name`. Returns `None` unless
+    /// `name` is the ID of an image that exists, since only such an image can get a new object.
     fn note_for(&self, name: &str) -> Option<(&Registry, String)> {
         let registry = self.registry.get().filter(|_| !self.window.is_zero())?;
         let id: ImageId = name.parse().ok()?;
@@ -110,7 +112,8 @@ impl Layer for LateDeletes {
         let recorded = record(registry, &note, begun).await;
         recorded.map_err(StoreError::unavailable)?;
         let deleted = call().await;
-        // A response to this delete says nothing about an earlier delete or one that began meanwhile.
+        // Block uploads for a full window if this delete got no response. If it did, keep any block set by another
+        // delete, earlier or concurrent, which may still take effect.
         let until = match deleted {
             Err(StoreError::Unavailable(_)) => from_now(),
             Ok(()) | Err(_) if blocked_until(registry, &note)? > begun => return deleted,
@@ -174,7 +177,7 @@ mod tests {
         let url = upload().await.unwrap().url;
         healthy.delete(&url).await.unwrap();
         upload().await.unwrap();
-        // An expired window blocks nothing, and its note is removed.
+        // Once a delete is too old to take effect, it blocks nothing and its record is removed.
         node(silent(), Duration::from_nanos(1))
             .delete(&url)
             .await

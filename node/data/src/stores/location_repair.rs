@@ -1,5 +1,5 @@
-//! Repairs locations that were written under another configuration or by another service. This happens when the image
-//! is read, or in the updater.
+//! Repairs the store names and URLs of locations that were written under another configuration or by another service.
+//! This happens when the image is read, or in the updater worker.
 //!
 //! A location whose store is not configured is assigned to the store that its URL points into, and an S3 URL has its
 //! credentials removed. A location that matches no store is left unchanged and is never read.
@@ -18,8 +18,8 @@ use crate::{
     stores::named::{NamedStore, Stores},
 };
 
-/// Returns the image with its locations repaired, and saves the repair where that is allowed. If saving fails, the next
-/// reader tries again.
+/// Returns the image with its locations repaired, and saves them to the registry if `may_save` allows it. If saving
+/// fails, the next request that reads the image tries again.
 pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
     let Some(repaired) = with_repaired_locations(&plane.stores, &image) else {
         return image;
@@ -42,8 +42,8 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
     }
 }
 
-/// Returns whether a repair may be saved. With a database backend, Glance may need the locations unchanged, so the only
-/// change saved is filling in a missing store, as Glance itself does.
+/// Returns whether repaired locations may be saved. With a database backend, Glance may need the locations unchanged,
+/// so the only change saved is filling in a missing store name, as Glance itself does.
 pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
     let mut pairs = image.locations.iter().zip(&repaired.locations);
     !plane.config.registry.is_database()

@@ -1,4 +1,4 @@
-//! The configured stores by name, each with its read limits, health and view of other nodes.
+//! The configured stores by name, each with its driver, its read limits, its health and its access to copies on peers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,12 +22,11 @@ pub struct NamedStore {
     pub description: String,
     /// The store's priority. Stores with a higher weight are tried first.
     pub weight: i64,
-    /// Describes the shared mounts that hold the store's directories. It is added to the metadata of the store's
-    /// locations.
+    /// The shared mounts, such as NFS, that hold the store's directories. Each location's metadata names its mount.
     pub shares: Shares,
-    /// Which cache tiers receive data read from this node's part of the store.
+    /// Which cache tiers receive data that this node reads from the store itself, and not from a peer's directory.
     pub keep: Keep,
-    /// Whether data from this node's part of the store is served without verification.
+    /// Whether data that this node reads from the store itself, and not from a peer, is served without verification.
     pub trusted: bool,
     /// Limits concurrent reads on cache misses. The limit is per store, so a slow store delays only the clients that
     /// need it.
@@ -38,9 +37,9 @@ pub struct NamedStore {
     pub health: Arc<Health>,
     /// Measures this node's requests to the store.
     pub meter: Arc<Meter>,
-    /// The driver for the whole store, including the parts on other nodes.
+    /// The store's driver. For a file store in a cluster, it also reaches the directories of other nodes.
     pub store: Arc<dyn Store>,
-    /// The cluster-aware driver, if other nodes may hold parts of the store.
+    /// The driver that reaches other nodes' directories, if they may hold objects of this store.
     pub elsewhere: Option<Arc<ClusteredFileStore>>,
 }
 
@@ -63,7 +62,7 @@ impl NamedStore {
         }
     }
 
-    /// Returns the driver for this node's part of the store.
+    /// Returns the driver that accesses the store directly, without asking other nodes for their objects.
     pub fn own(&self) -> &Arc<dyn Store> {
         self.elsewhere
             .as_ref()
@@ -102,8 +101,8 @@ impl NamedStore {
         }
     }
 
-    /// Returns a view of the store that excludes this node's part. Returns `None` unless another node wrote the data
-    /// and the location is not restricted to that node's disk.
+    /// Returns a driver that looks for a location's object only on other nodes. Returns `None` unless another node
+    /// wrote the object and the location is not restricted to that node's disk.
     pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
         let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
         let away = all.without_local(node).filter(|_| !location.is_exact())?;

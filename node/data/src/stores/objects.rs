@@ -59,7 +59,7 @@ pub async fn finish(
         .map_err(|error| TransferError::Fault(format!("cannot save the manifest: {error}")))
         .and_then(|kept| kept.map_err(manifest_write_error));
     let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
-        // `Exists` means that the object is not ours. After any other error, ours may have become visible anyway.
+        // `Exists` means that this upload did not write the object. After any other error, it may have done so anyway.
         left: match matches!(error, StoreError::Exists) {
             true => CommitLeftover::Nothing,
             false => CommitLeftover::Perhaps,
@@ -104,7 +104,7 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     // Fail fast if the store is known to be down.
     named.health.check()?;
     match glimpse_store::discard_attempts(store, key).await {
-        // Unfinished parts do not block later uploads, and permission to list them may never be granted.
+        // Carry on: leftover multipart uploads block no later upload, and permission to list them may never be granted.
         Err(error @ StoreError::Denied(_)) => {
             tracing::warn!(
                 store = named.name,
@@ -118,7 +118,8 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     let mut removed = false;
     for url in store.urls(key)? {
         match remove_uploaded(named, &url).await {
-            // The project's account may never become accessible. If it does, the orphan scan removes the object.
+            // Do not fail: the project's Swift account may never become accessible. If it does, the orphan scan removes
+            // the object.
             Err(error @ StoreError::Denied(_)) if store.projects().is_some() => {
                 tracing::warn!(
                     store = named.name,

@@ -1,5 +1,5 @@
-//! Supports multi-tenant stores, which keep each image in its owner's project. It tells them who owns each image and
-//! obtains Keystone trusts from users.
+//! Supports multi-tenant Swift stores, which keep each image in its owner's account. This module tells the stores who
+//! owns each image, and obtains the Keystone trusts with which they access those accounts.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
 /// Number of images read from the registry per page.
 pub const PAGE: usize = 1024;
 
-/// How long a request waits for a trust that it may not need.
+/// How long a request waits for a Keystone trust to be created. It is short because the store may not need the trust.
 const TRUST_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Stores {
@@ -86,9 +86,9 @@ pub async fn ensure_trust(
     }
 }
 
-/// Creates trusts for the stores that hold an image's data, since the image may have been adopted or its earlier
-/// trustors may have left. If Keystone is slow, this continues in the background, and a store with no other access
-/// waits for it.
+/// Creates Keystone trusts from the caller for the stores that hold an image's data. The image may have been adopted
+/// without a trust, or the users who gave earlier ones may have left. If Keystone is slow, this continues in the
+/// background, and a store with no other access waits for it.
 pub async fn ensure_location_trusts(
     plane: &Arc<DataPlane>,
     context: &Arc<Context>,

@@ -48,9 +48,9 @@ impl Quarantined {
     }
 }
 
-/// Quarantines the object under the key `id` in this node's part of a store, and returns whether the caller may now
-/// delete the original. Nothing is saved if `period` is zero or the image was deleted. Fails if the store cannot be
-/// queried. Returns `false` if the store rejects the copy, for example because it is full.
+/// Saves a quarantine copy of the object under the key `id`, ignoring peers' directories, and returns whether the
+/// caller may now delete the original. Nothing is saved if `period` is zero or the image was deleted. Fails if the
+/// store cannot be queried. Returns `false` if the store rejects the copy, for example because it is full.
 pub async fn quarantine_object(
     registry: &Registry,
     period: Duration,
@@ -70,7 +70,7 @@ pub async fn quarantine_object(
                 size,
                 ..
             }) => size,
-            // `objects::remove_key` deletes none of these.
+            // `objects::remove_key` never deletes a foreign, missing or inaccessible object, so none needs a copy.
             Ok(Stat { foreign: true, .. })
             | Err(StoreError::NotFound | StoreError::BadLocation) => continue,
             Err(StoreError::Denied(_)) if store.projects().is_some() => continue,
@@ -135,7 +135,7 @@ async fn copy(
     match copied.await {
         Ok(_) => Ok(key),
         Err(StoreError::Exists) if is_complete(store, &key, size).await => Ok(key),
-        // RBD creates the name when a copy begins, so an interrupted copy blocks the next attempt.
+        // RBD creates the object when a copy begins. Discard an interrupted copy, which would block every retry.
         Err(StoreError::Exists) => {
             glimpse_store::discard_attempts(store, &key).await?;
             Err(StoreError::unavailable(

@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::no_pause::NoPauseGuard;
 
-/// One in this many permits goes to a class other than the highest one waiting.
+/// To prevent starvation, one in this many permits goes to a waiter that does not have the highest waiting priority.
 const LOWER_CLASS_PERIOD: usize = 8;
 
 /// Target range for the estimated number of reads queued at the store. The limit grows below this range and shrinks
@@ -31,8 +31,8 @@ const TARGET_QUEUE_DEPTH: (f64, f64) = (4.0, 8.0);
 /// Length of the window over which the minimum read latency is measured.
 const MIN_LATENCY_WINDOW: Duration = Duration::from_secs(30);
 
-/// Maximum concurrent prefetches of unrequested chunks per store. It is not configurable. A stalled store ties up at
-/// most this many and takes none from other stores.
+/// Maximum concurrent prefetches per store of chunks that no client has asked for yet. It is not configurable. A
+/// stalled store ties up at most this many, and does not affect the prefetches from other stores.
 const MAX_PREFETCHES: usize = 64;
 
 /// The priority class of a read, from highest to lowest.
@@ -59,7 +59,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Encodes the reader as URL path segments, for a peer that reads on its behalf.
+    /// Encodes the client's priority, address and project as URL path segments, for a chunk request to a peer.
     pub fn path(&self) -> String {
         let class = match self.class {
             ReadPriority::Part => "part",
@@ -72,7 +72,8 @@ impl Reader {
         format!("{class}/{}/{project}", client.unwrap_or_default())
     }
 
-    /// Parses the output of [`Reader::path`]. Older nodes send no segments, which gives the default reader.
+    /// Parses a client's priority, address and project from the URL of a peer's chunk request ([`Reader::path`]). Older
+    /// nodes omit them, which gives the priority of a full download and no address or project.
     pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Self {
         Self {
             class: match parts.next().as_deref() {
@@ -90,7 +91,7 @@ impl Reader {
 #[derive(Debug)]
 pub struct ReadLimiter {
     permits: Arc<PrioritySemaphore<ReadPolicy>>,
-    /// The prefetch permits handed out by [`ReadLimiter::room_ahead`].
+    /// Limits concurrent prefetches. [`ReadLimiter::room_ahead`] hands out these permits.
     prefetch_permits: Arc<Semaphore>,
 }
 
@@ -98,14 +99,14 @@ pub struct ReadLimiter {
 struct ReadPolicy {
     /// The waiters, indexed by priority class.
     waiting: [ProjectQueues; 3],
-    /// Counts grants to waiters, to decide when a lower class gets its turn.
+    /// Counts the permits granted to waiters, to decide when a lower priority class gets its turn.
     grants: usize,
     limit: AdaptiveLimit,
-    /// The moving average returned by [`ReadLimiter::usual`].
+    /// Moving average of the time to get a chunk, including the wait for a permit. See [`ReadLimiter::usual`].
     average_latency: Option<Duration>,
 }
 
-/// Each new sample has a weight of one over this value in the moving average.
+/// Smoothing of the moving average of read latency: a new sample has weight `1 / SMOOTHING_DIVISOR`.
 const SMOOTHING_DIVISOR: u32 = 8;
 
 type ProjectQueues = RoundRobin<Option<Arc<str>>, ClientQueues>;
@@ -132,22 +133,22 @@ impl ReadLimiter {
         })
     }
 
-    /// Returns a permit to prefetch an unrequested chunk, or `None` if none is free. Hold it until the chunk has
-    /// arrived.
+    /// Returns a permit to prefetch a chunk before a client asks for it, or `None` if none is free. Hold it until the
+    /// chunk has arrived.
     pub fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.prefetch_permits).try_acquire_owned().ok()
     }
 
     /// Waits for a permit.
     pub async fn take(self: &Arc<Self>, reader: &Reader) -> ReadPermit {
-        // Create the guard first, because a paused worker could be granted a permit that it cannot use.
+        // Create the guard before waiting, or a worker could be paused in the queue and then hold an unused permit.
         ReadPermit {
             _no_pause: NoPauseGuard::new(),
             _permit: Some(self.permits.acquire(reader).await),
         }
     }
 
-    /// Records how long a read took. `None` means that the store was unreachable or timed out.
+    /// Adapts the concurrency limit to how long a read took. `None` means that the store was unreachable or timed out.
     pub fn note(self: &Arc<Self>, took: Option<Duration>) {
         self.permits.with_policy(|policy, in_use| match took {
             Some(took) => policy.limit.record_read(took, in_use, Instant::now()),

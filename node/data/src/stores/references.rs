@@ -17,7 +17,7 @@ const PAGE: usize = 256;
 /// Returns a canonical name for an object, the same for every form of its URL that the store recognizes.
 fn object_name(named: &NamedStore, url: &str) -> String {
     let name = named.store.locate(url).and_then(|located| located.name);
-    // `locate` refuses the `swift+config` form, which the node itself writes.
+    // `locate` does not parse `swift+config` URLs, so also compare with the URLs that this node would write itself.
     let own = || {
         let key = url.rsplit('/').next()?;
         let urls = named.store.urls(key).ok()?;
@@ -74,7 +74,8 @@ impl References {
     }
 }
 
-/// Returns whether `image` must not be given the object at `url`, because another image has it or it is about to be deleted.
+/// Returns whether the object at `url` must not become a location of `image`, because another image refers to the
+/// object or it is queued for deletion.
 pub async fn is_taken(
     view: &View,
     named: &NamedStore,
@@ -97,7 +98,8 @@ pub async fn is_taken(
         }
         tokio::task::yield_now().await;
     }
-    // Nova and Cinder name an object after its image, and need not wait for a scan. The reaper checks again before it deletes.
+    // If the object is named after this image, as with Nova and Cinder, skip the slow scan of all records. The reaper
+    // checks for other references again before it deletes an object.
     if ids_in(url).any(|id| id == image) {
         return Ok(false);
     }

@@ -19,7 +19,8 @@ pub fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>, StoreE
     open_with_layers(store, cluster, |driver| driver)
 }
 
-/// Like [`open`], with the layers that keep a running node from destroying data. Each retry passes through them.
+/// Opens a store as [`open`] does, and adds two layers that keep a running node from destroying data: `Fence` and
+/// `LateDeletes`. Each retry passes through them.
 pub(super) fn open_for_node(
     store: &StoreConfig,
     cluster: &str,
@@ -39,8 +40,8 @@ fn open_with_layers(
     cluster: &str,
     layers: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
 ) -> Result<Arc<dyn Store>, StoreError> {
-    // Include the store's name in the owner. If two stores are the same location under different spellings, neither
-    // then cleans up the other's objects.
+    // Mark written objects with the store's name as well as the cluster. If two stores are the same bucket or pool
+    // under different spellings, neither then cleans up the other's objects.
     let settings = store.settings(&format!("{cluster}/{}", store.name));
     let (deadline, retry) = (Deadline(settings.timeout), settings.retry);
     let driver: Arc<dyn Store> = match store.kind.as_str() {

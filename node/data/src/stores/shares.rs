@@ -11,12 +11,12 @@ use std::{
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-/// The keys that every share must have. Other keys are preserved.
+/// The keys that each shared mount in the `metadata_file` must have. Other keys are preserved.
 const REQUIRED_KEYS: [&str; 2] = ["id", "mountpoint"];
 
 type Metadata = BTreeMap<String, String>;
 
-/// The shares that a store's directories are on.
+/// The metadata of the shared mounts, such as NFS, that a file store's directories are on.
 #[derive(Debug, Clone, Default)]
 pub struct Shares(Vec<Metadata>);
 

@@ -9,7 +9,7 @@ use glimpse_store::StoreError;
 use super::{drain, task::UploadTask};
 use crate::stores::objects;
 
-// These limits are not configurable. Anything left undone falls to the reaper, whose schedule is configurable.
+// These retry limits are not configurable. The reaper, whose schedule is configurable, finishes what is left undone.
 
 /// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -50,8 +50,8 @@ impl UploadTask {
         objects::remove_key(&self.job.store, &key).await.map(drop)
     }
 
-    /// Keeps retrying a failed removal until the store is back, so that the image stays `saving` no longer than the
-    /// outage.
+    /// Keeps trying to remove a failed upload's object until the store is back, so that the image stays `saving` no
+    /// longer than the outage.
     ///
     /// The lease is renewed before each attempt, which guarantees that no other upload has started under the key. At
     /// shutdown the rest is left to the reaper.
@@ -80,8 +80,8 @@ impl UploadTask {
         }
     }
 
-    /// Aborts the upload, which returns the image to `queued` and releases the reservation. A rejection means that this
-    /// has already happened. Resumable uploads are aborted by `resumable` instead.
+    /// Aborts the upload, which returns the image to `queued` and releases its reserved quota. If the registry rejects
+    /// the abort, that has already happened. Resumable uploads are aborted by `resumable` instead.
     pub(super) async fn abort_upload(&mut self) {
         if self.removal_failed || self.job.in_parts {
             return;

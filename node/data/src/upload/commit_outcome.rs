@@ -28,7 +28,7 @@ pub fn classify_rejection(
     data: &UploadedData,
 ) -> CommitOutcome {
     let Some(image) = image else {
-        // The ID of a deleted image is never reused, so neither is its key.
+        // The ID of a deleted image is never reused, so no other upload can own the object and it is safe to remove.
         return CommitOutcome::Failed(UploadError::Gone);
     };
     let staged = image.import.as_ref().and_then(|i| i.staged.as_ref());
@@ -45,7 +45,8 @@ pub fn classify_rejection(
     {
         CommitOutcome::Failed(TransferError::Registry(rejection.into()).into())
     } else {
-        // This includes an expired lease on a row that is still ours, since any reaper may be cleaning it up.
+        // Keep the object even if only this upload's lease has expired: a reaper may be cleaning up, and a new upload
+        // may follow.
         CommitOutcome::AbortedElsewhere(UploadError::Abandoned)
     }
 }

@@ -42,8 +42,9 @@ impl DeadUpload {
         }
     }
 
-    /// Quarantines a complete object under the image's key, since the registry may have lost the commit of this or an
-    /// earlier upload. If that is refused, the object is no longer treated as this upload's and is left in place.
+    /// Saves a quarantine copy of a complete object under the image's key, since the registry may have lost the commit
+    /// of this or an earlier upload. If the store rejects the copy, clears `has_object` so that the object is left in
+    /// place.
     pub async fn quarantine(&mut self, plane: &DataPlane) -> Result<(), StoreError> {
         if let Some(named) = plane.place(&self.store).filter(|_| self.has_object) {
             self.has_object = plane.quarantine(named, self.image).await?;
@@ -70,7 +71,7 @@ pub async fn clean_up_upload(
     dead: &DeadUpload,
     until: Option<Instant>,
 ) -> Result<bool, CleanupError> {
-    // With two concurrent cleanups, the slower one could delete what the next upload writes under the same key.
+    // Lock the image: of two concurrent cleanups, the slower could delete what the next upload writes under the key.
     let _one = cleanup_lock(plane, dead.image).lock_owned().await;
     condemn_and_abort(&plane.registry, dead, until, remove(plane, dead)).await
 }
@@ -93,7 +94,7 @@ async fn remove(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> 
     plane.staging.parts.forget(id, dead.upload).await?;
     match plane.place(store) {
         _ if !dead.has_object => {}
-        // The data is unreachable, so the image need not wait for its removal.
+        // The store is no longer configured, so the data cannot be removed. Do not keep the image blocked for it.
         None => {
             tracing::warn!(image.id = %id, store, "the store of an abandoned upload is no longer configured")
         }
@@ -114,8 +115,9 @@ async fn remove(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> 
     Ok(())
 }
 
-/// Condemns the upload, runs `remove` to delete its data, and aborts it. `remove` is not run past `until`, because
-/// another node is then responsible and the object under the key may belong to the next upload.
+/// Marks the upload in the registry so that it can no longer finish, runs `remove` to delete its data, and aborts it.
+/// `remove` is not run past `until`, because another node is then responsible and the object under the key may belong
+/// to the next upload.
 pub async fn condemn_and_abort(
     registry: &Registry,
     dead: &DeadUpload,

@@ -26,9 +26,9 @@ use crate::{
 /// Minimum interval between renewals, however short the lease is.
 const MIN_RENEW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An upload of unknown size reserves up to `limits.reserve_step` ahead, but at most the remaining quota divided by
-/// this value, to leave room for concurrent uploads. It is not configurable, since its only cost is extra registry
-/// commands when the quota is nearly full.
+/// An upload of unknown size reserves quota ahead of its data: `limits.reserve_step`, but at most the remaining quota
+/// divided by this value, to leave room for concurrent uploads. It is not configurable, since its only cost is extra
+/// registry commands when the quota is nearly full.
 const RESERVE_AHEAD_DIVISOR: u64 = 16;
 
 /// The lease and quota reservation of one upload.
@@ -42,16 +42,16 @@ pub(super) struct UploadLease {
     /// The owner's limit on staged bytes, if the data is being staged.
     staging_limit: Option<u64>,
     owner: Option<String>,
-    /// Total bytes reserved.
+    /// Total bytes of the owner's quota that are reserved for this upload.
     pub(super) reserved: AtomicU64,
-    /// Serializes extensions, so that a renewal cannot undo a concurrent increase of the reservation.
+    /// Serializes `extend_upload` commands, so that a renewal cannot undo a concurrent increase of the reserved quota.
     extend_lock: Mutex<()>,
     /// Cancelled when the image is deleted or the lease is lost.
     pub(super) lost: CancellationToken,
 }
 
 impl UploadLease {
-    /// Creates the lease that `begin_upload` will open with `reserved` bytes.
+    /// Creates the local state of a lease with `reserved` bytes of quota. `begin_upload` records it in the registry.
     pub(super) fn new(
         plane: &Arc<DataPlane>,
         image: &Image,
@@ -72,7 +72,7 @@ impl UploadLease {
         }
     }
 
-    /// Sets the lease duration and the token that tells the upload's task about a loss.
+    /// Sets the lease duration, and the token that is cancelled if the lease is lost.
     pub(super) fn with_duration(self, duration: Duration, lost: CancellationToken) -> Self {
         Self {
             duration,
@@ -81,8 +81,8 @@ impl UploadLease {
         }
     }
 
-    /// Returns a copy of the lease for the record on which the upload began, whose owner can no longer change, with
-    /// that owner's limits.
+    /// Returns a copy of the lease with the storage and staging limits of the image's owner. `image` must be the record
+    /// from after the upload began, when the owner can no longer change.
     pub(super) fn with_owner_limits(
         &self,
         image: &Image,
@@ -104,7 +104,7 @@ impl UploadLease {
         let period = (self.plane.config.limits.upload_lease / 3).max(MIN_RENEW_INTERVAL);
         loop {
             tokio::time::sleep(period).await;
-            // Other errors are retried at the next renewal, while the lease is still valid.
+            // Stop only if the lease is lost. After other errors it is still valid, and the next renewal tries again.
             if let Err(TransferError::Lost) = self.renew().await {
                 self.lost.cancel();
                 return std::future::pending().await;
@@ -133,7 +133,7 @@ impl UploadLease {
         self.plane.registry.within(bounds).leasing(self.duration)
     }
 
-    /// Renews the lease immediately, and fails if it has been lost. A clock jump may have made it expire.
+    /// Renews the lease now, in case a clock jump has made it expire. Fails if the lease has been lost.
     pub(super) async fn renew(&self) -> Result<(), TransferError> {
         let _guard = self.extend_lock.lock().await;
         self.extend(self.reserved.load(Ordering::Relaxed)).await
@@ -167,7 +167,7 @@ impl QuotaReservation for UploadLease {
         let ahead = self.remaining_quota()? / RESERVE_AHEAD_DIVISOR;
         let target = total.saturating_add(ahead.min(self.plane.config.limits.reserve_step));
         match self.extend(target).await {
-            // Other uploads took the room, but the bytes needed right now may still fit.
+            // The extra bytes did not fit in the quota, which other uploads have used. Reserve only what is needed now.
             Err(TransferError::Registry(RegistryError::Rejected(
                 Rejection::StorageQuota { .. } | Rejection::CountQuota { .. },
             ))) => self.extend(total).await,

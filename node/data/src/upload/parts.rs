@@ -62,8 +62,8 @@ pub struct ResumableState {
     /// The CRC-32 of the bytes received so far. `None` if release 8c8fe7e wrote the state.
     #[serde(default)]
     pub crc32: Option<u32>,
-    /// Whether any part was a delta. The start of a chunk is stored before its digest is checked, so in that case only
-    /// the whole-image hashes can verify the data.
+    /// Whether any part was a delta, which refers to chunks of other images. The start of such a chunk is stored before
+    /// its digest is checked, so the client must supply whole-image hashes to verify the data.
     #[serde(default)]
     pub needs_hashes: bool,
     /// The outcome, once the upload has ended.
@@ -227,7 +227,7 @@ impl ResumableUploads {
         self.open.lock().get(&image).cloned()
     }
 
-    /// Returns whether `upload` has ended, or `None` if it is not the image's open upload.
+    /// Returns `None` if `upload` is not the image's open upload, and otherwise `Some(true)` if it has ended.
     pub fn holds(&self, image: ImageId, upload: UploadId) -> Option<bool> {
         let part = self.get(image)?;
         (part.upload == upload).then(|| part.is_over())
@@ -271,7 +271,7 @@ impl ResumableUploads {
         let system = blocking(move || Ok(rustix::fs::statvfs(&dir)?)).await?;
         let free = system.f_bavail.saturating_mul(system.f_frsize);
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
-        // Some file systems do not report their size.
+        // Skip the free space check on file systems that do not report their size.
         match system.f_blocks == 0 || free >= needed {
             true => Ok(()),
             false => Err(StoreError::KeptFree),
@@ -353,7 +353,8 @@ impl ResumableUploads {
         Ok(())
     }
 
-    /// Closes an upload. A recorded outcome stays on disk; if there is none, all of its files are deleted.
+    /// Removes an upload from the open uploads. If it has ended, its state file stays, so that the client can still get
+    /// the outcome. Otherwise all of its files are deleted.
     pub async fn forget(&self, image: ImageId, upload: UploadId) -> Result<(), StoreError> {
         match self.holds(image, upload) {
             None => return Ok(()),
@@ -369,8 +370,8 @@ impl ResumableUploads {
         Ok(())
     }
 
-    /// Closes an upload that the registry no longer lists, whether it succeeded or failed. `image` must have been read
-    /// after `part` was looked up.
+    /// Closes an upload that the registry no longer lists, whether it succeeded or failed. The record `image` must have
+    /// been read after `part` was looked up, so that it is not older than the upload.
     pub async fn settle(
         &self,
         part: &ResumableUpload,
@@ -384,7 +385,7 @@ impl ResumableUploads {
         self.forget(part.image, part.upload).await
     }
 
-    /// Deletes files that belong to no upload, and outcomes older than `max_age`. Returns the number of files deleted.
+    /// Deletes files that belong to no upload, and ended uploads' state files older than `max_age`. Returns how many.
     pub(crate) async fn sweep(
         &self,
         view: impl Fn() -> View,
@@ -468,7 +469,7 @@ fn state_name(image: ImageId) -> String {
     format!("{image}{STATE_SUFFIX}")
 }
 
-/// Prepends to a JSON object a member with the checksum of its other members. Release 8c8fe7e ignores that member.
+/// Inserts a first field into a JSON object, with the CRC-32 of the remaining text. Release 8c8fe7e ignores that field.
 fn with_checksum(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
     let checksum = crc32fast::hash(members.as_bytes());

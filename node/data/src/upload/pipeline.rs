@@ -21,11 +21,11 @@ use http_body_util::BodyExt;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Size of the pieces passed to the hashers and the store, if the window has room for four. It is not configurable
-/// because it is the store's best write size.
+/// Size of the buffers passed to the hashers and the store, unless four of them would exceed `limits.upload_window`. It
+/// is not configurable because it is the store's best write size.
 pub const PIECE_BYTES: usize = BLOCK;
 
-/// Minimum number of pieces in the window: one being filled, one being hashed, one being stored and one queued.
+/// Minimum number of buffers per upload: one being filled, one being hashed, one being stored and one queued.
 const MIN_PIECES: usize = 4;
 
 /// The limits and checks that apply to one upload.
@@ -33,16 +33,16 @@ const MIN_PIECES: usize = 4;
 pub struct UploadLimits<'a> {
     /// The size that the client declared.
     pub declared: Option<u64>,
-    /// `limits.image_size_cap`
+    /// The maximum image size in bytes (`limits.image_size_cap`).
     pub cap: u64,
-    /// `limits.upload_idle_timeout`
+    /// How long the client may send no data (`limits.upload_idle_timeout`).
     pub idle: Duration,
-    /// `limits.upload_min_rate`
+    /// The minimum rate in bytes per second at which the client must send (`limits.upload_min_rate`).
     pub min_rate: u64,
-    /// `limits.upload_window`
+    /// The maximum number of bytes that are received but not yet hashed and stored (`limits.upload_window`).
     pub window: usize,
-    /// `api.hashing_algorithm`, or `None` if the hashes are not needed or are already known. The manifest alone
-    /// verifies such data at a tenth of the cost.
+    /// The whole-image hash to compute (`api.hashing_algorithm`), or `None` if hashes are not needed or already known.
+    /// Such data is verified by its chunk digests alone, at a tenth of the cost.
     pub algorithm: Option<Algorithm>,
     /// The signature to verify, if the image is signed.
     pub signature: Option<&'a Arc<Signature>>,
@@ -133,7 +133,7 @@ pub enum TransferError {
     /// The data exceeds the maximum image size (413).
     #[error("the image exceeds the largest allowed size of {cap} bytes")]
     TooLarge {
-        /// `limits.image_size_cap`
+        /// The maximum image size in bytes (`limits.image_size_cap`).
         cap: u64,
     },
     /// The data is unsafe or does not match its declared format (415).
@@ -199,7 +199,7 @@ where
             }
             if let Err(error) = writer.write(piece).await {
                 store_error = Some(error);
-                // Leaving the loop closes the queue, which stops the reader.
+                // Leaving the loop closes the queue, which stops the reading of the request body.
                 break;
             }
         }
@@ -218,7 +218,7 @@ where
         Ok::<_, TransferError>((size, out.hashers))
     });
     let (read, ()) = tokio::join!(reading, writing);
-    // Check for cancellation first: one side may have failed only because cancellation stopped the other.
+    // Check for cancellation first: the read or the write may have failed only because cancellation stopped the other.
     if lost.is_cancelled() {
         return Err(TransferError::Lost);
     }
@@ -317,7 +317,7 @@ where
     }
 }
 
-/// Creates as many buffers as fit in the window. They are smaller if the window or the declared size is small.
+/// Creates as many buffers as fit in `limits.upload_window`. They are smaller if that or the declared size is small.
 fn buffers(bounds: &UploadLimits<'_>) -> Buffers {
     let longest = (bounds.window / MIN_PIECES).min(PIECE_BYTES);
     let size = match bounds.declared.map(usize::try_from) {

@@ -60,7 +60,7 @@ pub struct AppendRequest {
     pub signature: Option<Arc<Signature>>,
     /// The expected hashes of the complete data, if the client supplied any.
     pub expected: Option<ExpectedHashes>,
-    /// Whether the data was reconstructed from a delta.
+    /// Whether the client sent this part as a delta, which refers to chunks of other images instead of repeating them.
     pub is_delta: bool,
     /// Converts an error into a response for the client, which this module cannot do itself.
     pub tell: fn(UploadError) -> FinalResponse,
@@ -83,7 +83,7 @@ pub enum AppendOutcome {
     TooMuch,
     /// The length conflicts with one declared earlier, or with the amount of data sent.
     Length,
-    /// The final part of an upload that [`ResumableState::needs_hashes`] did not supply any.
+    /// The final part came without hashes, although the upload needs them ([`ResumableState::needs_hashes`]).
     NoHashes,
     /// Nothing can be appended, because the upload is complete.
     Over,
@@ -114,7 +114,7 @@ pub async fn find(
         if row.is_some_and(|row| row.id == part.upload) {
             return Ok(is_requested(part.upload).then_some(FoundUpload::Open(part)));
         }
-        // The outcome was never recorded, or is being recorded right now.
+        // The registry says that the upload has ended, but its state file may not say so yet. Bring that up to date.
         let settled = parts.settle(&part, image.as_deref()).await;
         settled.map_err(TransferError::from)?;
     }
@@ -211,7 +211,7 @@ async fn end(
         has_object: true,
     };
     let image = plane.registry.image_local(part.image)?;
-    // If the image has a location, the upload has already ended and the object may be the image's data.
+    // Quarantine the object only if the image has no location. Otherwise the object may be the image's data.
     if image.is_some_and(|image| image.locations.is_empty()) {
         dead.quarantine(plane).await?;
     }
@@ -238,8 +238,8 @@ async fn claim_image(
     let (id, upload) = (image.id, new_id(registry.node()));
     let allowed = plane.allowed(image.attributes.owner.as_deref()).await;
     let allowed = allowed.map_err(UploadError::Quota)?;
-    // Start with a short lease, which the parts extend. If this response is lost, no client would ever resume the
-    // upload.
+    // Start with a short lease, which each append extends. If the response to this request is lost, no client will
+    // resume the upload, and a long lease would keep the image blocked.
     let limits = &plane.config.limits;
     let lease = limits.upload_lease.min(limits.resumable_max_age);
     let registry = registry.within(allowed.bounds).leasing(lease);
@@ -286,7 +286,7 @@ impl AppendTask {
 
     async fn work(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
         let (plane, part) = (&self.plane, &self.upload);
-        // A retry of the final request waits for the outcome of the copy to the store.
+        // Do not reject a retried final request while the data is being copied to the store: it waits for the outcome.
         let awaited = self.request.complete && part.moving.borrow().is_some();
         if plane.data.is_live(part.upload) && !awaited {
             return AppendOutcome::Busy;
@@ -393,7 +393,7 @@ impl AppendTask {
         let mut file = parts.writer(image, begun).await?;
         let mut pace = MinRateMeter::default();
         let mut wanted = self.upload.wanted.subscribe();
-        // The last durable offset and checksum, and the number of bytes reserved.
+        // `saved` is the last durable offset and checksum, and `room` the number of bytes reserved in staging.
         let (mut saved, mut room) = ((begun, state.crc32), begun);
         let copied = async {
             loop {
@@ -434,7 +434,7 @@ impl AppendTask {
             (state.offset, state.crc32) = saved;
             return Err(error.into());
         }
-        // Release the space that was reserved ahead. Shrinking a reservation never fails for lack of room.
+        // Release the staging space reserved beyond the data. Ignore errors: shrinking never fails for lack of room.
         let room = state.length.unwrap_or(state.offset);
         drop(parts.reserve(image, room, room).await);
         copied
@@ -457,7 +457,7 @@ impl AppendTask {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
             return Err(TransferError::Store(StoreError::Unavailable(text.to_owned())).into());
         }
-        // A killed process may have left an object under the key.
+        // A killed process may have left an object under the image's key, so quarantine and remove it first.
         let may_remove = plane.quarantine(named, image.id).await;
         if !may_remove.map_err(TransferError::from)? {
             return Err(TransferError::Store(StoreError::Exists).into());
@@ -511,7 +511,7 @@ impl AppendTask {
         if let Err(error) = plane.staging.parts.end(part, state).await {
             tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload yet");
         }
-        // On failure, the reaper retries.
+        // Abort the upload in the registry. If that fails, the reaper retries.
         if let Err(error) = end(plane, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "cannot clean up a rejected upload; the reaper will retry");
         }

@@ -1,6 +1,6 @@
 //! The staging area for data awaiting import: a separate file store with a size limit.
 //!
-//! A file is named after its image's ID. A plugin's output adds a dash and a number.
+//! A staged file is named after its image's ID. For the output of an import plugin, a dash and a number are appended.
 //!
 //! Space is reserved before it is written: all at once for a declared size, and otherwise in steps. Files must be
 //! deleted through the store, which releases their space.
@@ -33,7 +33,7 @@ use crate::stores::{named::NamedStore, quarantine::Quarantined};
 pub struct Staging {
     /// The staging store, under its reserved name.
     pub named: NamedStore,
-    /// Tracks reserved space.
+    /// Tracks how much of the staging size limit each file has reserved.
     pub space: Arc<StagingSpace>,
     /// The data and state of resumable uploads.
     pub parts: Arc<ResumableUploads>,
@@ -71,7 +71,7 @@ impl Staging {
         for entry in read.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let length = entry.metadata().map_or(0, |found| found.len());
-            // The marker, unfinished files and quarantined files do not count.
+            // The directory's marker file, unfinished files and quarantined files do not count against the size limit.
             if image_of(&name).is_some() && Quarantined::from_key(&name).is_none() {
                 taken.insert(name, length);
             }
@@ -98,9 +98,9 @@ impl Staging {
     /// Deletes staged files that are no longer needed, and returns how many. A file is unneeded if its image was
     /// deleted or has other data staged, and no upload or task is working on that image.
     ///
-    /// `view` is called again for each file, so that the view is never older than the file. Outcomes of resumable
-    /// uploads are kept for `max_age`. A complete file is deleted only if the previous sweep put it in `suspects`,
-    /// which this sweep then replaces.
+    /// `view` is called for each file, so that the registry snapshot is never older than the file. Outcomes of
+    /// resumable uploads are kept for `max_age`. A complete file is deleted only if two sweeps in a row find it
+    /// unneeded; `suspects` carries the candidates from one sweep to the next.
     pub async fn sweep(
         &self,
         view: impl Fn() -> View,
@@ -111,8 +111,8 @@ impl Staging {
         Ok(removed + remove_unneeded(self.named.store.as_ref(), view, suspects).await?)
     }
 
-    /// Deletes conversion directories left by an earlier process. Those of this process are recognized by their space
-    /// reservation.
+    /// Deletes the working directories of image conversions that an earlier process left behind. A directory that has
+    /// staging space reserved belongs to this process and is kept.
     async fn remove_folders(&self) -> u64 {
         let mut removed = 0;
         let Ok(mut entries) = tokio::fs::read_dir(&self.root).await else {
@@ -149,7 +149,8 @@ pub async fn unneeded_files(
     Ok(unwanted)
 }
 
-/// Deletes unneeded complete files, as one step of [`Staging::sweep`].
+/// Deletes the staged files that were unneeded in the previous call (`suspects`) and still are. Puts newly unneeded
+/// files in `suspects`. This is one step of [`Staging::sweep`].
 pub async fn remove_unneeded(
     store: &dyn Store,
     view: impl Fn() -> View,
@@ -180,7 +181,7 @@ fn image_of(key: &str) -> Option<ImageId> {
     key.get(..36)?.parse().ok()
 }
 
-/// Returns the name of the file in a staged location.
+/// Returns the file name from the URL of a staged file.
 pub fn file_name(url: &str) -> &str {
     url.rsplit('/').next().unwrap_or(url)
 }
@@ -265,7 +266,7 @@ impl Store for SizeLimitedStore {
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        // The name cannot be reused until the existing file's owner has deleted it.
+        // Fail before touching the space reservation, which belongs to the existing file until that is deleted.
         let url = self.files.url(key)?;
         if self.files.stat(&url).await.is_ok() {
             return Err(StoreError::Exists);
@@ -332,7 +333,7 @@ impl SpaceReservation {
             return Ok(());
         }
         let ahead = bytes.saturating_add(step);
-        // Near the limit a full step may not fit, although the bytes actually needed do.
+        // Try to reserve a step ahead. If that exceeds the staging limit, reserve only the bytes needed now.
         let bytes = [ahead, bytes]
             .into_iter()
             .find(|&b| self.space.take(&self.key, b));
@@ -371,7 +372,7 @@ impl Write for StagingWriter {
             ..
         } = *self;
         let stored = inner.finish().await;
-        // The file may exist despite an error. Deleting it releases the space.
+        // Keep the space reserved even after an error, since the file may exist. Deleting the file releases it.
         held.kept = !matches!(stored, Err(StoreError::Exists));
         if let Ok(stored) = &stored {
             held.space.take(&held.key, stored.size);

@@ -44,7 +44,7 @@ pub(super) struct UploadTask {
     pub(super) job: UploadJob,
     pub(super) lease: Arc<UploadLease>,
     result_sender: Option<ResultSender>,
-    /// Whether removing the data failed, in which case the upload row must stay.
+    /// Whether removing the data failed. If so, the upload must stay in the registry so that the removal is retried.
     pub(super) removal_failed: bool,
 }
 
@@ -102,7 +102,7 @@ impl UploadTask {
     /// Sends the result to the client. Only the first call has an effect.
     fn send_result(&mut self, result: Result<(), UploadError>) {
         if let Some(sender) = self.result_sender.take() {
-            // The client may have disconnected.
+            // Ignore a failure to send: the client may have disconnected.
             drop(sender.send(result));
         }
     }
@@ -135,8 +135,8 @@ impl UploadTask {
             )
             .await;
         match begun {
-            // Use the formats and owner from this record, where they can no longer change. A PATCH may have changed
-            // them since the handler read the image.
+            // Use the formats and owner from the record that `begin_upload` returned, since they can no longer change.
+            // A PATCH may have changed them since the handler read the image.
             Ok(image) => {
                 let of_owner = match image.attributes.owner == owner {
                     true => Ok(allowed),
@@ -264,7 +264,7 @@ impl UploadTask {
                     tracing::warn!(image.id = %id, %error, "the outcome of an upload is not known");
                     None
                 }
-                // The node is stopping. The next process finds either the upload row or the active image.
+                // The node is stopping, so remove nothing. The next process finds the upload or the active image.
                 Err(RegistryError::Fault(_)) => return Err(UploadError::Unknown),
             };
             if let Some(rejection) = rejection
