@@ -2,12 +2,12 @@
 //! them. Damage is thus found within `cache.audit_interval`, and readers do not have to wait for a check because the
 //! last one is too old.
 //!
-//! The auditor walks through all cache slots at an even pace. It yields to clients that are waiting for a chunk, as
-//! long as it can still finish within the interval. It never exceeds `cache.audit_rate` bytes per second, and logs a
-//! warning if that rate is too low.
+//! The auditor repeatedly goes through all cache slots at an even pace; one such round is a "walk". It yields to
+//! clients that are waiting for a chunk, as long as it can still finish within the interval. It never exceeds
+//! `cache.audit_rate` bytes per second, and logs a warning if that rate is too low.
 //!
-//! Each walk also reads a different share of the chunks that are only on disk, so that all are covered within
-//! `cache.cold_audit_interval`.
+//! Each walk also reads a different fraction of the chunks that are only on disk, so that all of those are verified
+//! within `cache.cold_audit_interval`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,13 +18,14 @@ use tokio::time::Instant;
 
 use crate::{Progress, RateLimit, Report, StepError, Work, Worker, framework::cpu_throttle};
 
-/// The minimum time between batches. All slots that become due in this time are audited together.
+/// The minimum time between two batches of audited cache slots. All slots that become due in this time form one batch.
 const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of slots per batch. The byte limit is not enough, because most slots may have nothing in memory.
+/// Maximum number of cache slots audited per batch. The limit on bytes would not bound a batch by itself, because most
+/// slots may have nothing in memory.
 const MAX_SLOTS_PER_BATCH: u32 = 4096;
 
-/// The fraction of the audit interval in which a walk is planned to finish.
+/// The fraction of `cache.audit_interval` in which a walk through all cache slots is planned to finish.
 const PLANNED_FRACTION: f64 = 0.75;
 
 /// The worker that verifies cached chunks.
@@ -33,10 +34,10 @@ pub struct CacheAuditor {
     walk: WalkSchedule,
     /// Rate limit in bytes per second.
     rate: u64,
-    /// The number of walks over which the on-disk chunks are spread, or 0 if they are never read.
+    /// How many walks through all cache slots it takes to verify each chunk on disk once, or 0 if those are never read.
     rounds: u64,
-    /// The number of this process's first walk. It is derived from the clock, so that a restart does not begin with the
-    /// same share again.
+    /// The number of this process's first walk through the cache, which selects the on-disk chunks that the walk reads.
+    /// It is derived from the clock, so that a restarted node does not always begin with the same chunks.
     first_round: u64,
     passes: u64,
     last_pass: Option<Timestamp>,
@@ -83,13 +84,14 @@ impl CacheAuditor {
             }
             (done, bytes)
         });
-        // The task can fail if the runtime is shutting down.
+        // The blocking task can fail if the runtime is shutting down. No slot then counts as audited.
         let (done, bytes) = audited.await.unwrap_or_default();
         self.walk.next += done;
         bytes
     }
 
-    /// Updates the walk duration metric, and logs a warning when a walk starts to exceed the interval.
+    /// Updates the metric for how long a walk through all cache slots takes, and warns when that starts to exceed
+    /// `cache.audit_interval`.
     fn report_walk_duration(&mut self, now: Instant) {
         let takes = self.walk.duration(now);
         let seconds = i64::try_from(takes.as_secs()).unwrap_or(i64::MAX);
@@ -162,11 +164,11 @@ struct WalkSchedule {
     started_at: Instant,
     /// The next slot to audit.
     next: u32,
-    /// When the last batch was scheduled.
+    /// When the last batch of slots was handed out for auditing.
     last_batch_at: Instant,
-    /// How long this walk has yielded to clients.
+    /// How long the current walk through the slots has paused for clients that were waiting for a chunk.
     waited: Duration,
-    /// The duration of the previous walk.
+    /// How long the previous walk through all slots took.
     last_duration: Duration,
 }
 
@@ -182,7 +184,8 @@ impl WalkSchedule {
         }
     }
 
-    /// Returns how many slots are due for an audit. Returns 0 while clients have priority and there is time to spare.
+    /// Returns how many cache slots are due for an audit. Returns 0 while clients are waiting for chunks, as long as
+    /// the audit can still finish in time.
     fn due_slots(&mut self, now: Instant, slots: u32, has_readers: impl Fn() -> bool) -> u32 {
         let planned = self.interval.mul_f64(PLANNED_FRACTION);
         let end = self.started_at + planned;
@@ -287,7 +290,7 @@ mod tests {
         let mut walk = WalkSchedule::new(interval, begun);
         let after = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(walk.due_slots(after(100), 10, || false), 10);
-        // The rate limit allowed only one slot.
+        // Act as if the rate limit had allowed only one slot to be audited.
         walk.next += 1;
         assert_eq!(walk.duration(after(100)), Duration::from_secs(100));
         assert_eq!(

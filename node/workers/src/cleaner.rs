@@ -21,7 +21,7 @@ use crate::{
 pub struct Cleaner {
     services: Arc<Services>,
     schedule: PassSchedule,
-    /// The counters and, if the last pass was a dry run, the images that it would have evicted.
+    /// The cleaner's counters and, if the last pass was a dry run, the images that it would have evicted.
     totals: Report,
 }
 
@@ -106,7 +106,7 @@ impl Worker for Cleaner {
     }
 }
 
-/// Evicts the images from the cache, once no other survey of the cache is running.
+/// Evicts the images from the cache. First waits for any other scan of the cache to end, because scans are expensive.
 pub(crate) async fn evict(services: &Arc<Services>, images: Vec<ImageId>) -> Result<(), StepError> {
     let services = Arc::clone(services);
     let limiter = Arc::clone(&services.data.cached.survey_limiter);

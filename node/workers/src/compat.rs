@@ -1,4 +1,5 @@
-//! Constructors of release 8c8fe7e, which took the whole node. The node gives access to the part that each one needs.
+//! Deprecated constructors that keep code written for release 8c8fe7e compiling. Each takes the node's whole `App`, and
+//! gets the `Services` from it through `AsRef`.
 
 use std::sync::Arc;
 

@@ -29,9 +29,9 @@ pub struct Importer {
     services: Arc<Services>,
     jobs: JoinSet<()>,
     next_sweep: Instant,
-    /// Staged files that the last sweep found to be unused.
+    /// Staged files that the last sweep of staging found to be unused. The next sweep removes those that still are.
     suspects: Vec<Listed>,
-    /// In this report, a pass is a sweep of staging, and the backlog is the open tasks of all nodes.
+    /// The importer's status. `passes` counts the sweeps of staging, and `backlog` the open tasks of all nodes.
     report: Report,
 }
 
@@ -68,7 +68,7 @@ impl Importer {
                 TaskKind::LocationImport => config.locations.concurrency,
                 TaskKind::ApiImageImport | TaskKind::Import => config.import.concurrent_jobs,
             };
-            // Leave a slot for other projects, so that one project's slow sources cannot block them.
+            // Leave one job slot for other projects, so that one project's slow sources cannot block all imports.
             let jobs = &self.services.data.jobs;
             let of_project = jobs.running_of(task.made.kind, task.made.owner.as_deref());
             if jobs.running(task.made.kind) >= limit || limit > 1 && of_project + 1 >= limit {
@@ -96,8 +96,8 @@ impl Importer {
         Ok(())
     }
 
-    /// Quarantines the staged files that the next sweep removes, unless their image has data or was deleted. A file that
-    /// cannot be quarantined is not removed.
+    /// Quarantines the unused staged files that the next sweep will remove, except those whose image has data or was
+    /// deleted. A file that cannot be quarantined is dropped from `suspects`, so that it is not removed.
     async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
         let (services, staging) = (&self.services, &self.services.staging.named);
         for suspect in std::mem::take(&mut self.suspects) {
@@ -138,7 +138,7 @@ impl Importer {
         let now = registry.clock();
         let mut interval = self.services.config.workers.reaper.sweep_interval;
         if !self.suspects.is_empty() {
-            // Recheck soon: the files take space that uploads need, and no other node is involved.
+            // Sweep again soon to remove the unused files: uploads need the space, and no other node is involved.
             interval = interval.min(POLL_INTERVAL);
         }
         self.next_sweep = Instant::now() + interval;
@@ -159,8 +159,8 @@ fn may_claim(task: &Task, node: u64, now: u64) -> bool {
     run.incarnation == 0 || run.node == node || now > run.lease_until.0
 }
 
-/// Returns false if the task's data is staged on another node. If that node has been removed, returns true so that any
-/// node can fail the task.
+/// Returns true unless the task's data is staged on another node. If that node has been removed from the cluster, also
+/// returns true, so that any node can claim the task and mark it as failed.
 fn has_data(view: &View, task: &Task, node: u64) -> Result<bool, glimpse_registry::Error> {
     let image = view.image(task.image)?;
     let import = image.as_ref().and_then(|image| image.import.as_ref());

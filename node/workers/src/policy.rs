@@ -48,7 +48,7 @@ impl Worker for PolicyReader {
                     "the changed policy files cannot be loaded; the previous rules stay in effect"
                 );
             }
-            // The task can fail if the runtime is shutting down.
+            // The blocking task can fail if the runtime is shutting down, which needs no handling.
             Err(_) => {}
         }
         let is_stale = self.services.policy.is_stale();

@@ -56,7 +56,7 @@ pub struct Prefetcher {
     /// The number of failed attempts for each image that is being retried.
     attempts: Vec<(ImageId, u32)>,
     next_pinning: Instant,
-    /// The schedule for evaluating the pinned sets.
+    /// When to run the queries in `workers.prefetcher.pinned_sets`, which select images to keep in the cache.
     schedule: PassSchedule,
     /// The images in the queue, and when each was first seen there.
     waiting: HashMap<ImageId, Timestamp>,
@@ -64,7 +64,7 @@ pub struct Prefetcher {
     queued: u64,
     /// The total number of images fetched.
     fetched: u64,
-    /// During a dry run, the images that the pinned sets would have pinned.
+    /// During a dry run, the images that match `workers.prefetcher.pinned_sets` and would be pinned. Otherwise `None`.
     would_pin: Option<Vec<ImageId>>,
 }
 
@@ -82,11 +82,11 @@ struct PrefetchJob {
 }
 
 impl Prefetcher {
-    /// Creates the prefetcher. Its first step evaluates the pinned sets.
+    /// Creates the prefetcher. Its first step pins the images that match `workers.prefetcher.pinned_sets`.
     pub fn from_services(services: Arc<Services>) -> Self {
         if services.data.cached.pins().is_empty() {
-            // The cache keeps the pins from its last clean shutdown until they are replaced, and `pin` replaces them
-            // only if some image is pinned. Clear them here.
+            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin` does nothing when no image
+            // is pinned and would never release them, so release them here.
             services.cache.pin([]);
         }
         let config = &services.config.workers.prefetcher;
@@ -137,7 +137,7 @@ impl Prefetcher {
         Ok(Progress::Did(Work { bytes, items: 0 }))
     }
 
-    /// Returns findings for the work that a dry run is skipping.
+    /// During a dry run, returns a finding for each image that the prefetcher would have fetched or pinned.
     fn would_fetch(&self) -> Vec<Finding> {
         let Some(unpinned) = &self.would_pin else {
             return Vec::new();
@@ -157,7 +157,7 @@ impl Prefetcher {
         queued.chain(of_sets).take(Report::MOST_FINDINGS).collect()
     }
 
-    /// Updates the backlog with the images that have entered or left the queue.
+    /// Brings `waiting` up to date with the cache's prefetch queue, and counts the images that are new in it.
     fn update_backlog(&mut self) {
         let before = std::mem::take(&mut self.waiting);
         let now = self.services.registry.clock();
@@ -209,7 +209,7 @@ impl Prefetcher {
             Keep::Both | Keep::Again => (stats.slots, "cache.size"),
         };
         if services.data.cached.pins().contains(&image.id) {
-            // Apply the pins again, because the image's manifest may only just have become available.
+            // Pin again, because this image's chunks are known only from its manifest, which may have just loaded.
             self.pin().await.map_err(transient)?;
         }
         if local_url.is_none() && known.manifest.names().len() as u64 > slots {
@@ -243,7 +243,7 @@ impl Prefetcher {
             PrefetchError::Transient(cause)
                 if tried < self.services.config.cache.prefetch_attempts =>
             {
-                // Drop the counts of images that have left the queue, so that this list is no larger than the queue.
+                // Drop the attempt counts of images that have left the queue, so that `attempts` stays small.
                 let waiting = cached.queue();
                 self.attempts.retain(|(image, _)| waiting.contains(image));
                 self.attempts.push((id, tried));

@@ -1,13 +1,13 @@
 //! The reaper removes data that no record refers to any more.
 //!
-//! One reaper does all of the work for a store, so that nothing else removes what it is examining. It handles seven
-//! kinds of item:
+//! One reaper does all of the work for a store, so that nothing else removes an object that it is examining. It handles
+//! seven kinds of item:
 //!
 //! - **Soft-deleted images**: deleted permanently once `keep_deleted` has passed.
 //! - **Deleted data**: the registry's queue of pending deletions. A location that cannot be removed is retried with
 //!   backoff. The queue is in the registry, so a restart loses nothing.
 //! - **Dead uploads**: uploads whose process is gone, or whose lease has expired and whose task is not running in this
-//!   process. Resumable uploads outlive their process, but not their image.
+//!   process. A resumable upload survives the end of its process, but not the deletion of its image.
 //! - **Orphans**: objects and unfinished uploads under the ID of an image that is deleted or has no data. They are
 //!   removed only after being seen twice, with the grace period in between. If suspiciously many objects look orphaned,
 //!   none is removed until an operator confirms it.
@@ -18,17 +18,18 @@
 //!
 //! Three things are never treated as orphans: objects whose ID the registry never knew (another service's images, an
 //! operator's files), files that were already in a directory when the store adopted it, and objects under the ID of an
-//! image with data. The last holds whatever the image's locations say, because stores get renamed and moved.
+//! image with data. The last kind is kept even if the image's locations do not list it, because stores get renamed and
+//! moved.
 //!
 //! Only the deletion of its image proves that a complete object is not needed. Any other complete object is quarantined
-//! before its key is freed (`data::quarantine`), and deleted when the quarantine ends.
+//! before its key is freed (`glimpse_data::stores::quarantine`), and deleted when the quarantine ends.
 //!
-//! In a cluster, the node that holds a lease in the registry does the shared work. Each node handles its own leftovers,
-//! manifests, cache and files.
+//! In a cluster, the node that holds a lease in the registry does the work that concerns all nodes. Each node handles
+//! its own leftovers, manifests, cache and files.
 //!
 //! Each kind of work, object and store fails independently and does not delay the others. Only an unavailable registry
 //! ends a part of the work early. A store may also hang instead of failing, so stores get their own reapers
-//! (`is_apart`). The reapers of a node share its lease.
+//! (`has_dedicated_reaper`). All reapers of a node use the same lease.
 
 mod cached;
 mod collector;
@@ -60,7 +61,7 @@ use crate::{
 pub use self::sweep::diagnose_stores;
 pub(crate) use self::{collector::Collector, sweep::SweepScope};
 
-/// Maximum time by which a delayed deletion may be late.
+/// Maximum time between two searches for soft-deleted images whose retention period has ended.
 const MAX_DELETION_LAG: Duration = Duration::from_secs(60);
 
 /// The worker that removes unused data.
@@ -69,7 +70,7 @@ pub struct Reaper {
     config: ReaperConfig,
     collector: Collector,
     wake: watch::Receiver<()>,
-    /// The manifest after which the next manifest sweep starts.
+    /// The last manifest that the previous sweep for unused manifests examined. The next sweep starts after it.
     manifests_after: Option<glimpse_cache::ManifestName>,
     next_manifests: Instant,
     /// When to next search for soft-deleted images whose retention period has ended.
@@ -85,7 +86,7 @@ impl Reaper {
         collectors.map(|collector| Self::with_collector(Arc::clone(services), collector))
     }
 
-    /// Creates the general reaper, which handles everything that has no dedicated reaper.
+    /// Creates the general reaper, which does all the work except that for stores with a reaper of their own.
     pub fn from_services(services: Arc<Services>, config: ReaperConfig) -> Self {
         let collector = Collector::new(StorageContext::from_services(&services), config);
         Self::with_collector(services, collector)
@@ -119,7 +120,8 @@ impl Reaper {
         loop {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
-            // A torn write in the log may have contained the restore of one of these images.
+            // Delete nothing while a node has a torn write in its Raft log. The lost write may have restored one of
+            // these images.
             if !due.is_empty() && self.collector.storage.has_torn_write().await? {
                 break;
             }
@@ -143,8 +145,8 @@ impl Reaper {
                 break;
             }
         }
-        // The search is a linear scan, so it is not run on every step. It still runs without `keep_deleted`, for
-        // images left from when that was set.
+        // The search for soft-deleted images is a linear scan, so it is not run on every step. It runs even if
+        // `keep_deleted` is zero, to find images that were deleted while it was set.
         let pause = match self.config.keep_deleted.is_zero() {
             true => MAX_DELETION_LAG,
             false => (self.config.keep_deleted / 16).min(MAX_DELETION_LAG),
@@ -153,10 +155,10 @@ impl Reaper {
         Ok(())
     }
 
-    /// Cleans up dead uploads.
+    /// Cleans up uploads that can no longer complete.
     ///
-    /// Leases expire by the log's time, which advances only with commands. On an idle registry, a no-op command is
-    /// therefore sent so that the next step sees the lease as expired.
+    /// Upload leases expire by the time of the Raft log, which advances only with commands. On an idle registry, this
+    /// therefore sends a no-op command, so that the next step sees the lease as expired.
     async fn clean_up_uploads(&mut self) -> Result<(), StepError> {
         let (dead, overdue) = self.dead_uploads().await?;
         let registry = &self.services.registry;
@@ -168,7 +170,7 @@ impl Reaper {
             if !self.collector.may_remove() {
                 break;
             }
-            // Copying the object into quarantine may take longer than one lease.
+            // Copying the object into quarantine may take longer than the reaper's lease lasts, so keep renewing it.
             let saving = dead.quarantine(&self.services);
             let lease = &mut self.collector.lease;
             match lease.run_with_renewal(registry, saving).await {
@@ -195,7 +197,8 @@ impl Reaper {
         outcome
     }
 
-    /// Returns the dead uploads, and whether other uploads would be dead if a command advanced the log's time.
+    /// Returns the uploads that can no longer complete, and whether another upload's lease has expired by this node's
+    /// clock but not yet by the time of the Raft log.
     async fn dead_uploads(&self) -> Result<(Vec<DeadUpload>, bool), StepError> {
         let local = self.services.registry.read_local();
         if local.uploads(None, 1)?.is_empty() {
@@ -231,7 +234,7 @@ impl Reaper {
                     from_this_process: upload.incarnation == self.services.registry.incarnation(),
                     is_running: live,
                     is_resumable: parts.is_some(),
-                    // An upload cannot finish without its image, whether or not its parts have been removed yet.
+                    // An upload whose image was deleted can never finish, even if its parts are still in staging.
                     has_ended: parts == Some(true) || of_this_node && !row.image_exists,
                     lease_expired: now > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
@@ -246,8 +249,8 @@ impl Reaper {
         }
     }
 
-    /// Returns this node's Raft ID if it is the leader. A follower waits for the leases of dead uploads to expire
-    /// instead.
+    /// Returns this node's Raft ID if it is the leader. Only a leader treats the uploads of its earlier processes as
+    /// dead at once; a follower waits for their leases to expire.
     fn leader_id(&self) -> Option<u64> {
         let status = self.services.registry.status();
         status.leads.then_some(status.leader)
@@ -264,7 +267,8 @@ impl Reaper {
         self.collector.delete_expired(staging, &mut objects).await
     }
 
-    /// Removes the records of unacknowledged deletes that are too old for any server to still perform.
+    /// Removes the registry's records of delete requests that a store's server never answered, once they are so old
+    /// that the server cannot still carry them out.
     async fn forget_late_deletes(&self) -> Result<(), StepError> {
         if self.store().is_none() {
             late_deletes::forget_expired(&self.services.registry).await?;
@@ -272,7 +276,7 @@ impl Reaper {
         Ok(())
     }
 
-    /// Removes the objects that uploads found in the way under their keys.
+    /// Removes the orphaned objects that uploads have reported because they occupy the key that the upload needs.
     async fn remove_leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let data = &self.services.data;
@@ -300,7 +304,8 @@ impl Worker for Reaper {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        // Every part runs even if an earlier one fails. They use up the step's batch of removals in this order.
+        // Every kind of cleanup runs even if an earlier one fails. All share one limit on removals per step, so the
+        // earlier ones have priority.
         let mut results = vec![self.remove_leftovers().await];
         if self.store().is_none() && !self.collector.is_suspended() {
             results.extend([
@@ -324,8 +329,8 @@ impl Worker for Reaper {
         let is_cut_short = !self.collector.may_remove();
         let progress = self.collector.end_step();
         match results.into_iter().collect::<Result<(), _>>() {
-            // Report progress despite the error, so that a long queue is not slowed by the backoff for a recurring
-            // failure.
+            // The step stopped with work left. Log the error but report progress, so that the backoff for one recurring
+            // failure does not slow down a long queue.
             Err(error) if is_cut_short && progress != Progress::Idle => {
                 tracing::warn!(worker = Self::NAME, %error, "part of a worker step failed and will be retried");
                 Ok(progress)
@@ -339,11 +344,11 @@ impl Worker for Reaper {
     }
 
     async fn woken(&mut self) {
-        // The sender lives as long as `services`.
+        // This cannot fail, because the channel's sender lives as long as `services`.
         let _ = self.wake.changed().await;
     }
 
-    /// Makes all searches and retries due now. Grace periods are not shortened.
+    /// Makes all of the reaper's scans and retries due now. Grace periods are not shortened.
     fn hurry(&mut self) {
         self.collector.run_now();
         let now = Instant::now();

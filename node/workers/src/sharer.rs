@@ -2,8 +2,8 @@
 //!
 //! API requests do not update the stores. This worker compares the registry with what it last sent, so no change is
 //! lost, whatever caused it and whatever was unavailable at the time. Only one node does this, because otherwise an
-//! older list of readers could overwrite a newer one. It starts by updating all images, and repeats each update every
-//! `sweep_interval`.
+//! older list of readers could overwrite a newer one. It first sends the permissions of all images, and sends each
+//! again every `sweep_interval`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -32,7 +32,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// After a scan of all images, the next scan waits for this multiple of the time that the scan took.
 const SCAN_DELAY_FACTOR: u32 = 9;
 
-/// An image at one location.
+/// An image's object in a store with per-project accounts, whose read permissions this worker maintains.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SharedObject {
     image: ImageId,
@@ -42,7 +42,7 @@ struct SharedObject {
 
 struct DesiredReaders {
     readers: Readers,
-    /// When to next update the store. `None` means that the readers have changed, which takes priority.
+    /// When to next send the read permissions to the store. `None` means that they have changed and are sent first.
     due: Option<Instant>,
     /// The number of consecutive failed updates.
     failures: u32,
@@ -55,7 +55,7 @@ pub struct Sharer {
     services: Arc<Services>,
     lease: SingletonLease,
     desired: BTreeMap<SharedObject, DesiredReaders>,
-    /// The log index at which the wanted permissions were computed.
+    /// The index in the registry's log of the state from which `desired` was computed.
     as_of: Option<u64>,
     next_scan: Instant,
 }
@@ -82,7 +82,7 @@ impl Sharer {
         if index == self.as_of || began < self.next_scan {
             return Ok(());
         }
-        // The task can fail if the runtime is shutting down.
+        // The blocking task can fail if the runtime is shutting down. Leave the permissions as they are then.
         let Ok(all) = tokio::task::spawn_blocking(move || objects(&services, &view)).await else {
             return Ok(());
         };
@@ -110,8 +110,8 @@ impl Sharer {
     }
 }
 
-/// Returns the readers of every object in the stores with per-project accounts. Deleted objects are included with no
-/// readers, because their removal may take a long time.
+/// Returns who may read each object in the stores with per-project accounts. Objects queued for deletion are included
+/// with nobody allowed to read them, because their removal may take a long time.
 fn objects(services: &Services, view: &View) -> Result<BTreeMap<SharedObject, Readers>, Error> {
     let object = |image, location: &Location| {
         services.stores.get(&location.store)?.store.projects()?;
@@ -148,8 +148,8 @@ fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
     Ok(Readers::Projects(projects.collect()))
 }
 
-/// Sends an object's readers to its store and schedules the next update. The object stays due while the store is
-/// unavailable.
+/// Sends an object's read permissions to its store and schedules the next update. If the store is unavailable, does
+/// nothing, so that the update stays due.
 async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut DesiredReaders) {
     let Some(projects) = reachable(services, object) else {
         return;
@@ -171,7 +171,7 @@ async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut
         Some(Instant::now() + next_delay(&services.config.workers, &result, &mut wanted.failures));
 }
 
-/// Returns the delay until an object's readers are sent again, and updates its failure count.
+/// Returns the delay until an object's read permissions are sent to its store again, and updates `failures`.
 fn next_delay(
     config: &WorkersConfig,
     result: &Result<(), StoreError>,
@@ -180,7 +180,8 @@ fn next_delay(
     let before = std::mem::take(failures);
     let max_delay = match result {
         Ok(()) => return config.reaper.sweep_interval,
-        // The object may be gone for good, but a handoff server also reports it as not found, so keep retrying.
+        // The object may be gone for good, but Swift also answers "not found" when a stand-in (handoff) server replies
+        // for one that is down, so keep retrying.
         Err(StoreError::NotFound) => config.reaper.sweep_interval,
         Err(_) => config.max_backoff,
     };
@@ -199,7 +200,7 @@ impl Worker for Sharer {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if !self.lease.is_held() {
-            // Another node may have changed the permissions meanwhile.
+            // Without the lease, another node may have changed the stores' permissions, so forget what this node sent.
             (self.desired, self.as_of) = Default::default();
         }
         if !self.lease.acquire(&self.services.registry).await? {

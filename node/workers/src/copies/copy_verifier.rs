@@ -1,5 +1,5 @@
-//! Verifies one stored copy, a slice at a time. Reads bypass the cache, which would otherwise hide the store's real
-//! content.
+//! Verifies one stored copy of an image, a limited number of bytes at a time. Reads bypass the cache, which would
+//! otherwise hide the store's real content.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -31,7 +31,7 @@ pub(crate) enum Defect {
 }
 
 impl Defect {
-    /// Returns the name used in records and reports, and shown to image owners.
+    /// Returns the defect's name, as used in image records and worker reports, and shown to image owners.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Missing => "missing",
@@ -45,7 +45,7 @@ impl Defect {
 /// The result of verifying a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum VerifyOutcome {
-    /// Everything that was checked matches the record.
+    /// Everything that was checked about the copy matches the image's record.
     Healthy,
     /// The copy is defective. The string describes the defect for the log.
     Defect(Defect, String),
@@ -58,13 +58,14 @@ pub(crate) struct CopyVerifier {
     /// The number of bytes read so far.
     pub(crate) offset: u64,
     store: Arc<dyn Store>,
-    /// The object's metadata and the running digest, set once the first slice has been read.
+    /// The object's metadata from the store and the digest of the data so far. `None` until the first read.
     reading: Option<(Stat, RunningDigest)>,
 }
 
 /// The running digest of the data read so far.
 enum RunningDigest {
-    /// A manifest built from the data. Its digest verifies every byte at a tenth of the cost of the Image API's hashes.
+    /// A manifest (a list of chunk digests) built from the data. Comparing its digest with the image's record verifies
+    /// every byte at a tenth of the cost of the Image API's hashes.
     Chunks(Manifest),
     /// The best available Image API hash and its expected value, for an image without a manifest.
     Hash(Hashers, String),
@@ -134,7 +135,7 @@ impl CopyVerifier {
         };
         self.offset += digest.update(storage, pieces).await?;
         if self.offset != end {
-            // This is a store failure, not a defect of the object, whose size was correct.
+            // The object's size was correct, so a read of the wrong length is a failure of the store, not a defect.
             let cause = "the store returned a different length than requested";
             return Err(StoreError::unavailable(cause));
         }

@@ -19,7 +19,7 @@ use crate::{
     framework::{cpu_throttle, singleton_lease::DeploymentKind},
 };
 
-/// The spool's directory, below `node.data_dir`.
+/// The directory below `node.data_dir` for the spool, which holds an image while its only copy is being replaced.
 const SPOOL_DIR: &str = "spool";
 
 impl StorageContext {
@@ -43,7 +43,7 @@ impl StorageContext {
     }
 }
 
-/// Computes the manifest entry for one chunk.
+/// Hashes one chunk of image data, and returns the entry that a manifest would have for it.
 pub(crate) fn chunk_digest(chunk: &[Bytes]) -> ChunkRef {
     let mut builder = glimpse_cache::ManifestBuilder::new();
     chunk.iter().for_each(|piece| builder.update(piece));

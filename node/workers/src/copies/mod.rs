@@ -1,5 +1,5 @@
-//! What the workers that maintain stored copies share: their context, their view of the cluster's nodes, the placement
-//! requirements, and the verification of a copy.
+//! Code shared by the workers that maintain the stored copies of images: access to the registry and stores, the list of
+//! cluster members, the placement requirements, and the verification of a copy.
 
 pub(crate) mod copy_verifier;
 pub(crate) mod machine;

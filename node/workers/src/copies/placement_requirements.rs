@@ -1,6 +1,6 @@
 //! The requirements that placement rules set for one image in one store, and the choice of nodes that meets them.
 
-/// The requirement of one placement rule.
+/// How many copies of an image one placement rule requires, and on which nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PlacementRequirement<'a> {
     pub(crate) copies: usize,
@@ -36,8 +36,8 @@ pub(crate) struct HolderChoice<'a> {
     pub(crate) missing: usize,
 }
 
-/// Chooses holders from `ranked`, which is in order of preference. A copy counts for every rule that admits its node,
-/// so the most restrictive rules choose first.
+/// Chooses the nodes that should hold an image from `ranked`, which is in order of preference. One copy counts for
+/// every rule that allows its node, so the rules that allow the fewest nodes are satisfied first.
 pub(crate) fn choose_holders<'a>(
     wants: &[PlacementRequirement],
     ranked: &[&'a str],

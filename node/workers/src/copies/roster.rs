@@ -26,10 +26,10 @@ use crate::{
 /// The number of heartbeats that a node writes per `workers.node_down_timeout`.
 const HEARTBEATS_PER_TIMEOUT: u32 = 4;
 
-/// The number of shares into which the images are divided for distribution among the nodes.
+/// The number of shares (hash buckets) into which image IDs are divided. One node is responsible for each share.
 const SHARES: u8 = 64;
 
-/// A node's heartbeat record.
+/// The status that a node periodically writes to the registry to show that it is up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Heartbeat {
@@ -39,9 +39,9 @@ struct Heartbeat {
     disks: BTreeMap<String, BTreeSet<String>>,
     /// The stores in which the node recently had no space for a copy.
     full: BTreeSet<String>,
-    /// The number of images in the node's spool.
+    /// The number of images in the node's spool, the directory that holds an image while its copies are replaced.
     spooled: usize,
-    /// Whether the node's log has a saved torn write.
+    /// Whether the node has found a partly written (torn) end of its Raft log, and still has the file it saved it to.
     has_torn_write: bool,
 }
 
@@ -56,7 +56,7 @@ pub struct Member {
     pub(crate) disks: BTreeMap<String, BTreeSet<String>>,
     /// The stores in which the node has no space.
     pub(crate) full_stores: BTreeSet<String>,
-    /// Whether the node's log has a saved torn write.
+    /// Whether the node has found a partly written (torn) end of its Raft log, and still has the file it saved it to.
     pub(crate) has_torn_write: bool,
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn spooled_count(view: &View, raft_id: u64) -> Result<usize, Error> {
     Ok(read_heartbeat(view, raft_id)?.spooled)
 }
 
-/// Returns the share that an image belongs to.
+/// Returns the share (hash bucket) of an image, which determines the node that is responsible for the image.
 pub(crate) fn share_of(image: ImageId) -> u8 {
     blake3::hash(&image.0).as_bytes()[0] % SHARES
 }
@@ -148,14 +148,14 @@ impl Roster {
         self.member(name).is_some_and(|member| !member.is_down)
     }
 
-    /// Returns true if the copy could be on any node: its record names no current member as the holder, and it has not
-    /// been found missing.
+    /// Returns true if it is unknown which node has this copy of an image: its location names no current member as the
+    /// holder, and it has not been found missing.
     pub(crate) fn is_unclaimed(&self, copy: &Location) -> bool {
         let holder = copy.holder().and_then(|holder| self.member(holder));
         holder.is_none() && !copy.is_exact() && copy.defect().is_none()
     }
 
-    /// Returns true if this node is responsible for the image, for work that any node could do.
+    /// Returns true if this node is the one chosen to do the work on this image that any node could do.
     pub(crate) fn owns(&self, image: ImageId) -> bool {
         let present = self.members.iter().filter(|member| !member.is_down);
         let share = [share_of(image)];
@@ -170,13 +170,13 @@ impl Roster {
         !disks.flatten().all(|disk| seen.insert(disk)) && !is_planted("a shared disk counts twice")
     }
 
-    /// Returns true if each node has its own part of the store, so that the store can hold several copies of an image.
+    /// Returns true if each node has its own directories for the store, so that each can hold a copy of an image.
     pub(crate) fn is_per_node_store(&self, store: &str) -> bool {
         let mut members = self.members.iter();
         members.any(|member| member.disks.contains_key(store)) && !self.is_shared(store)
     }
 
-    /// Returns the nodes that can hold the image in their part of the store, in order of preference.
+    /// Returns the nodes that can hold a copy of the image in their own directories of the store, best first.
     pub(crate) fn candidates(&self, image: ImageId, store: &str) -> Vec<&str> {
         let can = |one: &&Member| !one.is_down && !one.is_draining && one.disks.contains_key(store);
         let mut names = Vec::from_iter(self.members.iter().filter(can).map(|one| &*one.name));
@@ -252,10 +252,10 @@ impl Worker for HeartbeatWorker {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         self.has_written = false;
-        // Older versions write no heartbeats, so nodes that run them would all appear absent.
+        // Write and track heartbeats only once all nodes support them. Older nodes write none and would appear down.
         if self.storage.registry.has_upkeep()? {
             match self.write_heartbeat().await {
-                // The lack of a leader is already reported elsewhere.
+                // The registry has no leader. That is reported elsewhere, so do not count it as a failed step.
                 Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
                 spoken => spoken?,
             }

@@ -1,8 +1,8 @@
 //! The shared context of the workers that maintain stored copies: the auditors, the replicator, and the reaper's
 //! deletions.
 //!
-//! It is deliberately a small part of a node, so that the simulation can run the real workers on simulated stores and
-//! disks.
+//! The context deliberately exposes only a small part of a node's state, so that the simulation can run the real
+//! workers on simulated stores and disks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,7 +78,7 @@ pub(crate) trait Machine: Send + Sync {
     /// Returns the unique IDs of this node's directories for a store. The set is empty while any of them is
     /// unavailable.
     async fn disks(&self, store: &str) -> BTreeSet<String>;
-    /// Whether this node's log has a saved torn write, or cannot be listed.
+    /// Returns true if this node has saved a partly written (torn) end of its Raft log, or cannot list the log's files.
     async fn has_torn_write(&self) -> bool {
         false
     }
@@ -92,7 +92,8 @@ impl StorageContext {
     pub(crate) fn roster(&self, view: &View) -> Result<Roster, Error> {
         let missed = self.worker_state.missed_heartbeats.lock().clone();
         let mut roster = Roster::read(view, self.node.as_deref(), &missed)?;
-        // A replaced node that is still running must not be mistaken for the new node with the same name.
+        // If this node has been replaced but is still running, its name now belongs to the new node. Clear `me`, so
+        // that this node does not act as the new one.
         let is_anothers =
             |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
         if roster.members.iter().any(is_anothers) {
@@ -101,21 +102,22 @@ impl StorageContext {
         Ok(roster)
     }
 
-    /// Returns whether the log of any node has a saved torn write, so that the registry may lack an acknowledged change.
+    /// Returns true if any node has saved a partly written (torn) end of its Raft log. The registry may then lack an
+    /// acknowledged change.
     pub(crate) async fn has_torn_write(&self) -> Result<bool, Error> {
         let roster = self.roster(&self.registry.read_local())?;
         let is_torn = |one: &Member| !roster.is_me(Some(&one.name)) && one.has_torn_write;
         Ok(roster.members.iter().any(is_torn) || self.machine.has_torn_write().await)
     }
 
-    /// Returns true if the copies of soft-deleted images are marked, repaired and moved like any others. Without
-    /// `keep_deleted`, such images belong to Glance's scrubber or are about to be removed.
+    /// Returns true if the workers audit, repair and move the copies of soft-deleted images like any others. Without
+    /// `workers.reaper.keep_deleted`, such images belong to Glance's scrubber or are about to be removed.
     pub(crate) fn maintains_kept_images(&self) -> bool {
         !self.config.reaper.keep_deleted.is_zero()
             && self.registry.can_change_kept_copies().unwrap_or(false)
     }
 
-    /// Creates this node's handle on the lease of a singleton task.
+    /// Creates this node's handle on the lease for the task `name`, which only one node may run at a time.
     pub(crate) fn singleton_lease(&self, name: &str) -> SingletonLease {
         SingletonLease::for_deployment(name, self.deployment, self.config.duty_lease)
     }
@@ -128,7 +130,7 @@ impl StorageContext {
         }
     }
 
-    /// Returns the named store if it is writable, which means that this service maintains its copies.
+    /// Returns the named store if it is writable. Glimpse maintains the copies of images only in writable stores.
     pub fn writable(&self, name: &str) -> Option<&NamedStore> {
         let named = self.stores.get(name);
         named.filter(|named| named.store.capabilities().writable)

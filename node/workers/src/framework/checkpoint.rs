@@ -1,4 +1,4 @@
-//! Saves a worker's position as a key-value record in the registry, so that the next process can resume from it.
+//! Saves how far a worker has got as a key-value record in the registry, so that the worker can resume after a restart.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use tokio::time::Instant;
 
 use crate::framework::notes;
 
-/// The saved position of one worker.
+/// How far one worker has got, as saved in the registry.
 pub(crate) struct Checkpoint<T> {
     registry: Registry,
     key: String,
     interval: Duration,
     /// The value stored in the registry, as far as this process knows.
     saved: T,
-    /// Whether the last write has an unknown outcome, so that the stored value may differ.
+    /// Whether the last write to the registry has an unknown outcome, so that the stored value may differ from `saved`.
     is_uncertain: bool,
     saved_at: Instant,
 }

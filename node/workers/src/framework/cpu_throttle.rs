@@ -1,8 +1,8 @@
 //! Limits the workers of a node to a small shared fraction of the CPUs, used in short bursts, while clients need them.
 //!
 //! A delay between steps is not enough: a step may compute for many milliseconds, and all workers may start one at the
-//! same moment. So once a step has used a [`QUANTUM`] of CPU time, it is paused at its next await point and joins a
-//! queue shared by all workers. Time spent waiting for a store is not counted here (see `throttle_delay`).
+//! same moment. So once a worker's step has used a [`QUANTUM`] of CPU time, it is paused at its next await point and
+//! joins a queue shared by all workers. Time spent waiting for a store is not counted here (see `throttle_delay`).
 
 use std::{cell::Cell, future::poll_fn, pin::pin, task::Poll, time::Duration};
 
@@ -15,8 +15,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The CPU time that a step may use without a pause, and the amount it is charged for starting. A shorter time is not
-/// worth a timer.
+/// The CPU time that a worker's step may use without a pause. Every step is also charged this much when it starts. A
+/// shorter time is not worth a timer.
 const QUANTUM: Duration = Duration::from_micros(200);
 
 /// The timer's resolution. Shorter pauses are deferred until they add up to this.
@@ -26,9 +26,9 @@ tokio::task_local! {
     static STEP: StepUsage;
 }
 
-/// The accounting state of the step that the current task is running.
+/// The CPU usage of the worker step that the current task is running.
 struct StepUsage {
-    /// CPU time for which the step has not been paused yet.
+    /// CPU time that the step has used since the throttle last computed a pause for it.
     used: Cell<Duration>,
     /// Whether the step has been paused at least once.
     has_waited: Cell<bool>,
@@ -40,8 +40,8 @@ impl StepUsage {
     }
 }
 
-/// Returns how many bytes a step should read at once. This is a single chunk if the step has been paused for clients,
-/// because a read holds a `NoPauseGuard` and cannot be paused.
+/// Returns how many bytes a worker's step should read at once: `configured`, or a single chunk if the step has been
+/// paused for clients. A read holds a `NoPauseGuard` and cannot be paused, so under load it must be short.
 pub(crate) fn slice_bytes(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),
@@ -55,7 +55,7 @@ pub(crate) struct CpuThrottle {
     client_load: Box<dyn Fn() -> f64 + Send + Sync>,
     pause_factor: u32,
     max_pause: Duration,
-    /// The time at which the last step in the queue resumes.
+    /// The time at which the last of the currently paused worker steps resumes.
     queue_end: Mutex<Instant>,
 }
 
@@ -101,7 +101,7 @@ impl CpuThrottle {
                     polled.map(Some)
                 });
                 if let Some(done) = quantum.await {
-                    // The next step to run takes the pause for the remaining CPU time.
+                    // This step has finished, so the pause that it still owes is queued and delays the next step.
                     self.enqueue_pause(Instant::now(), used());
                     return done;
                 }
@@ -115,9 +115,10 @@ impl CpuThrottle {
         (done, held)
     }
 
-    /// Adds the pause for `used` CPU time to the queue, and returns the time at which the step may resume.
+    /// Computes the pause owed for `used` CPU time and appends it to the pauses of all workers. Returns the time at
+    /// which the calling step may resume.
     fn enqueue_pause(&self, now: Instant, used: Duration) -> Instant {
-        // The load is squared because with few clients there is nearly always a free CPU.
+        // Square the load to keep pauses short with few clients, when there is nearly always a free CPU.
         let owed = used.mul_f64(f64::from(self.pause_factor) * (self.client_load)().powi(2));
         if owed.is_zero() {
             return now;
@@ -129,12 +130,12 @@ impl CpuThrottle {
 }
 
 fn charge(time: Duration) {
-    // The checks of `glimpse doctor` run outside any step, and are not charged.
+    // Ignore the error that there is no current step: the checks of `glimpse doctor` run outside any step.
     let _ = STEP.try_with(|step| step.used.set(step.used.get() + time));
 }
 
-/// Like [`spawn_blocking`], but charges the run time to the step that awaits the result. The work starts when this is
-/// called, not when it is awaited.
+/// Runs `work` with [`spawn_blocking`], and counts its run time as CPU time of the worker step that awaits the result.
+/// The work starts when this is called, not when it is awaited.
 pub(crate) fn spawn_charged<T, F>(work: F) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
 where
     T: Send + 'static,
@@ -160,7 +161,7 @@ mod tests {
     use super::*;
     use glimpse_data::stores::read_limiter::{ReadLimiter, Reader};
 
-    /// Charges one millisecond ten times, and returns the time of each charge in milliseconds.
+    /// A fake worker step that uses 1 ms of CPU time ten times. Returns the milliseconds since `begun` at each use.
     async fn step(begun: Instant) -> Vec<u128> {
         let mut moments = Vec::new();
         for _ in 0..10 {
@@ -177,7 +178,7 @@ mod tests {
             (4, 0.0, 0..1),
             (1, 0.5, 450..480),
             (4, 0.5, 1800..1900),
-            // No pause is longer than `max_break`.
+            // No pause is longer than `workers.max_cpu_throttle_delay`.
             (40, 1.0, 2400..2550),
         ] {
             let config = WorkersConfig {

@@ -46,7 +46,7 @@ impl Finding {
 /// A worker's progress. Fields that do not apply to the worker keep their defaults. Times come from `Registry::clock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// The number of completed passes.
+    /// The number of completed passes. A pass is one round through everything that the worker looks after.
     pub passes: u64,
     /// When the last pass ended.
     #[serde(serialize_with = "as_text")]
@@ -54,7 +54,7 @@ pub struct Report {
     /// When the next scheduled pass starts.
     #[serde(serialize_with = "as_text")]
     pub next_pass: Option<Timestamp>,
-    /// The position of the current pass.
+    /// How far the worker has got in its current pass, as text for the operator.
     pub cursor: Option<String>,
     /// The number of problems or work items found. It only increases, but may reset when the process restarts.
     pub found: u64,
@@ -79,7 +79,7 @@ impl Report {
     /// output meant for people.
     pub const MOST_FINDINGS: usize = 100;
 
-    /// Returns how long the oldest backlog item has waited. The age keeps growing while the worker is paused or stuck.
+    /// Returns how long the oldest item in the worker's backlog has waited. It grows even during a pause or a hang.
     pub fn backlog_age(&self, now: Timestamp) -> Duration {
         now.since(self.backlog_since.unwrap_or(now))
     }

@@ -1,5 +1,5 @@
 //! Worker state that is kept in the registry, so that it applies to all nodes and survives restarts: pause flags,
-//! operator settings, and the positions of passes (`checkpoint`).
+//! operator settings, and how far each worker has got (`checkpoint`).
 //!
 //! Each key-value record (a "note") holds JSON, so that a field can be added without a new registry command.
 
@@ -7,7 +7,8 @@ use glimpse_config::Window;
 use glimpse_registry::{Registry, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Reads the note under `key` from this node's local state. Returns the default if it is missing or unreadable.
+/// Parses the registry's key-value record under `key`, from this node's local state. Returns the default if the record
+/// is missing or unreadable.
 pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
     let note = match registry.read_local().note(key) {
         Ok(None) => Ok(T::default()),
@@ -24,7 +25,7 @@ pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str
     })
 }
 
-/// Replaces the note under `key`. Fails in the same cases as [`Registry::put_note`].
+/// Writes `note` as JSON to the registry's key-value record `key`. Fails in the same cases as [`Registry::put_note`].
 pub(crate) async fn write(registry: &Registry, key: &str, note: &impl Serialize) -> Result<()> {
     let json = serde_json::to_string(note).ok();
     registry.put_note(key, json).await

@@ -37,7 +37,7 @@ impl PassSchedule {
 
     /// Returns true if a pass is due. It stays due until [`Self::record_pass`] is called.
     pub(crate) fn is_due(&mut self, now: Timestamp) -> bool {
-        // Correct a time that was scheduled while the clock was far ahead.
+        // If the wall clock was set back, the next pass may be scheduled too far ahead, so bring it forward.
         self.next = self.next.min(self.schedule.next_after(now));
         self.run_requested || self.next.is_some_and(|next| next <= now)
     }
@@ -54,7 +54,7 @@ impl PassSchedule {
         self.next.map_or(POLL_INTERVAL, until).min(POLL_INTERVAL)
     }
 
-    /// Returns `base` with the fields about passes filled in.
+    /// Returns `base` with the number of passes and the times of the last and the next pass filled in.
     pub(crate) fn report(&self, base: Report) -> Report {
         Report {
             passes: self.passes,

@@ -9,13 +9,14 @@ use tokio::time::Instant;
 
 use crate::framework::notes::Settings;
 
-/// How much lost time a worker may catch up on. This is needed because timers are coarse and steps are uneven.
+/// How far a worker may fall behind its rate limit and still make up for it by running faster. This is needed because
+/// timers are coarse and steps are uneven.
 const MAX_CATCH_UP: Duration = Duration::from_millis(250);
 
-/// Maximum delay that a single step can incur, however much work it reports.
+/// Maximum delay that the rate limit imposes after a single worker step, however much work the step reports.
 const MAX_STEP_DELAY: Duration = Duration::from_secs(86_400);
 
-/// The measured rate covers the last one to two periods of this length.
+/// A worker's recent rate is averaged over a time between this duration and twice this duration.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The amount of work done by a step.
@@ -40,7 +41,7 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// Returns limits that count only items.
+    /// Returns a rate limit on items per second, with no limit on bytes.
     pub(crate) fn items(per_second: u32) -> Self {
         Self {
             items_per_second: Some(per_second),
@@ -69,14 +70,14 @@ impl RateLimit {
     }
 }
 
-/// Returns the earliest time for the next step, after a step that started at `begun` and must take at least `time`.
-/// `before` is the previous result.
+/// Returns the earliest time for a worker's next step, after a step that started at `begun` and must take at least
+/// `time`. `before` is what this function returned for the previous step.
 pub(crate) fn next_step_at(before: Instant, begun: Instant, time: Duration) -> Instant {
     before.max(begun.checked_sub(MAX_CATCH_UP).unwrap_or(begun)) + time
 }
 
-/// Returns the delay that leaves capacity for clients, after a step that lasted `took`. `load` is the client load from
-/// 0 to 1. The delay is capped, so the worker always makes progress.
+/// Returns how long a worker waits after a step that lasted `took`, to leave capacity for clients. `load` is the client
+/// load from 0 to 1. The delay is capped, so the worker always makes progress.
 pub(crate) fn throttle_delay(took: Duration, load: f64, config: &WorkersConfig) -> Duration {
     let times = f64::from(config.rest) + f64::from(config.rest_under_load) * load;
     let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
@@ -86,7 +87,7 @@ pub(crate) fn throttle_delay(took: Duration, load: f64, config: &WorkersConfig) 
 /// Measures a worker's total work and its recent rate.
 pub struct RateMeter {
     pub(crate) total: Work,
-    /// The total at two earlier moments, the older first.
+    /// Two earlier samples of `total` with their times, the older first. The rate is measured from the older one.
     marks: [(Instant, Work); 2],
 }
 

@@ -1,7 +1,7 @@
-//! Tracks failed items and when to retry each, so that a bad item does not block the others and is retried less and
-//! less often.
+//! Tracks the items that a worker failed to process and when to retry each, so that a bad item does not block the
+//! others and is retried less and less often.
 //!
-//! The table is kept in memory only. After a restart, the work must be rediscovered elsewhere, usually in the registry.
+//! The table is kept in memory only. After a restart, the worker must find the items again, usually in the registry.
 
 use std::{
     collections::BTreeMap,
@@ -43,7 +43,7 @@ impl<K: Ord + Hash> RetryTable<K> {
     }
 
     /// Records a failure and schedules a retry. Returns false if the table already holds `workers.max_failing` other
-    /// items. The item then stays due, so the caller should continue after it.
+    /// items. The item then gets no backoff, so the caller should move on to the items after it.
     pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
         let before = match self.failing.get(&item) {
             Some(failing) => failing.consecutive_failures,
@@ -74,7 +74,8 @@ impl<K: Ord + Hash> RetryTable<K> {
         self.failing.retain(|item, _| is_wanted(item));
     }
 
-    /// Makes all items due now, including quarantined ones. Used by [`Worker::hurry`](crate::Worker::hurry).
+    /// Makes all failed items due for a retry now, even quarantined ones. Used by
+    /// [`Worker::hurry`](crate::Worker::hurry).
     pub fn hurry(&mut self) {
         let now = Instant::now();
         for failing in self.failing.values_mut() {
@@ -100,7 +101,7 @@ impl<K: Ord + Hash> RetryTable<K> {
         self.failing.iter().filter(is_in).map(|(item, _)| item)
     }
 
-    /// Adds the quarantined items to `report`. `subject` formats an item for the operator.
+    /// Adds the quarantined items, which have failed too often in a row, to `report`. `subject` names an item in text.
     pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
         report.quarantined += self.quarantined().count() as u64;
         let finding = |item: &K| {

@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Conditions {
     pub(crate) is_paused: bool,
-    /// Whether the registry has moved to another backend. This node's state is then stale, so workers must not touch
-    /// any store.
+    /// Whether the registry has moved to another backend. This node's copy of the metadata is then stale, so workers
+    /// must not touch any store.
     pub(crate) is_closed: bool,
     pub(crate) settings: Settings,
     pub(crate) now: Timestamp,
@@ -92,7 +92,7 @@ pub(crate) async fn run<W: Worker>(
         control.meter.lock().add(work);
         paid_at = rate_limit::next_step_at(paid_at, begun, pace.time_for(work));
         is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
-        // A worker that cannot be paused does not yield to client load either.
+        // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
         let load = if W::CAN_PAUSE { found.load } else { 0.0 };
         let rest = rate_limit::throttle_delay(begun.elapsed().saturating_sub(held), load, config);
         control.status.lock().report = capped_report(&worker);
@@ -107,7 +107,8 @@ pub(crate) async fn run<W: Worker>(
                 (Some(Duration::ZERO), Ok(_)) => tokio::task::yield_now().await,
                 (Some(pause), Ok(_)) => sleep(pause).await,
                 (Some(pause), Err(_)) => {
-                    // Wait for a minimum backoff even if there is new work, because the next step repeats what failed.
+                    // New work ends the backoff early, but not before `workers.first_backoff`, because the next step
+                    // repeats what failed.
                     let woken = async {
                         sleep(config.first_backoff).await;
                         worker.woken().await;
@@ -117,7 +118,7 @@ pub(crate) async fn run<W: Worker>(
                 }
             }
         };
-        // Clients take priority, so the throttle delay also applies to an operator's request.
+        // An operator's `run` command ends the wait, but not before the throttle delay, because clients take priority.
         let rested = sleep(rest);
         let ordered = async {
             drop(hurried.wait_for(|is| *is).await);
@@ -133,8 +134,8 @@ pub(crate) async fn run<W: Worker>(
     control.status.lock().activity = Activity::Stopped;
 }
 
-/// Records a step's outcome in `status` and returns the delay before the next step. `None` means to wait until there is
-/// work.
+/// Records a step's outcome in `status` and returns the delay before the next step, or `None` if the worker should wait
+/// until there is work.
 fn record_step(
     status: &mut Status,
     result: &Result<Progress, StepError>,

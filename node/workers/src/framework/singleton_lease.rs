@@ -13,11 +13,11 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::StepError;
 
-/// Which other nodes may compete for a lease.
+/// How this node is deployed, which determines whether other nodes may compete with it for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeploymentKind {
     Standalone,
-    /// Any other node started on the same database. There may be none.
+    /// The registry is a SQL database. Other nodes may use the same database and compete for leases.
     Database,
     Cluster,
 }
@@ -37,10 +37,10 @@ pub(crate) struct SingletonLease {
     name: String,
     /// The lease duration, or `None` for a standalone node, which always runs every singleton task.
     duration: Option<Duration>,
-    /// Whether to take over immediately from an earlier process of the same node, as a standalone node would.
+    /// Whether to take over a lease held by an earlier process of this node at once, without waiting for it to expire.
     inherits: bool,
     deadline: Option<Instant>,
-    /// Another process's lease as last seen, and since when it has been unchanged.
+    /// The lease of another process as this node last saw it, and since when this node has seen it unchanged.
     observed_lease: Option<(cluster::Duty, Instant)>,
 }
 
@@ -62,7 +62,7 @@ impl SingletonLease {
         Self::for_deployment(name, deployment, config.workers.duty_lease)
     }
 
-    /// Creates a handle for an unacquired lease, for a node with the given competitors.
+    /// Creates a handle for a lease that is not acquired yet. A standalone node needs no lease and ignores `lease`.
     pub(crate) fn for_deployment(name: &str, deployment: DeploymentKind, lease: Duration) -> Self {
         let duration = (deployment != DeploymentKind::Standalone).then_some(lease);
         Self {
@@ -136,7 +136,7 @@ impl SingletonLease {
         }
         match registry.take_duty(&self.name, lease, stood_still).await {
             Ok(()) => {
-                // Stop a quarter of the lease early, to allow for clock drift.
+                // Set this node's deadline a quarter before the lease expires, to allow for clock drift between nodes.
                 self.deadline = Some(begun + lease * 3 / 4);
                 Ok(true)
             }

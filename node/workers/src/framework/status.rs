@@ -64,7 +64,7 @@ pub struct WorkerControl {
     pub meter: Mutex<RateMeter>,
     /// The worker's current status, which the runner updates.
     pub status: Mutex<Status>,
-    /// Whether there is a request to run now that the runner has not yet passed to the worker.
+    /// Whether an operator has asked the worker to run now, and the runner has not yet passed that on to the worker.
     pub(crate) run_requested: watch::Sender<bool>,
 }
 

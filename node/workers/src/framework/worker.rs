@@ -7,7 +7,7 @@ use crate::{RateLimit, Report, Work};
 pub enum Progress {
     /// There is more to do now.
     Busy,
-    /// There is more to do now, and the work done counts against [`Worker::pace`].
+    /// There is more to do now, and the step's work counts against the worker's rate limit ([`Worker::pace`]).
     Did(Work),
     /// Nothing to do until [`Worker::wait`] returns.
     Idle,
@@ -33,9 +33,9 @@ pub trait Worker: Send + 'static {
     fn woken(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
-    /// Makes the next step do work that would otherwise be due later.
+    /// Handles an operator's request to run now: makes the next step do work that would otherwise be due later.
     fn hurry(&mut self) {}
-    /// Returns the store that this instance handles, if several workers share its name.
+    /// Returns the store that this worker handles, if several workers have the same name and each handles one store.
     fn store(&self) -> Option<&str> {
         None
     }
@@ -79,7 +79,7 @@ pub enum StepError {
         /// The reason for the failure.
         cause: String,
     },
-    /// The state of the cached images could not be written.
+    /// The node's list of cached images could not be examined or saved.
     #[error("cached images: {0}")]
     CachedImages(String),
     /// The manifests could not be scanned.

@@ -75,7 +75,7 @@ pub(super) async fn run(
                 error.kind()
             )
         })?;
-    // Register the directory so that the staging sweeper sees it is in use.
+    // Reserve zero bytes under the directory's name, so that the sweep of staging sees that it is in use.
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
     let held = StagingReservation(Arc::clone(&staging.space), key.clone());

@@ -36,12 +36,13 @@ const RATIO_FREE_BYTES: u64 = 64 << 20;
 /// Maximum nesting of compression and archives. This is enough for a compressed disk in a compressed tar archive.
 const MAX_LAYERS: usize = 3;
 
-/// Pieces of data from a thread. An error is the last item, and is a message for the user.
+/// Receives data piece by piece from the thread that reads or decompresses it. An error is the last item, and is a
+/// message for the user.
 pub(super) type Pieces = mpsc::Receiver<Result<Bytes, String>>;
 /// The body of an HTTP response. An error is a message for the user.
 pub(super) type Body<'a> = BoxStream<'a, Result<Bytes, String>>;
 
-/// Reads a file unchanged.
+/// Reads a file on a blocking thread without decompressing it.
 pub(super) fn read(path: PathBuf) -> Pieces {
     spawn(Arc::default(), 0, move |worker| {
         worker.send_all(&mut File::open(path)?)
@@ -60,7 +61,7 @@ pub(super) fn expand(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
     })
 }
 
-/// Removes content codings from a body. The output of each is limited to `max_ratio` times the bytes received so far.
+/// Decodes an HTTP body's `Content-Encoding`. Each codec's output is limited to `max_ratio` times the bytes received.
 pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Body<'a> {
     let received = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&received);
@@ -116,7 +117,7 @@ fn spawn(
         max_ratio,
     };
     tokio::task::spawn_blocking(move || {
-        // After a panic in a decoder, the closed channel would look like the end of the data.
+        // Turn a decoder's panic into an error, or the closed channel would look like the end of the data.
         let outcome = catch_unwind(AssertUnwindSafe(|| work(&worker)));
         if let Err(error) = outcome.unwrap_or_else(|_| Err(io::Error::other("the decoder failed")))
         {
@@ -135,7 +136,8 @@ struct DecompressThread {
 }
 
 impl DecompressThread {
-    /// Sends the disk that is inside `input`. `layers` counts the layers that were removed to get `input`.
+    /// Decompresses or unarchives `input` and sends the disk inside it to the receiver. `layers` counts the layers of
+    /// compression and archiving that were already removed to get `input`.
     fn unpack(&self, input: &mut dyn Read, layers: usize) -> io::Result<()> {
         let mut input = self.limit(input);
         let head = read_at_most(&mut input, MAGIC_BYTES)?;
@@ -181,7 +183,8 @@ impl DecompressThread {
 }
 
 /// A reader that fails when its output exceeds the expansion ratio limit, or when the receiver has been dropped. Each
-/// layer has one, because an inner layer can consume any amount of data without producing output.
+/// layer of compression or archiving has one, because an inner layer can consume any amount of data without producing
+/// output.
 struct Limited<'a, R> {
     inner: R,
     worker: &'a DecompressThread,

@@ -53,7 +53,7 @@ pub(super) struct ExpectedHash {
 pub(super) struct QuotaCheck<'a> {
     job: &'a ImportJob,
     owner: Option<String>,
-    /// Bytes that the task has reserved for earlier staged data, which the incoming data replaces.
+    /// Bytes of quota that the task has already reserved for the staged data that the incoming data replaces.
     reserved: u64,
     limits: OwnerQuota,
     stores: u64,
@@ -162,7 +162,7 @@ impl ImportJob {
             key: &self.image.to_string(),
             size,
             max_size: config.limits.image_size_cap,
-            // The fetch enforces its own timeouts.
+            // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
             idle_timeout: config.outbound.timeout,
             inspector: Inspector::new(upload::rules(&image, config)),
             algorithm: Some(config.api.hashing_algorithm),
@@ -178,7 +178,7 @@ impl ImportJob {
             .await
     }
 
-    /// Starts the fetch over if it failed because it could not be resumed. Otherwise returns the failure.
+    /// Restarts the download from the first byte if it broke off and could not be resumed. Otherwise returns `failure`.
     async fn restart(&self, fetch: &mut Fetch, failure: JobFailure) -> Result<(), JobFailure> {
         if !matches!(failure, JobFailure::Failed(_)) || !fetch.can_restart() {
             return Err(failure);
@@ -245,7 +245,7 @@ impl ImportJob {
             key: &staged_key(self.image, 0),
             size: expected.size.or(size),
             max_size: config.limits.image_size_cap,
-            // The fetch enforces its own timeouts.
+            // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
             idle_timeout: config.outbound.timeout,
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
@@ -281,8 +281,8 @@ impl ImportJob {
     }
 }
 
-/// Returns the content codings to remove from a response. Servers label `.gz` files with a content coding, so gzip stays
-/// on the kinds of image that are published and used in that form: ramdisks, container images and appliances.
+/// Returns the codecs needed to undo a response's `Content-Encoding`. Some servers declare `.gz` files as gzip-encoded,
+/// so gzip is not undone for images that are normally used as `.gz` files: ramdisks, container images and appliances.
 fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>, JobFailure> {
     let container = image.attributes.container_format.as_deref();
     if container == Some("compressed") {

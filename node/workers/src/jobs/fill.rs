@@ -44,8 +44,8 @@ type SourceObject = (Arc<dyn Store>, String);
 impl ImportJob {
     /// Writes the data durably to `store` and describes the new object, without adding it to the image yet.
     ///
-    /// Hashes are computed only for the first store. If they are already known (`hashed`), the manifest alone verifies
-    /// that the data is identical.
+    /// The image's hashes are computed only for the first store that an import writes to. If they are already known
+    /// (`hashed`), the data is verified against the manifest alone.
     pub(super) async fn write_to_store(
         &self,
         store: &str,

@@ -1,8 +1,9 @@
 //! Runs `location_import` tasks, which attach existing external data to an image without moving it.
 //!
 //! If the request includes a hash and `locations.do_secure_hash` is set, the image becomes active once the data matches
-//! that hash. Otherwise it becomes active immediately, and any hashes are computed afterwards. Hashing uses the same
-//! read that builds a missing manifest (`data/rebuild.rs`), so a concurrent download shares it.
+//! that hash. Otherwise it becomes active immediately, and any hashes are computed afterwards. The hashes are computed
+//! while the data is read to build its manifest (`node/data/src/manifests/pass.rs`), and a concurrent download shares
+//! that read.
 
 use glimpse_data::manifests::{ManifestError, external};
 use glimpse_registry::{
@@ -94,7 +95,7 @@ impl ImportJob {
                 };
             }
             tries -= 1;
-            // The manifest builder would not make another attempt during this pause.
+            // Wait for `cache.manifest_retry_delay`, because the manifest builder would not try again sooner.
             tokio::time::sleep(self.services.config.cache.manifest_rebuild_pause).await;
         }
     }

@@ -1,10 +1,10 @@
 //! Executes the import tasks that are recorded in the registry.
 //!
-//! Each job runs in its own Tokio task, which the importer (`importer.rs`) spawns and detaches. The job claims
-//! the registry task, resumes from its last recorded step, and records each further step. A killed process therefore
-//! leaves only a task that can be resumed. An object that was written but not recorded is stored under the image's key,
-//! which nothing else may use while the task holds the image. It is removed before the write is repeated, or during
-//! rollback.
+//! Each job runs in its own Tokio task, which the importer (`importer.rs`) spawns and detaches. The job claims the
+//! registry task, resumes from its last recorded step, and records each further step. A killed process therefore leaves
+//! only a task that can be resumed. A crash may leave an object that was written to a store but not recorded in the
+//! task. It is under the image's key, which nothing else may use while the task holds the image, and is removed before
+//! the write is repeated, or during rollback.
 //!
 //! - `work` runs the steps in order.
 //! - `fetch` downloads external data into staging, and `region` does so from another image service.
@@ -103,7 +103,7 @@ impl From<RegistryError> for JobFailure {
     fn from(error: RegistryError) -> Self {
         match error {
             RegistryError::Rejected(rejection) => rejection.into(),
-            // The importer will retry the task.
+            // Give up the job without rolling it back. The task stays open, so the importer will start it again.
             RegistryError::Unavailable(_) | RegistryError::Fault(_) => Self::OwnershipLost,
         }
     }
@@ -142,7 +142,7 @@ impl TransferCounter {
     }
 }
 
-/// The execution of one import task by this process.
+/// One import task from the registry, while this process executes it.
 pub(crate) struct ImportJob {
     services: Arc<Services>,
     id: TaskId,
@@ -189,7 +189,7 @@ impl ImportJob {
         let result = match self.services.registry.claim_task(self.id).await {
             Ok(task) => tokio::select! {
                 result = self.work(task) => result,
-                // The heartbeat never completes, so the work branch always ends the select.
+                // The heartbeat never completes, so this branch is never taken. It only runs alongside the work.
                 () = self.heartbeat() => Err(JobFailure::OwnershipLost),
             },
             Err(error) => Err(error.into()),
@@ -262,8 +262,8 @@ impl ImportJob {
         self.record_step_within(Bounds::default(), step).await
     }
 
-    /// Records a step of the task, provided that the owner stays within `bounds`. Retries for as long as the registry
-    /// is unavailable.
+    /// Records a step of the task, provided that the project that owns the image stays within the quotas in `bounds`.
+    /// Retries for as long as the registry is unavailable.
     async fn record_step_within(&self, bounds: Bounds, step: Step) -> Result<Task, JobFailure> {
         let registry = self.services.registry.within(bounds);
         let record = || registry.step_task(self.id, step.clone());
@@ -297,7 +297,8 @@ impl ImportJob {
         task.is_open() && task.run.incarnation == self.services.registry.incarnation()
     }
 
-    /// Replaces an interruption with its cause, as found in the registry. Other failures are returned unchanged.
+    /// Turns `JobFailure::Interrupted` into the reason that the registry shows: the task was cancelled or taken over,
+    /// or the image was deleted. Other failures are returned unchanged.
     fn resolve_interruption(&self, failure: JobFailure) -> JobFailure {
         if !matches!(failure, JobFailure::Interrupted) {
             return failure;

@@ -107,7 +107,7 @@ impl ImportJob {
         })
     }
 
-    /// Returns a change that adds the configured properties, if the task's plan asks for them.
+    /// Runs `inject_image_metadata`: adds the properties in `import.inject` to the image, if the task asks for them.
     fn inject(&self, task: &Task) -> PluginOutput {
         let mut change = ImageChange::default();
         if task.made.plan.inject {
@@ -185,9 +185,10 @@ impl ImportJob {
         Ok(PluginOutput { data, change })
     }
 
-    /// Returns the format to convert from, which must be the declared one, or `None` for data that is not converted: an
-    /// ISO, a kernel, a ramdisk, a container, a bare file system (`ami`), or no data at all. Whatever its container, data
-    /// that is not declared as an ISO must pass the safety checks.
+    /// Returns the disk format to convert from, and fails if the data is not in the format that the image declares.
+    /// Returns `None` for data that is not converted: an ISO, a kernel, a ramdisk, a container, a bare file system
+    /// (`ami`), or no data. Unless declared as an ISO, all data must pass the safety checks, whatever its container
+    /// format.
     async fn source_format(
         &self,
         image: &Image,
@@ -201,7 +202,7 @@ impl ImportJob {
         "bare".clone_into(&mut rules.container_format);
         rules.require_match = is_disk(image) && declared != "ami";
         if !rules.require_match {
-            // Kernels and file systems can start with something that looks like a broken partition table.
+            // Let the partition table checks fail, because kernels and file systems can look like a broken one.
             rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
             self.inspect(staged, rules).await?;
             return Ok(None);
@@ -234,7 +235,7 @@ impl ImportJob {
         Ok(inspector.finish().map_err(failed)?.format)
     }
 
-    /// Writes `pieces` to staging, under the key for data that has passed the first `plugins` plugins.
+    /// Writes a plugin's output to a new staged file, named after the image and the number of `plugins` that have run.
     async fn stage(
         &self,
         plugins: usize,

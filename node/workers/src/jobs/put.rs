@@ -18,7 +18,7 @@ use http_body_util::StreamBody;
 
 use super::{ImportJob, JobFailure, failed};
 
-/// The destination, limits and checks for one write.
+/// The destination, limits and checks for writing one object to a store or to staging.
 pub(super) struct WriteSpec<'a> {
     /// The destination store.
     pub(super) to: &'a NamedStore,
@@ -49,7 +49,7 @@ impl ImportJob {
         check: impl FnOnce(&Received) -> Result<(), TransferError>,
     ) -> Result<UploadedData, TransferError> {
         let WriteSpec { to, key, size, .. } = spec;
-        // Clear away anything left by an earlier attempt that was not recorded.
+        // Quarantine and remove any object that an earlier attempt wrote under this key but did not record.
         if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
             return Err(StoreError::Exists.into());
         }
@@ -97,8 +97,8 @@ pub(super) fn staging_failure(error: TransferError) -> JobFailure {
     transfer_failure(error)
 }
 
-/// Converts a failed transfer into a job failure. If the source broke off, its own error is used, because it is more
-/// informative than the pipeline's.
+/// Converts a failed transfer into a job failure. If the source stopped sending data, the source's own error message is
+/// used, because it says more than the upload pipeline's.
 pub(super) fn transfer_failure(error: TransferError) -> JobFailure {
     if let TransferError::Cut { cause, .. } = error {
         return JobFailure::Failed(cause);

@@ -32,7 +32,7 @@ impl ImportJob {
 
     async fn remove(&self) -> Result<(), StoreError> {
         let unavailable = |error: RegistryError| StoreError::Unavailable(error.to_string());
-        // Use a confirmed read, which fails if the registry has moved to another backend.
+        // Use a linearizable read. It fails if the registry has moved to another backend, so nothing is deleted then.
         let view = self.services.registry.read().await.map_err(unavailable)?;
         let task = view.task(self.id).map_err(unavailable)?;
         let image = view.image(self.image).map_err(unavailable)?;
@@ -55,14 +55,16 @@ impl ImportJob {
             if !task.run.done.contains(store) {
                 match self.services.quarantine(named, self.image).await {
                     Ok(true) => {}
-                    // Keep the image locked and retry for an unavailable directory, but not for an unavailable server.
+                    // If quarantining failed in a directory, retry the rollback, which keeps the image locked. If it
+                    // failed on a remote server, leave the object there, so that the image does not wait for the
+                    // server.
                     Err(error) if !is_on_server => return Err(error),
                     Ok(false) | Err(_) => continue,
                 }
             }
             if is_on_server {
                 match self.remove_on_server(named, &key).await {
-                    // Another process has taken over the task.
+                    // Another process has taken over the task, so leave the rest of the cleanup to it.
                     Err(RegistryError::Rejected(_)) => return Ok(()),
                     removed => removed.map_err(unavailable)?,
                 }
@@ -79,9 +81,9 @@ impl ImportJob {
 
     /// Removes the task's object from a store that all nodes share through one server.
     ///
-    /// This node may have been partitioned, so it renews its lease on the task first and only deletes within that
-    /// lease. An object that cannot be deleted in time is left as an orphan for the reaper or the next import, so that
-    /// the image does not have to wait for the server.
+    /// This node may have been partitioned and lost the task, so it renews its lease on the task first and only deletes
+    /// within that lease. An object that cannot be deleted in time is left as an orphan for the reaper or the next
+    /// import, so that the image does not have to wait for the server.
     async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
         let until = Instant::now() + self.services.config.limits.upload_lease / 2;
         self.services.registry.claim_task(self.id).await?;

@@ -27,7 +27,7 @@ impl ImportJob {
             let import = self.import_location(&task, location, hash.as_ref());
             return self.unless_cancelled(import).await?;
         }
-        // An earlier process was already rolling this task back.
+        // A required store has failed, so an earlier process was rolling this task back. Fail again to resume that.
         if task.made.plan.must_succeed
             && let Some(store) = task.run.failed.first()
         {
@@ -125,7 +125,7 @@ impl ImportJob {
 
     /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
     async fn distribute(&self, mut task: Task, origin: &DataOrigin) -> Result<Task, JobFailure> {
-        // Exclude the bytes of the earlier fetch from the progress report.
+        // Reset the byte count, so that the task's progress message does not include the download into staging.
         self.transferred.job_bytes.store(0, Ordering::Relaxed);
         let concurrency = match origin {
             DataOrigin::Image(_) => 1,
@@ -139,8 +139,8 @@ impl ImportJob {
         let mut filled = stream::iter(stores)
             .map(|store| async move {
                 let hashed = hashed.load(Ordering::Relaxed);
-                // Staged data that another store has accepted is already verified. A copy is always verified, because
-                // the image may have been signed after its upload.
+                // Verify the signature of staged data only until one store has accepted the data. Always verify it when
+                // copying from another store, because the image may have been signed after its upload.
                 let must_verify = !hashed || matches!(origin, DataOrigin::Image(_));
                 let signature = signature.filter(|_| must_verify);
                 let filled = self.write_to_store(&store, origin, hashed, signature).await;
@@ -179,8 +179,8 @@ impl ImportJob {
         Ok(task)
     }
 
-    /// Removes the staged data, before the image can be staged again. If that fails, the staging sweeper removes it
-    /// later.
+    /// Removes the staged data. This runs before the task ends, while the image cannot be staged again. If it fails,
+    /// the sweep of staging removes the data later.
     async fn unstage(&self) {
         let store = self.services.staging.named.store.as_ref();
         if let Ok(image) = self.image()
@@ -195,7 +195,8 @@ impl ImportJob {
     pub(super) async fn finish(&self, message: &str) -> Result<(), JobFailure> {
         match self.end_task(true, message).await {
             Ok(_) => {}
-            // An earlier attempt may have been applied even though its response was lost.
+            // The task has already ended or been taken over. An earlier attempt of this command may have ended it, with
+            // the response lost, so do not report a failure.
             Err(RegistryError::Rejected(Rejection::TaskLost)) => return Ok(()),
             Err(error) => return Err(error.into()),
         }

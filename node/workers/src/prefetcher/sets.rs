@@ -9,7 +9,7 @@ use glimpse_registry::{View, image::ImageId};
 
 use crate::{StepError, cleaner::run_blocking};
 
-/// Pins and queues the images that have entered `workers.prefetcher.pinned_sets`, and unpins those that have left.
+/// Pins and queues the images that newly match `workers.prefetcher.pinned_sets`, and unpins those that no longer do.
 pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), StepError> {
     let sets = &services.config.workers.prefetcher.pinned_sets;
     if sets.is_empty() && !services.data.cached.has_pins_of_sets() {
@@ -19,13 +19,13 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
     run_blocking(move || {
         let (cached, members) = (&services.data.cached, members(&services, &view)?);
         let mut wanted = cached.pin_sets(&members);
-        // Retry fetches that were abandoned.
+        // Also queue the images that the prefetcher had given up on, to try them again.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
         cached::apply_pins(&services, &view, &[])?;
         let pins = cached.pins();
         for id in &members {
             if wanted.contains(id) && pins.contains(id) && !cached.enqueue(*id) {
-                // Unpin the image, so that the next pass treats it as new and queues it again.
+                // The image could not be queued. Unpin it, so that the next pass treats it as new and tries again.
                 cached.pin(*id, false);
             }
         }
@@ -45,11 +45,12 @@ pub(super) async fn unpinned(services: &Arc<Services>) -> Result<Vec<ImageId>, S
     .await
 }
 
-/// Returns the images in the pinned sets, in the order of the sets. Cache space is allocated in the same order.
+/// Returns the images that match `workers.prefetcher.pinned_sets`, in the order in which the sets are configured. Cache
+/// space is allocated in that order.
 fn members(services: &Services, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Error> {
     let mut members = Vec::new();
     let sets = services.config.workers.prefetcher.pinned_sets.iter();
-    // Invalid sets cannot occur here, because such a configuration is rejected.
+    // `ok()` hides no errors here, because a configuration with an invalid set is rejected.
     for mut query in
         sets.filter_map(|set| list_query::image_set_query(set, &services.config.limits).ok())
     {

@@ -22,10 +22,10 @@ use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker, framework::notes,
 };
 
-/// What to do with a pending key deletion.
+/// What to do about an encryption key whose deletion is pending because its image was to be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyAction {
-    /// The image's deletion may still be in progress, or may be undone.
+    /// Keep the key for now, because the image's deletion may still be in progress, or may be undone.
     Wait,
     /// The image's deletion failed or the image was restored, so the key must be kept.
     Cancel,
@@ -68,15 +68,15 @@ fn decide_key_action(state: ImageState, now: Timestamp, config: &PurgerConfig) -
 pub struct Purger {
     services: Arc<Services>,
     config: PurgerConfig,
-    /// The pending key deletions that this node is responsible for.
+    /// The pending deletions of encryption keys that this node is responsible for, by image.
     pending_deletions: BTreeMap<ImageId, PendingKeyDeletion>,
-    /// The reason why each key has not been deleted yet.
+    /// The reason why each image's encryption key has not been deleted yet.
     causes: BTreeMap<ImageId, String>,
     retries: RetryTable<ImageId>,
     next_pass: Instant,
-    /// The last ID processed by the current pass.
+    /// The last ID that the current pass over the IDs of deleted images has examined.
     after: Option<ImageId>,
-    /// The number of IDs that a dry run would have freed.
+    /// The number of IDs of deleted images that a dry run would have freed for reuse.
     would_free: u64,
     totals: Report,
 }
@@ -101,11 +101,12 @@ impl Purger {
         notes::settings(&self.services.registry, Self::NAME).dry_run
     }
 
-    /// Loads the pending key deletions of this node and of nodes that have left the cluster. Those of restorable images
-    /// are not due, and do not count as backlog.
+    /// Loads the pending key deletions of this node and of nodes that have left the cluster. Skips the keys of
+    /// soft-deleted images, which may still be restored, so that they do not count as backlog.
     fn load_pending(&mut self) -> Result<(), Error> {
         let (registry, tokens) = (&self.services.registry, &self.services.key_manager.tokens);
-        // Take a fresh view for each token, because a token is stored after its note is written.
+        // Drop the saved auth tokens whose key deletion is no longer pending. A token is saved after its deletion is
+        // recorded, so read the registry anew for each token: an older view could make a new token look unneeded.
         tokens.retain(|image| {
             let pending = key_deletion::pending_key_deletion(&registry.read_local(), image);
             !matches!(pending, Ok(None))
@@ -120,7 +121,7 @@ impl Purger {
             match ImageState::load(&view, *image, deletion) {
                 Ok(ImageState::SoftDeleted) => return false,
                 Ok(ImageState::Alive(since) | ImageState::Gone(since)) => deletion.since = since,
-                // The error is reported when this entry is processed.
+                // Keep the deletion in the list. `process_key` reads the state again and reports the error.
                 Err(_) => {}
             }
             true
@@ -180,8 +181,8 @@ impl Purger {
         Ok(true)
     }
 
-    /// Frees a batch of IDs, and returns true if there are more to examine. Any node may do this, because the registry
-    /// decides on each ID.
+    /// Frees a batch of deleted images' IDs for reuse, and returns true if there are more to examine. No lease is
+    /// needed, because the registry itself checks whether each ID may be freed.
     async fn free_ids(&mut self) -> Result<bool, Error> {
         let (registry, keep) = (self.services.registry.clone(), self.config.keep_ids);
         if keep.is_zero() || Instant::now() < self.next_pass {
@@ -219,7 +220,7 @@ impl Purger {
 
 impl Worker for Purger {
     const NAME: &'static str = "purger";
-    /// A cancelled step is simply repeated later.
+    /// Shutdown may cancel a step, because the step is simply repeated later.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

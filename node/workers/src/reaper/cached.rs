@@ -1,7 +1,7 @@
 //! The part of the reaper that evicts cached chunks which only deleted images used.
 //!
 //! Each node cleans its own cache, regardless of which node deleted the image. The image is gone from the registry, but
-//! the cache's own entry for it still identifies its chunks.
+//! the node's list of cached images still identifies its chunks.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ impl Reaper {
         let looking = Arc::clone(services);
         // This reads hundreds of records, so keep it off the threads that serve requests.
         let missing = cpu_throttle::spawn_charged(move || {
-            // List the cached images before reading the registry, so that the view includes every one that still
-            // exists.
+            // List the cached images before reading the registry. Otherwise an image created in between would look
+            // deleted.
             let accounts = looking.data.cached.accounts().into_iter();
             cached::unreadable_images(&looking.registry.read_local(), accounts.map(|(id, _)| id))
         });
@@ -28,7 +28,8 @@ impl Reaper {
         if missing.is_empty() {
             return Ok(());
         }
-        // Confirm with a linearizable read, because this node may lag behind, for example after a start.
+        // Confirm that the images are gone with a linearizable read, because this node's copy of the registry may lag
+        // behind, for example after a restart.
         let gone = cached::unreadable_images(&services.registry.read().await?, missing)?;
         cleaner::evict(services, gone).await
     }

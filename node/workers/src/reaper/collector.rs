@@ -33,18 +33,20 @@ pub(crate) struct Collector {
     pub(super) store: Option<String>,
     /// The lease for the work that one node does for the whole cluster.
     pub(crate) lease: SingletonLease,
-    /// Removals that failed, by queue position and image.
+    /// Removals that failed, keyed by their sequence number in the deletion queue and their image.
     pub(super) failed: RetryTable<(u64, ImageId)>,
     /// The number of removals in the current step.
     pub(super) step_removals: usize,
-    /// Queue positions of completed removals that the registry has not acknowledged yet. They must never be repeated:
-    /// the registry may have recorded them, and a new copy may then be stored at the same location.
+    /// Deletion queue entries whose data has been removed, but which the registry has not confirmed as done. These
+    /// removals must never be repeated: the registry may have recorded them, and a new copy may then be at the same
+    /// location.
     pub(super) unacknowledged: BTreeSet<u64>,
-    /// Where the next pass through the queue starts: after the last failure that did not fit in the retry table.
+    /// The sequence number after which the next pass through the deletion queue starts. It is that of the last failed
+    /// removal that did not fit in the retry table, or 0 to start from the beginning.
     pub(super) resume: u64,
     /// When the last warning about an overdue removal was logged.
     pub(super) warned: Option<Instant>,
-    /// The result of the last scan of each store.
+    /// The result of the last scan for orphans, by store.
     pub(super) scans: BTreeMap<String, StoreScan>,
     /// When each store is next scanned. A store without an entry is due now.
     pub(super) next_sweep: BTreeMap<String, Instant>,
@@ -52,8 +54,8 @@ pub(crate) struct Collector {
     pub(super) totals: Report,
 }
 
-/// Returns true if a store has a dedicated reaper. The default store needs none if it is a directory, because the node
-/// is not ready without it anyway.
+/// Returns true if a store gets its own reaper, so that it cannot block the others if it hangs. A default store that is
+/// a directory needs none, because the node is not ready without it anyway.
 fn has_dedicated_reaper(storage: &StorageContext, store: &str) -> bool {
     storage.writable(store).is_some_and(|named| {
         named.store.capabilities().is_remote() || store != storage.stores.default
@@ -102,13 +104,14 @@ impl Collector {
         notes::is_suspended(&self.storage.registry, Reaper::NAME)
     }
 
-    /// Returns true if the step's batch is not used up and the reaper is not held back. Checked before every removal,
-    /// because an operator who pauses the reaper wants to save the very next item.
+    /// Returns true if this step may remove another item: it is below its limit, and the reaper is not paused or in a
+    /// dry run. Checked before every removal, because an operator who pauses the reaper may want to save the very next
+    /// item.
     pub(super) fn may_remove(&self) -> bool {
         self.step_removals < self.config.batch && !self.is_suspended()
     }
 
-    /// Returns the step's progress and resets the batch for the next step.
+    /// Returns the progress made by the reaper's step, and resets the count of removals for the next step.
     pub(crate) fn end_step(&mut self) -> Progress {
         match std::mem::take(&mut self.step_removals) as u64 {
             0 => Progress::Idle,
@@ -128,7 +131,7 @@ impl Collector {
 
     pub(super) fn report(&self) -> Report {
         let mut report = self.totals.clone();
-        // If the queue cannot be read, the report omits it.
+        // If the deletion queue cannot be read, leave it out of the report.
         drop(self.report_queue(&mut report));
         self.failed.tell(&mut report, |(_, image)| {
             format!("deleted data of image {image}")
@@ -159,20 +162,23 @@ impl Collector {
         if image.is_none_or(|image| image.status != Status::Queued) {
             return Ok(false);
         }
-        // Quarantine before the upload's lease starts, because the copy may take longer than the lease.
+        // Quarantine the object before starting the upload that locks the key, because copying the object may take
+        // longer than that upload's lease.
         let saved =
             quarantine::quarantine_object(registry, self.config.orphan_quarantine, named, id).await;
         if !saved.map_err(|error| StepError::store(name, error))? {
             return Ok(false);
         }
-        // Make the ID unique without randomness, so that simulation runs are repeatable.
+        // Derive a unique upload ID without randomness, so that simulation runs are repeatable.
         let upload = UploadId(registry.incarnation() ^ u128::from(registry.time().0));
-        // Finish well within the lease. After it expires, the object under the key may belong to the next upload.
+        // Allow the removal only half of the upload's lease. Once the lease has expired, the object under the key may
+        // belong to the next upload.
         let time = self.storage.upload_lease / 2;
         let until = Instant::now() + time;
         let begin = |store: &str| registry.begin_upload(id, upload, store.to_owned(), 0, None);
         let begun = match begin(name).await {
-            // An upload to staging is allowed for an image without formats, and locks the image just as well.
+            // An image without disk and container formats cannot be uploaded to a store. An upload to staging is
+            // allowed, and locks the image just as well.
             Err(Error::Rejected(Rejection::FormatsUnset)) => begin(STAGING).await,
             begun => begun,
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use glimpse_config::ReaperConfig;
 use glimpse_replication::planted::is_planted;
 
-/// The facts that determine whether a recorded upload is dead.
+/// The facts that determine whether an upload in the registry is dead, meaning that it can never complete.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UploadFacts {
     /// Whether this node received the upload.
@@ -18,8 +18,8 @@ pub(crate) struct UploadFacts {
     pub(crate) is_resumable: bool,
     /// Whether the upload is known never to continue, even if it is resumable.
     pub(crate) has_ended: bool,
-    /// Whether the log's time is past the upload's lease. The registry then does not let it finish unless its owner
-    /// renews the lease first.
+    /// Whether the upload's lease has expired by the time of the Raft log. The registry then does not let the upload
+    /// finish unless the uploading process renews the lease first.
     pub(crate) lease_expired: bool,
     /// Whether the image exists and has data, in which case the object under its key does not belong to the upload.
     pub(crate) image_has_data: bool,
@@ -37,9 +37,9 @@ pub(crate) enum UploadState {
 /// What to remove for a dead upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// Only the upload's row in the registry.
+    /// Remove only the upload's row in the registry.
     Row,
-    /// The object under the image's key, and then the upload's row in the registry.
+    /// Remove the object under the image's key, and then the upload's row in the registry.
     Object,
 }
 
@@ -68,12 +68,12 @@ pub(crate) enum ObjectClass {
     Uploading,
     /// The object's image has data, at this location or another.
     ImageHasData,
-    /// The object's image has data, but none in this store. The store may be one of the image's stores under another
-    /// name.
+    /// The object's image has data, but its record lists none in this store. This store may be one that the record does
+    /// list, under another name.
     Unrecorded,
     /// The object is on this node's own disk, but the image's recorded copies in this store are on other nodes.
     Stray,
-    /// The object's image was deleted, or has neither data nor an upload.
+    /// The object's image was deleted, or has neither data nor an upload in progress.
     Leftover,
 }
 
@@ -123,12 +123,14 @@ mod tests {
     #[test]
     fn an_upload_is_dead_when_its_process_is_gone_or_its_lease_over() {
         use UploadState::{Alive, Dead};
-        // (this node, this process, live task, lease expired), and the expected result for an image without data.
+        // Each row: (from this node, from this process, task running, lease expired), and the result if the image has
+        // no data.
         let table = [
             ((true, true, true, false), Alive),
             // The upload's own task cleans it up.
             ((true, true, true, true), Alive),
-            // The task gave up after an unknown outcome, so the upload stays alive until its lease expires.
+            // The upload's task gave up without learning whether it had committed, so the upload stays alive until its
+            // lease expires.
             ((true, true, false, false), Alive),
             ((true, true, false, true), Dead(Removal::Object)),
             ((true, false, false, false), Dead(Removal::Object)),

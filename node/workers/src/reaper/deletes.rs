@@ -26,7 +26,7 @@ enum DeleteAction<'a> {
     Forget,
     /// Keep the entry, because its store is not configured but may be again.
     Wait,
-    /// Keep the entry: it is a defective copy that is due for replacement, but another image uses the same object.
+    /// Keep the entry queued: its defective object is due for replacement, but another image also uses it.
     Shared,
 }
 
@@ -34,10 +34,12 @@ impl<'a> DeleteAction<'a> {
     fn decide(storage: &'a StorageContext, pending: &PendingDelete) -> Result<Self, StepError> {
         let Location { url, store, .. } = &pending.location;
         let image = storage.registry.image_local(pending.image_id)?;
-        // Ignore defective copies, which stay in the record until they are rebuilt.
+        // Find the copies that the image still needs. Defective ones do not count, although they stay in its record
+        // until they are rebuilt.
         let copies = image.iter().flat_map(|image| image.copies());
         let mut kept = copies.filter(|at| at.defect().is_none());
-        // The record may list the same location without its credentials, or under another name for its store.
+        // Compare URLs without credentials and ignore store names, because the image's record may list the same object
+        // with other credentials or under another store name.
         let clean =
             |url: &str| location_repair::strip_credentials(url).unwrap_or_else(|| url.to_owned());
         let (same, holder) = (clean(url), pending.location.holder());
@@ -45,16 +47,16 @@ impl<'a> DeleteAction<'a> {
         if is_kept || location_repair::has_no_driver(url) {
             return Ok(Self::Forget);
         }
-        // Match a renamed store only if the image is gone. An existing image may have a new copy under the store's new
-        // name.
+        // If the store's name is unknown, look the store up by URL, but only if the image is gone. An existing image
+        // may have a new copy under the store's new name, which must not be deleted.
         let renamed =
             || location_repair::store_at(&storage.stores, url).filter(|_| image.is_none());
         let named = storage.store_or_staging(store).or_else(renamed);
         Ok(named.map_or(Self::Wait, Self::Remove))
     }
 
-    /// Spares an object on a server that another image also refers to; it is deleted with the last such image.
-    /// `references` caches the scan of the records for the rest of the batch.
+    /// Cancels the removal of an object on a remote server if another image also refers to it; the object is deleted
+    /// with the last such image. `references` caches which images use which objects, for the rest of the batch.
     async fn unless_shared(
         self,
         storage: &StorageContext,
@@ -92,15 +94,16 @@ impl<'a> DeleteAction<'a> {
 impl Collector {
     /// Makes one pass through the deletion queue.
     ///
-    /// Failures that do not fit in the retry table have no backoff of their own. After a batch of them the pass ends,
-    /// and the next pass starts after them, so that failing entries cannot starve the rest of the queue.
+    /// A failed removal gets no backoff if the retry table is full. After `workers.reaper.batch` such failures the pass
+    /// ends, and the next pass starts behind the last of them, so that failing entries cannot starve the rest of the
+    /// queue.
     pub(crate) async fn process_deletes(&mut self) -> Result<(), StepError> {
         let storage = Arc::clone(&self.storage);
         let registry = &storage.registry;
         self.warn_of_overdue();
         let mut after = std::mem::take(&mut self.resume);
         let mut unremembered = 0;
-        // An unreachable store, or one node's part of it, is skipped for the rest of the pass.
+        // The (store, node) pairs that were found unreachable. Their entries are skipped for the rest of this pass.
         let mut down = BTreeSet::new();
         while self.lease.is_held() {
             let view = registry.read_local();
@@ -115,7 +118,8 @@ impl Collector {
                 return self.acknowledge_removals().await;
             };
             after = last.sequence;
-            // A store on a server has a dedicated collector, so one scan is enough for the whole batch.
+            // Which images use which objects. This is needed only for a store on a server, and such a store's collector
+            // handles no other store, so one scan of the records serves the whole batch.
             let mut references = None;
             for pending in &queue {
                 let entry = (pending.sequence, pending.image_id);
@@ -144,11 +148,12 @@ impl Collector {
                 let action = action
                     .unless_shared(&storage, pending, &mut references)
                     .await?;
-                // If the store has an account per project, a failure in one account says nothing about the others.
+                // If the store has an account per project, a failure in one account says nothing about the others, so
+                // it must not mark the whole store as down.
                 let has_one_account = (storage.store_or_staging(store))
                     .is_none_or(|named| named.store.projects().is_none());
-                // The removal must not outlast the lease. Once another node has taken over and processed this entry,
-                // the location may hold a new copy.
+                // The removal must not outlast the reaper's lease. Once another node has taken over and processed this
+                // queue entry, the location may hold a new copy.
                 let removing = Self::remove(&storage, pending, action);
                 let removed = match is_planted("a removal outlasts its lease") {
                     true => Some(removing.await),
@@ -160,7 +165,7 @@ impl Collector {
                 match removed {
                     Ok(()) => {
                         let forgotten = stored_boots::delete_if_no_data(registry, pending.image_id);
-                        // A full registry rejects this write, and that must not block the removal of data.
+                        // Only log a failure: a full registry rejects this write, which must not block removals.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(
                                 image.id = %pending.image_id,
@@ -223,7 +228,8 @@ impl Collector {
                 storage.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
             }
-            // Treat this as done, as another node would have. Any object under the key is later found as an orphan.
+            // The URL is not valid in the holder's store. Treat the removal as done, as it would be if another node had
+            // asked the holder. Any object under the key is later found as an orphan.
             Err(StoreError::BadLocation) if location.is_exact() => Ok(()),
             // A read-only store, such as HTTP, cannot delete, and its data does not belong to this service.
             Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
@@ -262,7 +268,7 @@ impl Collector {
             None => registry.data_reaped(sequences).await,
         };
         match result {
-            // If the lease was lost, its next holder repeats the removals.
+            // `DutyHeld`: another node now holds the reaper's lease and repeats the removals, so forget them here.
             Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -270,7 +276,7 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns this collector's entries from the first batch of the queue.
+    /// Returns this collector's entries among the first `workers.reaper.batch` of the deletion queue.
     fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
         let view = self.storage.registry.read_local();
         let mut head = view.pending_deletes(0, self.config.batch)?;
@@ -294,7 +300,7 @@ impl Collector {
         }
     }
 
-    /// Adds the backlog and findings for the head of the queue to `report`.
+    /// Adds the oldest entries of the deletion queue to `report`, as its backlog and findings.
     pub(super) fn report_queue(&self, report: &mut Report) -> Result<(), Error> {
         let head = self.queue_head()?;
         report.backlog = head.len() as u64;
@@ -305,12 +311,12 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns the findings for the head of the queue, without requiring a step to have run.
+    /// Returns the findings for the oldest entries of the deletion queue. This works even if the reaper has not run.
     pub(super) fn queue_findings(&self) -> Result<Vec<Finding>, Error> {
         Ok(self.findings(&self.queue_head()?))
     }
 
-    /// Returns findings for the overdue entries, or for all entries while the reaper is paused or in a dry run.
+    /// Returns findings for the overdue deletions in `head`, or for all of them during a pause or a dry run.
     fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
         let (mut findings, is_suspended) = (Vec::new(), !head.is_empty() && self.is_suspended());
         for pending in head {

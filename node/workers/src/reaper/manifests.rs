@@ -2,9 +2,9 @@
 //!
 //! Images with identical data share a manifest, so it cannot be deleted along with an image. Each sweep examines the
 //! next page of `max_suspects` manifests. A manifest is kept if an image refers to it, if a deleted image that is still
-//! cached does, or if it was written within the grace period. The grace period protects uploads, which write the
-//! manifest, even if it already exists, before the image refers to it. A manifest that is removed by mistake is rebuilt
-//! from the data.
+//! cached refers to it, or if it was written within the grace period. The grace period protects running uploads: an
+//! upload writes its manifest, or rewrites an existing one, before the image refers to it. A manifest that is removed
+//! by mistake is rebuilt from the data.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,7 +18,7 @@ use crate::StepError;
 const PAGE: usize = 64;
 
 impl Reaper {
-    /// Removes unreferenced manifests from the next page, if a sweep is due.
+    /// Examines the next `max_suspects` stored manifests and removes those that no image refers to, if a sweep is due.
     pub(super) async fn sweep_manifests(&mut self) -> Result<(), StepError> {
         if self.next_manifests > Instant::now() {
             return Ok(());
@@ -38,8 +38,8 @@ impl Reaper {
                 unreferenced.remove(&ManifestName(name));
             }
         }
-        // Read the registry after the listing. A manifest that was listed as old was referenced by then, if it ever
-        // was.
+        // Read the registry only after listing the manifests. The upload that wrote an old manifest had ended by then,
+        // so this view includes its image.
         let view = self.services.registry.read().await?;
         for images in view.pages(PAGE) {
             for manifest in images?.iter().filter_map(|image| image.manifest) {

@@ -1,4 +1,4 @@
-//! Lists quarantined objects (`data::quarantine`) for the operator, and deletes them when their quarantine ends.
+//! Lists quarantined objects (`glimpse_data::stores::quarantine`) for the operator, and deletes them when they expire.
 
 use futures_util::TryStreamExt as _;
 use glimpse_config::ReaperConfig;
@@ -55,7 +55,7 @@ impl Collector {
             if !self.may_remove() || self.storage.has_torn_write().await? {
                 break;
             }
-            // An admin may have added the object as a location of its image.
+            // Keep the object if an admin has added it as a location of its image.
             let image = self.storage.registry.read().await?.image(expired.image)?;
             if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
                 continue;

@@ -1,4 +1,5 @@
-//! Lists everything in a store and checks it against the records, which is the reverse of the store audit.
+//! Finds orphans by listing everything in a store and looking each item up in the registry. The store auditor works the
+//! other way round: it starts from the image records.
 //!
 //! The scan changes nothing, and its memory use does not grow with the size of the store.
 
@@ -40,8 +41,8 @@ impl StoreItem {
         }
     }
 
-    /// Classifies this item according to the registry. An unfinished upload of an image with data is never treated as
-    /// an unrecorded copy, because a lagging server may not know that it belongs to that data.
+    /// Classifies this item according to the registry. An unfinished upload of an image with data is never classified
+    /// as `Stray`, because a lagging server may list the parts of the image's complete object as unfinished.
     pub(super) fn classify(
         &self,
         view: &View,
@@ -59,9 +60,9 @@ impl StoreItem {
 /// The state of a suspected orphan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SuspectedOrphan {
-    /// When it was first seen.
+    /// When a scan first found the item to be a possible orphan.
     pub(super) since: Instant,
-    /// Whether it is ready for removal: it was seen again after the grace period, and no removal has been tried since.
+    /// Whether the orphan may be removed: it was found again after the grace period, and no removal was tried since.
     pub(super) is_removable: bool,
 }
 
@@ -72,20 +73,21 @@ pub(super) struct StoreScan {
     pub(super) orphans: u64,
     /// The keys of the orphans that are unfinished uploads.
     attempted: BTreeSet<String>,
-    /// The number of additional orphans under those keys. A project can create many, so they do not count towards the
-    /// safety limit.
+    /// The number of orphans whose key was already counted for an unfinished upload. A project can create many of
+    /// these, so they do not count towards the orphan limit that stops the reaper.
     repeated: u64,
-    /// How many of the counted objects are a [`StoreItem::Attempt`].
+    /// How many of the items counted in `objects` are unfinished uploads ([`StoreItem::Attempt`]).
     unfinished: u64,
     /// The number of temporary objects that the store uses for writes in progress.
     temporary: u64,
-    /// The number of objects classified as [`ObjectClass::Unknown`].
+    /// The number of objects whose key is not the ID of any image that this registry ever had
+    /// ([`ObjectClass::Unknown`]).
     unknown: u64,
-    /// The unknown objects whose key has the form of an image ID.
+    /// The objects whose key is an image ID that this registry never had. They may belong to another service.
     foreign: ObjectCount,
-    /// The objects classified as [`ObjectClass::Unrecorded`].
+    /// The objects of images whose records list only other stores ([`ObjectClass::Unrecorded`]).
     unrecorded: ObjectCount,
-    /// The keys and URLs of up to [`Report::MOST_FINDINGS`] of the objects counted in `foreign`.
+    /// The keys and URLs of up to [`Report::MOST_FINDINGS`] objects stored under image IDs unknown to the registry.
     unknown_images: Vec<(String, String)>,
     /// Up to `max_suspects` quarantined objects. No other field counts them.
     pub(super) quarantined: Vec<Listed>,
@@ -107,7 +109,7 @@ impl ObjectCount {
 }
 
 impl StoreScan {
-    /// Scans this node's part of a store. `before` is the result of the previous scan.
+    /// Scans a store for orphans, leaving out the directories of other nodes. `before` is the previous scan's result.
     pub(super) async fn run(
         storage: &StorageContext,
         named: &NamedStore,
@@ -118,7 +120,7 @@ impl StoreScan {
         let roster = storage.roster(&storage.registry.read_local())?;
         let mut scan = Self::default();
         let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
-            // Do not fail the scan, because the permission to list them may be missing permanently.
+            // Do not fail the scan, because the permission to list unfinished uploads may be missing permanently.
             tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
             before.map(Self::suspected_attempts).unwrap_or_default()
         });
@@ -147,8 +149,8 @@ impl StoreScan {
         }
         drop(items);
         scan.quarantined = quarantined;
-        // If the orphans suddenly drop below the safety limit, the listing may be incomplete, so restart the grace
-        // period.
+        // If the last scan found suspiciously many orphans and this one does not, the store's listing may be
+        // incomplete. Restart the grace period, so that nothing is removed on the strength of it.
         if before.is_some_and(|before| before.exceeds_orphan_limit(config))
             && !scan.exceeds_orphan_limit(config)
             && !is_planted("a listing is trusted when it is empty")
@@ -162,7 +164,7 @@ impl StoreScan {
         Ok(scan)
     }
 
-    /// Counts one item. `since` is when it was first suspected, if an earlier scan found it.
+    /// Adds one listed item to the scan's counts. `since` is when a scan first suspected it of being an orphan.
     fn count(
         &mut self,
         item: StoreItem,
@@ -184,7 +186,7 @@ impl StoreScan {
                     }
                 }
             }
-            // Count only complete objects as unrecorded, because an unfinished upload may be the replicator's.
+            // Count only complete objects as unrecorded: the replicator may still be writing an unfinished one.
             OrphanAction::Keep => {
                 if class == ObjectClass::Unrecorded && matches!(item, StoreItem::Object { .. }) {
                     self.unrecorded.add(item.key());
@@ -299,7 +301,8 @@ impl StoreScan {
     }
 }
 
-/// Classifies an object according to the registry. Without a roster, the result is never `ObjectClass::Stray`.
+/// Classifies the object under `key` according to the registry. If `roster`, the list of cluster members, is `None`,
+/// the result is never `ObjectClass::Stray`.
 fn object(
     view: &View,
     roster: Option<&Roster>,
@@ -331,8 +334,8 @@ fn object(
                 false => ObjectClass::ImageHasData,
             }
         }
-        // The store may have been renamed or moved, in which case this object is the only copy, recorded under the old
-        // name.
+        // The image has data only in other stores. Keep the object: this store may have been renamed or moved, and the
+        // object may be the only copy, recorded under the old name.
         Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
             true => ObjectClass::ImageHasData,
             false => ObjectClass::Unrecorded,
@@ -341,7 +344,7 @@ fn object(
         // Another service on the same database is uploading the data.
         Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
         Some(_) => ObjectClass::Leftover,
-        // The object is already in the deletion queue.
+        // The object is already in the deletion queue, so do not also treat it as an orphan.
         None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,
         None if view.id_taken(id)? => ObjectClass::Leftover,
         None => ObjectClass::Unknown,

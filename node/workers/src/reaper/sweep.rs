@@ -20,10 +20,10 @@ use super::{
 };
 use crate::{Finding, StepError, copies::storage_context::StorageContext};
 
-/// Selects which stores a sweep covers.
+/// Selects which stores a sweep for orphans covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SweepScope {
-    /// Stores of which each node may hold a part. Every node scans its own part.
+    /// Stores in which each node may have its own directories. Every node scans its own.
     PerNode,
     /// Stores that are the same for all nodes. One node scans them for the whole cluster.
     Shared,
@@ -57,7 +57,7 @@ impl Collector {
         outcome
     }
 
-    /// Removes the unfinished writes that the store itself knows to be abandoned, then scans everything else.
+    /// Has the store remove the unfinished writes that it knows to be abandoned, then scans the store for orphans.
     async fn scan_store(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
@@ -167,7 +167,8 @@ impl Collector {
             }
         };
         if class == ObjectClass::Stray {
-            // Hand the object to the replicator, which verifies the other copies before removing it.
+            // This is an unrecorded copy of an existing image. Hand it to the replicator, which verifies the recorded
+            // copies before removing it.
             let mut strays = self.storage.worker_state.unrecorded_copies.lock();
             let has_room = strays.len() < self.config.max_failures;
             strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
@@ -178,12 +179,13 @@ impl Collector {
             tracing::warn!(image.id = key, %other, store = name, "kept an object because another image uses it");
             return Ok(false);
         }
-        // Another node may scan the same directory, and an image without data may receive some meanwhile. The reaper
-        // prevents both races by starting an upload of its own, which locks the image because it can have only one.
+        // The image still exists, so it may receive data at any moment, and another node may be removing the same
+        // orphan. `remove_leftover` prevents both races by starting an upload of its own, since an image can have only
+        // one.
         if view.image(id)?.is_some() {
             drop(view);
-            // Any user can put an object with this key into their own account. It does not block the image, so leave
-            // it until the image is deleted.
+            // In a store with per-project accounts, any user can put an object with this key into their own account.
+            // Such an object does not block uploads to the image, so leave it until the image is deleted.
             let urls = store
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
@@ -191,8 +193,8 @@ impl Collector {
             return Ok(is_in_the_way && self.remove_leftover(name, id).await?);
         }
         drop(view);
-        // Delete by the URL that was listed. A key's location may depend on the image's owner, which is no longer
-        // known.
+        // Delete by the URL that the scan listed. The URL for a key may depend on the owner of the image, which is
+        // gone.
         match objects::remove_uploaded(named, url).await {
             Ok(true) => {
                 self.storage.counters.orphans_reaped.add(1);
@@ -208,7 +210,7 @@ impl Collector {
     }
 }
 
-/// Returns the findings of a single scan of the stores and staging, as far as this node can reach them, and of the
+/// Returns findings for `glimpse doctor`: scans staging and the stores that this node can reach once, and adds the
 /// overdue deletions.
 pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let storage = StorageContext::from_services(services);

@@ -35,14 +35,15 @@ pub struct RegistryAuditor {
     checkpoint: Checkpoint<Option<Bookmark>>,
 }
 
-/// Where a step continues from: an audit that is still in memory, or a new view with an optional saved position.
+/// Where the next step of an audit continues from: the audit itself if it is still in memory, or else a new view of the
+/// registry and the saved position, if any.
 enum AuditState {
     InMemory(Box<Audit>),
     FromView(View, Option<Bookmark>),
 }
 
 /// Holds an audit between two steps. The audit is dropped if the next step does not come in time, for example during a
-/// pause, because the table file grows while the audit holds its view.
+/// pause, because the registry's database file grows while the audit keeps its read view open.
 struct ParkedAudit(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
 
 impl ParkedAudit {
@@ -105,7 +106,8 @@ impl RegistryAuditor {
 
     async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
         let registry = &self.services.registry;
-        // Clear the checkpoint first, so that the next audit does not take this audit's findings for its own.
+        // Clear the checkpoint first. Otherwise the next audit could resume from it, and count this audit's findings as
+        // seen a second time.
         self.checkpoint.save(&None).await?;
         self.bookmark = None;
         let dry_run = notes::settings(registry, Self::NAME).dry_run;
@@ -114,7 +116,8 @@ impl RegistryAuditor {
     }
 }
 
-/// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
+/// Audits the next batch of registry rows. Returns the inconsistencies if the audit is complete, or else the audit to
+/// continue.
 async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let stores = services.stores.by_name.keys().cloned().collect();
     let config = &services.config.workers.registry_auditor;
@@ -154,7 +157,7 @@ pub async fn diagnose_registry(services: &Services) -> Result<Vec<Finding>, Erro
 
 impl Worker for RegistryAuditor {
     const NAME: &'static str = "registry-auditor";
-    /// Cancelling is safe because each repair is a single command.
+    /// Shutdown may cancel a step, because each repair is a single, atomic registry command.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

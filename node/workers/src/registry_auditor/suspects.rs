@@ -19,16 +19,16 @@ use crate::{Finding, Report};
 /// The stage that an inconsistency has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SuspectStage {
-    /// Found, and waiting for a second audit soon.
+    /// One audit has found the inconsistency, and a second audit will soon check it again.
     Suspected,
     /// A repair was made. The next audit, which runs soon, shows whether it worked.
     Repaired,
-    /// Confirmed, and left in place at least until the next regular audit.
+    /// Two audits have found the inconsistency, and it stays unrepaired at least until the next regular audit.
     Confirmed,
 }
 
-/// Returns the next stage of an inconsistency that an audit has found and that was at stage `before`. `is_old` says
-/// whether it was first seen long enough ago.
+/// Returns the next stage of an inconsistency that an audit has just found and that was at stage `before`. `is_old`
+/// says whether it has existed for long enough to count as confirmed.
 fn next_stage(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectStage {
     match before {
         _ if !is_old => SuspectStage::Suspected,
@@ -42,7 +42,7 @@ fn next_stage(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectSt
 struct SuspectedInconsistency {
     flaw: Flaw,
     stage: SuspectStage,
-    /// When the audit that first found it ended.
+    /// When the audit that first found the inconsistency ended, by the monotonic clock and by the registry's clock.
     since: (Instant, Timestamp),
 }
 
@@ -59,8 +59,8 @@ pub struct InconsistencyTracker {
 }
 
 impl InconsistencyTracker {
-    /// Creates an empty list. The first audit is scheduled soon, because a node may restart more often than the audit
-    /// interval.
+    /// Creates a tracker with no known inconsistencies. The first audit is scheduled soon, because a node that restarts
+    /// more often than the audit interval would otherwise never run one.
     pub fn new(config: &WorkersConfig) -> Self {
         let (own, now) = (config.registry_auditor.clone(), Instant::now());
         Self {
@@ -159,8 +159,8 @@ impl InconsistencyTracker {
         self.due = pause.map(|pause| Instant::now() + pause);
     }
 
-    /// Returns how long an inconsistency must persist to be confirmed. A lease counts as dead only after it has gone
-    /// unrenewed for its full duration.
+    /// Returns how long an inconsistency must persist to be confirmed. For a lease that looks abandoned this is at
+    /// least the lease's duration, because its holder may still renew it until then.
     fn confirmation_delay(&self, flaw: &Flaw) -> Duration {
         match matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
             true => self.config.second_look.max(self.lease_duration),

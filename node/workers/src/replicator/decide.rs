@@ -23,18 +23,18 @@ pub(super) struct ReplicationFacts<'a> {
     pub(super) requirements: Vec<PlacementRequirement<'a>>,
     /// An object of the image on this node's disk that is not among the recorded copies.
     pub(super) unrecorded_copy: Option<Location>,
-    /// Whether this node may have the image in its spool.
+    /// Whether the image may be in this node's spool, the directory that holds it while its copies are replaced.
     pub(super) is_spooled: bool,
 }
 
-/// A replication job.
+/// What this node should do about the copies of one image in one store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ReplicationJob {
-    /// Ensure that there is a healthy copy where this node writes, replacing the given defective copy if there is one.
+    /// Write a healthy copy to the store unless one is there, replacing the given defective copy if there is one.
     MakeCopy(Option<Location>),
-    /// Record this node as the holder of a copy that has none, if the copy is on this node.
+    /// The copy's record does not say which current node has it. If it is on this node, record this node as its holder.
     Claim(Location),
-    /// Drop this node's object, provided that all copies in `kept` are verified as healthy.
+    /// Delete this node's copy `own`, provided that all copies in `kept` are verified as healthy.
     Drop { own: Location, kept: Vec<Location> },
     /// Remove a copy from the record because its node has left the cluster or it was recorded twice.
     Forget(Location),
@@ -67,14 +67,15 @@ fn decide_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     }
 }
 
-/// Decides for a store that is the same for all nodes.
+/// Returns the replication job, if any, for a store in which all nodes see the same objects.
 fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
     if copies.is_empty() {
         let is_mine = !facts.requirements.is_empty() && roster.owns(facts.image);
         return is_mine.then_some(ReplicationJob::MakeCopy(None));
     }
-    // One object may have been recorded twice before both nodes had reported that they mount the same directory.
+    // Two nodes may each have recorded the same object before they reported that they mount the same directory. Remove
+    // the duplicate from the image's record.
     let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
     for (at, copy) in copies.iter().enumerate() {
         if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
@@ -91,13 +92,13 @@ fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     Some(ReplicationJob::MakeCopy(Some(copy.clone())))
 }
 
-/// Decides for a store of which each node has its own part.
+/// Returns the replication job, if any, for a store in which each node has its own directories.
 fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
     let matters =
         !facts.requirements.is_empty() || roster.members.iter().any(|one| one.is_draining);
-    // A copy without a holder was made while its node was standalone. The number of copies is unknown until that node
-    // claims it.
+    // A copy whose record names no node was made while its node was standalone. The number of copies is unknown until
+    // that node records itself as the holder, so do that first.
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
         let claim =
             (matters && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
@@ -116,15 +117,16 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
         let gone = copies.iter().find(has_left).filter(|_| is_first);
         return gone.cloned().map(ReplicationJob::Forget);
     }
-    // The copy's holder has left, and may have written it to a directory that this node also mounts.
+    // The node that held the only copy has left the cluster. It may have written the copy to a directory that this node
+    // also mounts, so check whether the copy is here.
     if let [copy] = copies.as_slice()
         && matters
         && roster.is_unclaimed(copy)
     {
         return Some(ReplicationJob::Claim(copy.clone()));
     }
-    // This node's object may be the last intact one, and other nodes fetch only from recorded copies, so get it
-    // recorded.
+    // No node that should hold the image has a healthy copy, so this node's object may be the last intact one. Other
+    // nodes fetch only from recorded copies, so verify and record it.
     let is_recorded_correctly = mine.map_or(facts.unrecorded_copy.is_none(), |own| {
         own.defect().is_none()
     });
@@ -138,7 +140,8 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let kept = Vec::from_iter(kept.map(Location::exact));
     let is_enough = kept.len() >= (holders.len() + missing).max(1)
         || is_planted("a copy is given up before the others are made") && !kept.is_empty();
-    // A node that has not reported its disks may be mounting this node's directory.
+    // Drop this node's copy only if all holders have reported their disks. One that has not may be mounting this node's
+    // directory, so that its copy is the same file.
     let has_reported = |node: &str| {
         let member = roster.member(node);
         member.is_none_or(|one| one.disks.contains_key(facts.store))
@@ -205,7 +208,7 @@ mod tests {
         }
     }
 
-    /// What each node has of the image, in addition to the recorded copies.
+    /// What each node has of the image in a test, in addition to the recorded copies.
     #[derive(Clone, Copy, PartialEq)]
     enum NodeContents {
         Nothing,
@@ -214,8 +217,8 @@ mod tests {
         SpooledLong,
     }
 
-    /// Describes what every node would do for an image that ranks the nodes alphabetically and is in the share of node
-    /// `a`.
+    /// Describes the replication job that each node would choose. The test image is one that prefers the nodes in
+    /// alphabetical order, and for which node `a` is responsible.
     fn describe_all_nodes(
         nodes: &str,
         copies: &str,

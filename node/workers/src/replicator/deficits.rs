@@ -7,7 +7,8 @@ use glimpse_registry::image::{Image, ImageId};
 
 use super::{decide::ReplicationFacts, survey};
 
-/// The lost and under-replicated images, each with the number of the pass during or after which it was seen.
+/// The images that have no healthy copy or too few copies. Each maps to the number of the replicator's latest pass over
+/// all images at the time when the image was last examined.
 #[derive(Default)]
 pub(super) struct ReplicaDeficits {
     lost: BTreeMap<ImageId, u64>,
@@ -30,7 +31,8 @@ impl ReplicaDeficits {
         }
     }
 
-    /// Forgets the images that the completed `pass` did not see, since they have been deleted.
+    /// Forgets the images that were last examined before the completed pass number `pass`. That pass covered all
+    /// existing images, so these have been deleted.
     pub(super) fn forget_before(&mut self, pass: u64) {
         if std::mem::replace(&mut self.forgotten_before, pass) != pass {
             self.lost.retain(|_, seen| *seen >= pass);

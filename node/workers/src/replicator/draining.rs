@@ -26,7 +26,7 @@ pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<Drai
 async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
     let view = storage.registry.read().await?;
     let roster = storage.roster(&view)?;
-    // A copy that was written while a node ran alone could be on any node until that node has claimed it.
+    // A copy written while its node was standalone names no holder. Until one is recorded, it may be on `node`.
     let may_be_here = |copy: &Location| {
         let named = storage.stores.get(&copy.store);
         named.is_some_and(|named| named.elsewhere.is_some())

@@ -18,7 +18,7 @@ use glimpse_store::StoreError;
 use super::{decide::ReplicationJob, stepped_task::StepMeter};
 use crate::copies::{roster::Roster, storage_context::StorageContext};
 
-/// Maximum number of attempts to record a result when the image's attributes keep changing.
+/// Maximum number of attempts to write a job's result to an image record that clients keep changing.
 const RECORD_ATTEMPTS: usize = 5;
 
 /// The outcome of a replication job.
@@ -66,8 +66,8 @@ pub(super) struct JobExecution {
     pub(super) image: Arc<Image>,
     pub(super) store: NamedStore,
     pub(super) meter: StepMeter,
-    /// A defective object under the image's key that the record does not list. It may contain chunks that no recorded
-    /// copy has.
+    /// A defective object under the image's key that the image's record does not list. It may contain good chunks that
+    /// no recorded copy has.
     pub(super) unrecorded_object: Option<Location>,
 }
 
@@ -150,8 +150,8 @@ impl JobExecution {
             Err(StoreError::Denied(_)) => Vec::new(),
             listed => listed?,
         };
-        // Secure the data first. Segments without their manifest, or an RBD image without its snapshot, look like
-        // unfinished uploads but may be all that is left of the image.
+        // Make sure that the image exists elsewhere before discarding these. Swift segments without their manifest, or
+        // an RBD image without its snapshot, look like unfinished uploads but may be all that is left of the image.
         if !attempts.is_empty() && defective.is_some() {
             self.ensure_safe_copy().await?;
         }
@@ -167,8 +167,8 @@ impl JobExecution {
         self.adopt(defective, &made.url).await
     }
 
-    /// Pins a location to its holder if each node has its own part of the store, so that no other node's copy is read
-    /// instead.
+    /// Restricts a location to the node that holds the copy, if each node has its own directories for the store, so
+    /// that no other node's copy is read instead.
     pub(super) fn pin_to_holder(&self, copy: Location) -> Location {
         match self.roster.is_per_node_store(&copy.store) && copy.holder().is_some() {
             true => copy.exact(),
@@ -177,7 +177,7 @@ impl JobExecution {
     }
 
     /// Queues a defective object for the reaper, so that a healthy copy can take its key. The object may hold the only
-    /// good version of some chunks, so the whole image is first secured elsewhere.
+    /// good version of some chunks, so this first ensures that a healthy copy or the spool has the whole image.
     async fn discard_defective(&self, defective: Location) -> JobResult {
         if self.store.store.has_clones(&defective.url).await? {
             return Err(StoreError::InUse.into());
@@ -198,7 +198,8 @@ impl JobExecution {
         self.record(replaced, Some(copy), None).await
     }
 
-    /// Updates the record: `sound` replaces `struck`, and `discarded` is queued for the reaper.
+    /// Updates the image's locations in the registry: removes `struck`, adds `sound` as a healthy copy, and queues
+    /// `discarded` for deletion by the reaper.
     async fn record(
         &self,
         struck: Option<&Location>,
@@ -221,7 +222,7 @@ impl JobExecution {
             let view = registry.read().await?;
             let is_as_before = |now: &Arc<Image>| {
                 (&now.locations, now.manifest) == (&began.locations, began.manifest)
-                    // An import that ran meanwhile may have removed the object under the key.
+                    // Do not retry if an import into other stores is under way: it may have removed this job's object.
                     && (now.import.is_none() || now.is_in(&self.store.name))
             };
             match view.image(began.id)?.filter(is_as_before) {

@@ -28,7 +28,7 @@ struct ChunkSources<'a> {
     execution: &'a JobExecution,
     manifest: Manifest,
     copies: Vec<CopySource>,
-    /// Index of the copy that supplied the last chunk, which is tried first for the next one.
+    /// Index of the copy that supplied the last chunk. That copy is tried first for the next chunk.
     last: AtomicUsize,
 }
 
@@ -61,7 +61,7 @@ impl JobExecution {
         })
     }
 
-    /// Verifies that every chunk is available without the spool.
+    /// Verifies that every chunk of the image can be read from a stored copy or a cache, without using the spool.
     pub(super) async fn verify_sources(&self) -> Result<(), ReplicationError> {
         let sources = self.without_spool().await?;
         for index in 0..sources.manifest.chunk_count() {
@@ -84,7 +84,7 @@ impl JobExecution {
         match sources.write_to(writer.as_mut()).await {
             Ok(()) => Ok(writer.finish().await?.url),
             Err(failure) => {
-                // If the abort fails, the remains are discarded before the next attempt.
+                // Ignore a failed abort. The next attempt discards the unfinished upload before it writes.
                 drop(writer.abort().await);
                 Err(failure)
             }
@@ -98,7 +98,8 @@ impl ChunkSources<'_> {
         while !left.is_empty() {
             let slice = cpu_throttle::slice_bytes(self.execution.storage.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
-            // Finish all reads within the slice, because the job may be suspended for a long time between slices.
+            // Finish all reads of this batch of chunks before ending the step, because the job may be suspended for a
+            // long time between steps.
             let (mut indexes, mut bytes) = (left.by_ref().take(slice), 0);
             let mut reads = FuturesOrdered::new();
             loop {

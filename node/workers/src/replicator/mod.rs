@@ -1,8 +1,8 @@
 //! The replicator keeps each image in the stores and on the nodes that `[[placement]]` requires, and rebuilds copies
 //! that an auditor has marked as defective.
 //!
-//! Each node manages its own disks. In a store that is the same for all nodes, each node handles its share of the
-//! images, and writes only while it holds that share's lease.
+//! Each node manages its own disks. For a store that all nodes use in common, the images are divided into shares by a
+//! hash of their ID. One node handles each share, and writes only while it holds that share's lease.
 
 mod decide;
 mod deficits;
@@ -49,13 +49,13 @@ use crate::{
 
 pub use self::survey::diagnose_placement;
 
-/// An image in a store.
+/// The ID of an image and the name of a store in which its copies may need work.
 type WorkItem = (ImageId, String);
 
 /// A replication job in progress.
 struct RunningJob {
     item: WorkItem,
-    /// When the need for the job was found.
+    /// When the replicator found that this job was needed.
     since: Timestamp,
     job: SteppedTask<JobResult>,
     /// The name of the lease that the job needs, if any.
@@ -71,20 +71,21 @@ pub(crate) struct Replicator {
     picker: ImagePicker,
     /// The cluster's members as of the last step.
     roster: Roster,
-    /// The value of the note [`KEPT_COPIES_CHANGED`] as of the last step.
+    /// The value of the registry's key-value record [`KEPT_COPIES_CHANGED`] at the last step. It changes whenever the
+    /// copies of a soft-deleted image do.
     kept_change: Option<String>,
-    /// Items that need work, and when each was found. An entry is only a hint; the job is decided again when its turn
-    /// comes.
+    /// The (image, store) pairs that need work, and when each was found. An entry is only a hint: the job is decided
+    /// again from the current record when the entry reaches the front.
     queue: VecDeque<(WorkItem, Timestamp)>,
-    /// Items that have failed or are waiting for the reaper or a lease.
+    /// The (image, store) pairs whose job has failed or must wait for the reaper or a lease, and when each was found.
     waiting: BTreeMap<WorkItem, Timestamp>,
-    /// When the waiting items are next examined.
+    /// When to next move the entries of `waiting` that are due back into the queue.
     next_poll: Instant,
     retries: RetryTable<WorkItem>,
     running: Option<RunningJob>,
-    /// The lease handles, by name.
+    /// This node's handles on the leases that jobs need to write to stores that all nodes use, by lease name.
     leases: BTreeMap<String, SingletonLease>,
-    /// The pass during which the spool was last listed.
+    /// The number of the pass over all images in which the spool was last listed. It is listed once per pass.
     spool_listed: Option<u64>,
     deficits: ReplicaDeficits,
     /// During a dry run, the actions that would have been taken.
@@ -147,7 +148,7 @@ impl Replicator {
         Ok(images.len() as u64)
     }
 
-    /// Queues the work that no record change signals: retries, unrecorded objects and spooled images.
+    /// Queues the work that no change to an image record announces: retries, unrecorded objects and spooled images.
     async fn poll(&mut self) {
         let due = self
             .waiting
@@ -236,7 +237,7 @@ impl Replicator {
             self.clear_item(&item);
             return Ok(());
         }
-        // Wait while a deletion is queued for this place, because the reaper would remove a copy written there now.
+        // Wait while a deletion is queued where this job would write, or the reaper would delete the new copy.
         let is_per_node = self.roster.is_per_node_store(&item.1);
         let is_in_the_way = view.leaving(image.id)?.iter().any(|copy| {
             copy.store == item.1
@@ -337,14 +338,15 @@ impl Replicator {
         }
     }
 
-    /// Clears the state of an item that needs no further work.
+    /// Removes an image and store that need no further work from the retry table and the list of unrecorded copies.
     fn clear_item(&mut self, item: &WorkItem) {
         self.retries.forget(item);
         let unrecorded = &self.storage.worker_state.unrecorded_copies;
         unrecorded.lock().remove(item);
     }
 
-    /// Sets an item aside to be examined again soon. If too many are waiting, it is left to the next pass.
+    /// Sets an image and store aside to be examined again soon. If too many are already waiting, drops them; the next
+    /// pass over all images finds them again.
     fn defer(&mut self, item: WorkItem, since: Timestamp) {
         match self.waiting.len() < self.storage.config.max_failing {
             true => drop(self.waiting.insert(item, since)),
@@ -360,7 +362,8 @@ impl Replicator {
             (self.dry_run_findings, self.running) = (is_dry.then(BTreeMap::new), None);
             self.hurry();
         }
-        // The picker detects changes by `updated_at`, which does not change for deleted images.
+        // Also start a pass if the copies of a soft-deleted image have changed. The picker would miss that, because it
+        // detects changes by `updated_at`, which stays the same for deleted images.
         let kept_change = view.note(KEPT_COPIES_CHANGED)?;
         if kept_change != self.kept_change {
             self.kept_change = kept_change;
@@ -376,7 +379,7 @@ impl Replicator {
 
 impl Worker for Replicator {
     const NAME: &'static str = "replicator";
-    /// Cancelling is safe at any point, because the next process works out what is left to do.
+    /// Shutdown may cancel a step at any point, because the next process works out what is left to do.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

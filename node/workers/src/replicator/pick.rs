@@ -13,14 +13,14 @@ use tokio::time::Instant;
 
 use crate::{Report, copies::storage_context::StorageContext, framework::checkpoint::Checkpoint};
 
-/// The number of records read per step, both for recent changes and for the pass.
+/// The number of image records read per step, once for recently changed images and once for the pass over all images.
 const PAGE: usize = 32;
 
-/// The state that is saved across restarts.
+/// The position of the replicator's pass over all images, which is saved across restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct PickerState {
-    /// The next row of the current pass, or `None` if no pass is in progress.
+    /// The registry row of the next image to examine, or `None` if no pass over all images is in progress.
     cursor: Option<u32>,
 }
 
@@ -29,20 +29,20 @@ pub(super) struct ImagePicker {
     storage: Arc<StorageContext>,
     state: PickerState,
     checkpoint: Checkpoint<PickerState>,
-    /// Changes up to this time have been seen, or will be covered by a pass.
+    /// Images updated up to this time have already been returned, or will be by a pass over all images.
     seen_until: Timestamp,
-    /// When the next pass starts, unless one is still in progress then.
+    /// When the next pass over all images starts, unless one is still in progress then.
     next_pass: Instant,
-    /// The number of passes started.
+    /// The number of passes over all images that have been started.
     passes_started: u64,
-    /// The number of passes completed.
+    /// The number of passes over all images that have been completed.
     passes: u64,
     last_pass: Option<Timestamp>,
 }
 
 impl ImagePicker {
-    /// Creates a picker that first finishes the checkpointed pass, and then makes a full pass to cover what has changed
-    /// meanwhile.
+    /// Creates a picker. It first finishes any pass over all images that an earlier process began, and then makes a new
+    /// pass to cover what has changed meanwhile.
     pub(super) fn new(storage: Arc<StorageContext>, worker: &str) -> Self {
         let registry = &storage.registry;
         let interval = storage.config.replicator.checkpoint_interval;
@@ -59,7 +59,7 @@ impl ImagePicker {
         }
     }
 
-    /// Starts a new pass as soon as the current one, if any, has ended.
+    /// Starts a new pass over all images as soon as the current one, if any, has ended.
     pub(super) fn run_now(&mut self) {
         self.next_pass = Instant::now();
     }
@@ -89,12 +89,12 @@ impl ImagePicker {
         Ok(images)
     }
 
-    /// Returns the number of the most recent pass, and whether it has ended.
+    /// Returns the number of the most recent pass over all images, and whether that pass has ended.
     pub(super) fn pass(&self) -> (u64, bool) {
         (self.passes_started, self.state.cursor.is_none())
     }
 
-    /// Saves the position of a long pass, if a checkpoint is due.
+    /// Saves the position of the pass over all images to the registry, if the checkpoint interval has passed.
     pub(super) async fn save(&mut self) -> Result<(), Error> {
         if self.checkpoint.is_due() {
             self.checkpoint.save(&self.state).await?;

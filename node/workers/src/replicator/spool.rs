@@ -1,7 +1,9 @@
-//! The spool, which holds an image while the objects that may contain its only good chunks are being replaced.
+//! The spool is a directory in which a node keeps a complete copy of an image while the replicator replaces defective
+//! objects, which may hold the only good version of some chunks.
 //!
-//! An image stays in the spool for `keep_spooled` after its copies are repaired, because a server may perform a delete
-//! long after the request timed out. It is then removed once a copy has been verified again (`ReplicationJob::Unspool`).
+//! An image stays in the spool for `keep_spooled` after its copies are repaired, because a server may carry out a
+//! delete long after the request timed out, and so remove the new copy. The image then leaves the spool once a copy has
+//! been verified again (`ReplicationJob::Unspool`).
 
 use std::sync::Arc;
 
@@ -42,7 +44,7 @@ impl StorageContext {
         self.worker_state.spooled.lock().contains_key(&id)
     }
 
-    /// Returns true if the image is in the spool and has not needed it for `keep_spooled`.
+    /// Returns true if the image is in the spool and was last needed there at least `keep_spooled` ago.
     pub(super) fn is_spooled_too_long(&self, id: ImageId) -> bool {
         let needed = self.worker_state.spooled.lock().get(&id).copied();
         needed.is_some_and(|at| {
@@ -97,8 +99,8 @@ impl JobExecution {
                         storage.mark_spooled(id);
                         return Ok(());
                     }
-                    // Check the other sources first, because this damaged file may be the last to hold some of the
-                    // chunks.
+                    // The spooled file is damaged, but may be the last to hold some chunks. Remove it only after
+                    // checking that every chunk is available elsewhere.
                     Some(false) => {
                         self.verify_sources().await?;
                         objects::remove(spool.as_ref(), &copy.url).await?;
@@ -109,7 +111,7 @@ impl JobExecution {
         }
         let spool = storage.machine.spool(true).await?;
         let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
-        // Record this before writing, because a failed write may still have taken effect.
+        // Mark the image as spooled before writing, because a write that reports failure may still leave a file.
         storage.mark_spooled(id);
         let fetched = self.fetch_into(spool.as_ref()).await;
         if let Err(ReplicationError::NoSource(_) | ReplicationError::Manifest(_)) = fetched {
@@ -118,8 +120,8 @@ impl JobExecution {
         self.verify_copy(&spool_location(fetched?), spool).await
     }
 
-    /// Removes the image from the spool after verifying a copy. The absence of defect marks is not enough, because the
-    /// auditor may not have checked the copies yet.
+    /// Removes the image from the spool after verifying a copy. It is not enough that no copy is marked as defective,
+    /// because the auditor may not have checked the copies yet.
     pub(super) async fn unspool(&self) -> JobResult {
         self.verify_any_copy().await?;
         let removed = self.storage.unspool(self.image.id).await;

@@ -31,7 +31,7 @@ impl StepMeter {
         tokio::task::yield_now().await;
     }
 
-    /// Exempts the next `bytes` from the count.
+    /// Exempts the next `bytes` that the task reports from the rate limit.
     pub(super) fn credit(&self, bytes: u64) {
         self.0.lock().credit = bytes;
     }

@@ -18,15 +18,15 @@ use crate::{
 /// The number of records to read before yielding.
 const PAGE: usize = 256;
 
-/// Returns the facts for each store that has the image or should have it. Returns nothing while the image's copies must
-/// not be changed.
+/// Collects the inputs to the replication decision, for each store that has the image or should have it. Returns an
+/// empty list while the image's copies must not be changed.
 pub(super) fn gather_facts<'a>(
     storage: &'a StorageContext,
     roster: &'a Roster,
     image: &'a Image,
 ) -> Vec<ReplicationFacts<'a>> {
-    // An unknown store may be configured under a new name, in which case a second location would be the same object.
-    // The updater must resolve that first.
+    // A store that the record names but the configuration does not may have been renamed. A new copy under the new name
+    // would then be the same object, so do nothing until the updater has corrected the record.
     let is_known = |at: &Location| storage.stores.get(&at.store).is_some();
     let is_renamed = |at: &Location| {
         !is_known(at)
@@ -42,7 +42,7 @@ pub(super) fn gather_facts<'a>(
     let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
     let of_store = |store: &'a str| {
         let named = storage.writable(store)?;
-        // Until the nodes have reported their disks, it is unknown whether they share a directory.
+        // Skip a file store until the nodes have reported their disks, because they might share a directory.
         if named.elsewhere.is_some() && !roster.is_per_node_store(store) && !roster.is_shared(store)
         {
             return None;

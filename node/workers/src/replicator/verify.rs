@@ -18,12 +18,12 @@ impl JobExecution {
         let (own, others) = (self.store.own(), self.image.locations.iter());
         let others = others.filter(|at| at.store != self.store.name);
         let mut others = Vec::from_iter(others.filter_map(|at| self.storage.writable(&at.store)));
-        // A store with per-project accounts can hold only images, so it cannot take a probe.
+        // A store with per-project accounts can hold only images, so no probe object can be written to it.
         if others.is_empty() || own.projects().is_some() {
             return Ok(false);
         }
         let key = ImageId(u128::from(self.storage.registry.node()).to_be_bytes()).to_string();
-        // Remove any probe left by an earlier test, which would be mistaken for this one.
+        // Remove any probe object left by an earlier check, which would be mistaken for the one written below.
         others.retain(|other| other.store.projects().is_none());
         for named in others.iter().chain([&&self.store]) {
             objects::remove_key(named, &key).await?;

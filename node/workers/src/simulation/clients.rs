@@ -17,7 +17,7 @@ use super::world::{Shared, pause};
 
 /// Image numbers below this value belong to [`send_random_commands`].
 const RANDOM_IMAGES: u128 = 60;
-/// The first image number whose history is recorded.
+/// The lowest number of the images whose operations are recorded in the history that the final checks verify.
 const FIRST_RECORDED_IMAGE: u128 = 1 << 32;
 
 fn named(name: Name) -> Attributes {
@@ -37,7 +37,7 @@ fn name_of(registry: &Registry, id: ImageId) -> Option<(u64, Name)> {
 fn interpret_response<T>(answer: Result<T, Error>) -> Option<Option<bool>> {
     match answer {
         Ok(_) => Some(Some(true)),
-        // The image is gone, but the command may have been applied earlier, in an attempt whose response was lost.
+        // The image is gone, so the outcome is ambiguous: an earlier attempt may have been applied unnoticed.
         Err(Error::Rejected(Rejection::ImageNotFound)) => Some(None),
         Err(Error::Rejected(_)) => Some(Some(false)),
         Err(Error::Unavailable(_) | Error::Fault(_)) => None,
@@ -124,7 +124,7 @@ pub(super) async fn send_random_commands(shared: Arc<Shared>, mut rng: StdRng) {
             lease_until.0 = now + rng.random_range(0..SECOND);
         }
         drop(view);
-        // The command may be rejected or get no response. Its effect shows up in the final checks.
+        // Ignore the result: the command may be rejected or get no response. The final checks verify its effect.
         drop(registry.propose(command).await);
     }
 }

@@ -132,7 +132,7 @@ impl World {
             Fault::PowerCut => {
                 host.power_cut(&self.shared, &mut self.rng);
                 if self.rng.random_bool(0.5) {
-                    // Connections to its address are refused, so the other nodes notice at once.
+                    // Sometimes the dead node's address refuses connections, so that the other nodes notice at once.
                     for registry in self.shared.registries.lock().values() {
                         registry.gone(id);
                     }
@@ -164,7 +164,7 @@ impl World {
             }
             Fault::Replaced => {
                 let works = self.rng.random_bool(0.5);
-                // Data lost by a majority cannot be recovered, so the other nodes must be able to do without this one.
+                // Replace a node only in a healthy cluster, because data that a majority has lost cannot be recovered.
                 if self.is_cluster_healthy() {
                     self.replace_node(id, works);
                 }
@@ -213,7 +213,8 @@ impl World {
             return;
         }
         let host = self.hosts.get_mut(&id).unwrap();
-        // Copy the log before the power cut. Corruption in a partly written frame could not be detected.
+        // Copy the log before the power cut, which may leave a partly written frame in which corruption is
+        // undetectable.
         let mut image = host.log.image();
         host.power_cut(&self.shared, &mut self.rng);
         let mut segments = image.iter_mut().filter(|(name, _)| name.ends_with(".log"));

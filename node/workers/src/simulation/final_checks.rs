@@ -90,7 +90,7 @@ fn compare_lists(world: &mut World, view: &View) {
 fn check_data_exists(world: &World, view: &View) {
     let mut objects = world.shared.objects.all();
     for image in view.images_from(0, usize::MAX).unwrap() {
-        // The other clients' images never had any data in the store.
+        // Check only the uploaders' images. The other simulated clients never put data in the store.
         if image.id >= image_id(FIRST_UPLOAD_IMAGE) {
             let object = objects.remove(&image.id);
             let expected = image.size.filter(|_| image.status == Status::Active);

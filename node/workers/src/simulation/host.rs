@@ -23,7 +23,7 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{repair, uploads, workers, world::Shared};
 
-/// How long an upload lease or a duty lease lasts without renewal.
+/// How long the lease of an upload or of a singleton task lasts without renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
 /// How long a command waits for its response.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
@@ -189,7 +189,7 @@ impl Host {
             disk.fail_at(u64::MAX);
             disk.set_capacity(None);
         }
-        // A node that has hit the fault may not have noticed it yet.
+        // Stop the node even if it still runs, because it may have hit the fault without noticing yet.
         if std::mem::take(&mut self.has_disk_fault) {
             self.power_cut(shared, rng);
         }

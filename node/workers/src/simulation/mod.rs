@@ -1,9 +1,9 @@
 //! Deterministic simulation of whole clusters, each in one thread and driven by one seed. Simulated time advances only
 //! when all tasks are idle.
 //!
-//! It runs the registry with its log and tables, the membership controller, duty leases, uploads and the reaper's work,
-//! on machines whose disks, clocks and network fail. The guarantees are checked during the run, after all faults have
-//! ended, and once more by replaying the whole log.
+//! It runs the registry with its log and tables, the membership controller, singleton leases, uploads and the reaper's
+//! work, on machines whose disks, clocks and network fail. The guarantees are checked during the run, after all faults
+//! have ended, and once more by replaying the whole log.
 //!
 //! `cargo xtask simulate` runs many seeds, and `GLIMPSE_SEED` repeats one. The same seed always gives the same run.
 //! `GLIMPSE_SIMULATION_LOG=1` prints the nodes' logs.
@@ -150,8 +150,8 @@ fn every_planted_bug_is_found() {
     detect_injected_bugs(BUGS, &[], |seed| try_simulate(seed).is_some());
 }
 
-/// Injects each bug and runs clusters until one violates a guarantee. The `likely` seeds run first. They are known to
-/// expose the rare bugs, which saves minutes as long as they still do.
+/// Injects each bug and simulates clusters until one violates a guarantee. The `likely` seeds run first: they have
+/// exposed the rare bugs before, which saves minutes of searching.
 fn detect_injected_bugs(
     bugs: &'static [&'static str],
     likely: &[u64],

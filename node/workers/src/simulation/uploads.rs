@@ -115,7 +115,7 @@ impl Uploader {
     async fn upload(&mut self, number: u128) {
         let id = image_id(number);
         let registry = &self.registry;
-        // Another client may have created the image already.
+        // Ignore a failure, because another client may have created the image already.
         drop(registry.create_image(id, attributes()).await);
         let upload = UploadId(self.rng.random());
         let size = self.rng.random_range(1..1 << 40);
@@ -169,7 +169,7 @@ impl Uploader {
             if self.shared.objects.get(id) == image.size {
                 return;
             }
-            // The image may have been deleted since the read above. The next iteration will show that.
+            // The data is missing, but the image may have been deleted since it was read, so read it once more.
         }
         panic!("image {id} is active and its data is gone");
     }

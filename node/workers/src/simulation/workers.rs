@@ -104,7 +104,7 @@ pub(super) async fn reaper(registry: Registry, shared: Arc<Shared>) {
             }
             shared.reaper_checker.record_action(registry.node());
             shared.objects.remove(pending.image_id).await;
-            // If this command is lost, the deletion stays in the queue.
+            // Ignore a failure. If this command is lost, the deletion stays in the queue and is repeated.
             drop(registry.data_reaped(vec![pending.sequence]).await);
         }
     }

@@ -67,8 +67,8 @@ impl Shared {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Returns a number that increases over time. Clients use it to pick the same images as each other, and to move on
-    /// after a while.
+    /// Returns a number that increases every 700 ms. Clients derive image IDs from it, so that they all work on the
+    /// same few images and move on to new ones together.
     pub(super) fn window(&self) -> u128 {
         self.began.elapsed().as_millis() / 700
     }

@@ -24,14 +24,15 @@ pub(super) enum SyncAction {
     Delete,
     Update,
     Copy,
-    /// Nothing has changed locally, but something may have changed at the site.
+    /// The image has not changed locally, but check it at the remote site, where someone may have changed it.
     Recheck,
 }
 
 /// Returns the action due for an image, or `None` if there is none for this site.
 ///
-/// An image that was copied to the site is kept in sync even when no rule requires it any more. It may have been made
-/// private, and deleting it is not an option because a deleted ID cannot be reused there.
+/// An image that was copied to the site is kept in sync even when no rule requires it any more. Otherwise the copy
+/// would stay public when the image is made private. The copy is not deleted either, because the site would never
+/// accept its ID again.
 pub(super) fn due_action(local: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
     match (local, entry) {
         (LocalState::Unsettled, _) | (LocalState::Gone, None) => None,

@@ -21,7 +21,7 @@ use super::{
     survey::local_state,
 };
 
-/// Settings for a single attempt. The worker does its own retries and backoff.
+/// Options that make the copier try only once, because the worker does its own retries and backoff.
 const SINGLE_ATTEMPT: RunOptions = RunOptions {
     is_dry_run: false,
     retry_for: Duration::ZERO,
@@ -51,7 +51,7 @@ pub(super) struct ImageSync<'a> {
     pub(super) services: &'a Arc<Services>,
     pub(super) site: &'a SiteConfig,
     pub(super) copier: &'a Copier,
-    /// Held while the ledger is written.
+    /// Serializes writes to the ledger, the registry's list of this cluster's images at the remote site.
     pub(super) ledger_lock: Mutex<()>,
 }
 
@@ -93,7 +93,8 @@ impl ImageSync<'_> {
             return Err(site_error(CopyConflict::DataDiffers));
         }
         if remote.is_none() && before.agreed.is_some() && !before.is_ours {
-            // The image may have been replicated from that site, and its deletion may be on the way here.
+            // Someone else created the image at the site, and it is now deleted there. It may have been replicated from
+            // there to here, with its deletion still to follow, so do not copy it back.
             let cause = "the image was deleted at the site and was not created there by this cloud, so it is not \
                 copied again";
             return Err(site_error(cause));
@@ -106,7 +107,7 @@ impl ImageSync<'_> {
         };
         let mut has_changed = false;
         if entry.is_ours {
-            // Write the ledger entry first. Otherwise a crash could leave an untracked image at the site.
+            // Write the ledger entry before copying, or a crash could leave an untracked image at the site.
             self.write_ledger(id, Some(entry.clone())).await?;
             let source = LocalSource(self.services, image);
             let line = self
@@ -153,7 +154,8 @@ impl ImageSync<'_> {
                 false
             }
             Some(remote) => {
-                // The image was unprotected when it was deleted here, but that change may not have reached the site.
+                // The image must have been unprotected to be deleted here, but that change may not have reached the
+                // site. If it has not, unprotect the image there first.
                 if remote.image["protected"] == true {
                     let unprotect =
                         [json!({"op": "replace", "path": "/protected", "value": false})];

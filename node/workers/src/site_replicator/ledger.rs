@@ -14,21 +14,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Entry {
-    /// Whether this cluster created or adopted the image at the site. Other images are only known to exist there.
+    /// Whether this cluster created or adopted the image at the site. If not, it leaves the site's image alone.
     pub(super) is_ours: bool,
     /// The size of the data that was sent to the site.
     pub(super) size: Option<u64>,
     /// The checksum of the data that was sent to the site.
     pub(super) checksum: Option<String>,
-    /// The image's local fingerprint when the site was last in sync, or `None` if it never was.
+    /// A hash of the image's local version and members when the site was last in sync, or `None` if it never was.
     pub(super) agreed: Option<u64>,
 }
 
-/// The entries whose image IDs end in the same byte. The ledger is split because a key-value record is written as a
-/// whole and has a size limit.
+/// One page of the ledger: the entries whose image IDs end in the same byte. The ledger is split because a key-value
+/// record is written as a whole and has a size limit.
 type Page = BTreeMap<String, Entry>;
 
-/// The ledger of the site with this name.
+/// The registry's list of this cluster's images at the remote site with this name.
 #[derive(Clone, Copy)]
 pub(super) struct SiteLedger<'a>(pub(super) &'a str);
 
@@ -68,7 +68,8 @@ impl SiteLedger<'_> {
         registry.put_note(&self.key(number), note).await
     }
 
-    /// Reads one page. An unreadable page is treated as empty, which never causes a deletion.
+    /// Reads one page of the ledger. An unreadable page is treated as empty, which is safe because only images with a
+    /// ledger entry are ever deleted at the site.
     fn page(self, view: &View, number: u8) -> Result<Page> {
         let note = view.note(&self.key(number))?;
         let page = note.and_then(|note| serde_json::from_str(&note).ok());

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 /// A source that reads one image's data from this node.
 pub(super) struct LocalSource<'a>(pub(super) &'a Arc<Services>, pub(super) &'a Arc<Image>);
 
-/// Builds the record that the API would show an admin, limited to the fields that apply to a copy.
+/// Builds the image's JSON as the API would show it to an admin, limited to the fields needed to copy it to a site.
 pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
     let attributes = &image.attributes;
     let mut shown = json!({

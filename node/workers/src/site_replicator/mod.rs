@@ -50,7 +50,7 @@ pub struct SiteReplicator {
     queue: VecDeque<ImageId>,
     /// Images known to be out of sync, whether queued or in backoff.
     out_of_sync: BTreeSet<ImageId>,
-    /// Images that still have to be rechecked at the site.
+    /// Images that have not changed locally, and whose copy at the site is still due for its periodic check.
     unchecked: BTreeSet<ImageId>,
     next_survey: Instant,
     next_recheck: Instant,
@@ -104,7 +104,8 @@ impl SiteReplicator {
         config.sites.iter().map(new).collect()
     }
 
-    /// Rebuilds the queue. This also happens during a long pass, so that urgent work moves to the front.
+    /// Rebuilds the queue of images to synchronize from the registry. This also happens while a long queue is being
+    /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
         let config = &self.services.config.workers.site_replicator;
@@ -221,7 +222,7 @@ impl SiteReplicator {
 
 impl Worker for SiteReplicator {
     const NAME: &'static str = "site-replicator";
-    /// Any transfer can safely be interrupted, and one may last for hours.
+    /// Shutdown may cancel a step, because a transfer may last for hours and can safely be interrupted.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::Finding;
 
-/// The number of records per page.
+/// The number of image records read from the registry at a time.
 const PAGE: usize = 256;
 
 /// An action that is due for an image.
@@ -51,7 +51,7 @@ pub(super) async fn survey(
         all.sort_by_key(|owed| owed.action);
         Ok(all)
     });
-    // The task can fail if the runtime is shutting down.
+    // The blocking task can fail if the runtime is shutting down. Report no pending work then.
     all.await.unwrap_or(Ok(Vec::new()))
 }
 

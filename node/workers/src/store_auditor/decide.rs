@@ -1,4 +1,4 @@
-//! Decides whether a defect in a stored copy is confirmed, given the result of the previous check.
+//! Decides whether a defect in a stored copy of an image is confirmed, given the previous check of that copy.
 
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
@@ -11,12 +11,12 @@ use crate::copies::copy_verifier::Defect;
 pub(super) enum Certainty {
     /// Seen once. It may have been a transient store error, or a copy that was just being replaced.
     Suspected,
-    /// Seen twice, at least `second_look` apart.
+    /// Seen twice, at least `workers.store_auditor.recheck_delay` apart.
     Confirmed,
 }
 
 /// Returns the defect and certainty to record for a copy in which the defect `now` was just found. `is_apart` says
-/// whether the previous defect was first seen long enough ago.
+/// whether the defect in `before` was first seen at least `workers.store_auditor.recheck_delay` ago.
 pub(super) fn assess_defect(
     before: Option<(Defect, Certainty)>,
     now: Defect,
@@ -25,7 +25,7 @@ pub(super) fn assess_defect(
     match before {
         _ if is_planted("one look instead of two") => (now, Certainty::Confirmed),
         Some((defect, _)) if defect == now && is_apart => (now, Certainty::Confirmed),
-        // A failed read does not override the result of a successful one.
+        // Keep what is known if the defect is the same, or if this read failed and so says nothing new about the copy.
         Some(known) if known.0 == now || now == Defect::Unreadable => known,
         Some(_) | None => (now, Certainty::Suspected),
     }

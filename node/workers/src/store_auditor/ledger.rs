@@ -35,7 +35,7 @@ pub(super) struct AuditLedger {
 pub(super) struct AuditPass {
     pub(super) began: Timestamp,
     pub(super) ended: Option<Timestamp>,
-    /// The row of the first image that has not been audited yet.
+    /// The registry row of the first image that this pass has not audited yet.
     pub(super) cursor: u32,
     /// The number of healthy copies.
     pub(super) sound: u64,
@@ -62,10 +62,10 @@ pub(super) struct DefectRecord {
     /// Whether the copy is still waiting for its recheck.
     #[serde(default)]
     pub(super) is_new: bool,
-    /// When the defect was first seen or loaded from an earlier process, by the monotonic clock.
+    /// When this process first saw the defect, or loaded it from the checkpoint, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
     first_look: Instant,
-    /// When the copy was last checked or its defect was loaded, by the monotonic clock.
+    /// When this process last checked the copy, or loaded its defect from the checkpoint, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
     pub(super) last_look: Instant,
 }
@@ -96,8 +96,8 @@ impl DefectRecord {
     }
 }
 
-/// Returns true if the two times are at least `time` apart in either direction, so that a timestamp saved while the
-/// clock was far ahead does not block anything.
+/// Returns true if `then` and `now` differ by at least `time` in either direction, so that a timestamp saved while the
+/// clock was far ahead cannot postpone the next audit.
 pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool {
     Duration::from_micros(now.0.abs_diff(then.0)) >= time
 }
@@ -155,8 +155,8 @@ impl AuditLedger {
             version: verifier.image.version,
         });
         if self.findings.len() > config.max_findings {
-            // Drop unreadable copies first, since an outage produces many, and then defects that the records already
-            // show.
+            // There are too many findings. Drop those for unreadable copies first, since an outage produces many, and
+            // then those for defects that are already marked in the image records.
             self.findings.sort_by_key(|one| {
                 let is_unreadable = one.defect == Defect::Unreadable;
                 (is_unreadable, one.mark().is_some(), !one.is_new)

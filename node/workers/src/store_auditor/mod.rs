@@ -51,12 +51,13 @@ pub struct Auditor<const READS: bool> {
     config: StoreAuditorConfig,
     ledger: AuditLedger,
     checkpoint: Checkpoint<AuditLedger>,
-    /// The remaining checks for the current image. The last one is in progress.
+    /// The checks of the current image's copies that are not finished. The last in the list is in progress.
     verifiers: Vec<CopyVerifier>,
-    /// Whether the current checks belong to the regular pass, as opposed to a recheck or an early audit.
+    /// Whether the current checks belong to the pass over all images, as opposed to a recheck of a defect or a check of
+    /// a copy that was reported as suspect.
     is_regular_pass: bool,
     run_requested: bool,
-    /// When the last pass or this process started, by the monotonic clock.
+    /// When the last pass over all images started, or this process if there was none, by the monotonic clock.
     pass_began: Instant,
     /// Stores whose health probes are failing, and since when.
     down_stores: BTreeMap<String, Instant>,
@@ -90,16 +91,16 @@ impl<const READS: bool> Auditor<READS> {
         }
     }
 
-    /// Returns true if this node has replaced another of the same name, and has not yet scanned for which of that
-    /// node's copies it is missing.
+    /// Returns true if this node replaced another of the same name and the size-only auditor has not finished a pass
+    /// yet. That pass is needed to find out which of the old node's copies are missing on this one.
     fn needs_replacement_scan(&self, view: &View) -> Result<bool, Error> {
         let (known, name) = (view.cluster()?, self.storage.node.as_ref());
         let mut former = known.nodes.iter().filter(|node| node.removed);
         Ok(!READS && self.ledger.passes == 0 && former.any(|node| Some(&node.name) == name))
     }
 
-    /// Returns the time from which `interval` is counted: the start of the last pass, or else the creation of the
-    /// oldest image. `None` means that no pass is scheduled.
+    /// Returns the time from which the wait for the next audit pass is counted: the start of the last pass, or else the
+    /// creation of the oldest image. `None` means that no pass is scheduled.
     fn interval_start(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
             _ if self.interval().is_zero() => None,
@@ -131,8 +132,8 @@ impl<const READS: bool> Auditor<READS> {
         since.is_some_and(|since| since.elapsed() < self.config.outage_patience)
     }
 
-    /// Returns the copies that this node must audit. A copy for which it has a finding remains its responsibility, even
-    /// if nodes have joined since.
+    /// Returns the copies of the image that this node must audit. A copy in which this node has found a defect remains
+    /// its responsibility, even if nodes have joined since.
     fn copies_to_audit(&self, roster: &Roster, image: &Image) -> Vec<Location> {
         let is_mine = |copy: &Location| {
             let store = self.storage.stores.get(&copy.store);
@@ -162,7 +163,7 @@ impl<const READS: bool> Auditor<READS> {
         let named = self.auditable(&copy.store)?;
         let store = match copy.holder() {
             Some(holder) if Some(holder) == self.storage.node.as_deref() => Arc::clone(named.own()),
-            // Read exactly this holder's copy, so that another node's object cannot stand in for it.
+            // Read only the copy on the node that the record names, so that another node's copy cannot hide a defect.
             Some(holder)
                 if roster.is_per_node_store(&copy.store) && roster.member(holder).is_some() =>
             {
@@ -205,7 +206,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(())
     }
 
-    /// Returns a check for the first finding that is due for a recheck.
+    /// Returns a verifier for the first copy whose known defect is due for a recheck.
     fn next_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
             if finding.last_look.elapsed() >= self.config.second_look
@@ -221,7 +222,8 @@ impl<const READS: bool> Auditor<READS> {
         Ok(None)
     }
 
-    /// Dequeues a copy that a reader has reported as suspect and that has no finding yet, and returns a check for it.
+    /// Takes the next copy that was reported as suspect after a failed read and has no known defect, and returns a
+    /// verifier for it.
     fn next_reported_copy(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         let roster = self.storage.roster(view)?;
         let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
@@ -251,8 +253,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(!is_dry && is_maintained && registry.has_upkeep()?)
     }
 
-    /// Returns true if the ledger is full of findings that await their recheck, so that another defect would be
-    /// dropped.
+    /// Returns true if `max_findings` defects are waiting for their recheck, so that another defect would be dropped.
     fn is_full(&self) -> bool {
         let waiting = self.ledger.findings.iter().filter(|one| {
             one.is_new && one.defect != Defect::Unreadable && self.auditable(&one.store).is_some()
@@ -301,7 +302,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(())
     }
 
-    /// Continues a check, and returns the number of bytes read.
+    /// Continues the verification of one copy, and returns the number of bytes read.
     async fn advance(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
         let before = verifier.offset;
         let seen = match READS {
@@ -311,7 +312,7 @@ impl<const READS: bool> Auditor<READS> {
         let bytes = verifier.offset - before;
         self.storage.metrics.audit_bytes.inc_by(bytes);
         match seen {
-            // If recording the result fails, the image is selected again.
+            // If the result cannot be recorded, drop the image's other checks. A later step selects it again.
             Some(seen) => self
                 .conclude(&verifier, &seen)
                 .await
@@ -346,13 +347,14 @@ impl<const READS: bool> Auditor<READS> {
         Ok(())
     }
 
-    /// Sets or clears the copy's defect mark in the record, unless the record has changed since the check began.
+    /// Marks the copy as defective or healthy in the image's record, unless the record changed during the check.
     async fn mark(&self, verifier: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
         let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, verifier);
         let finding = self.ledger.finding(image.id, copy);
         let found = finding.and_then(|one| one.mark());
         let mark = match seen {
-            // Keep the mark on a copy that is queued for the reaper, so that it does not count as healthy.
+            // Clear the defect of a copy that was read in full and is healthy, unless the copy is queued for deletion
+            // by the reaper: then it must not count as healthy.
             VerifyOutcome::Healthy
                 if READS
                     && copy.defect().is_some()
@@ -439,7 +441,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
         tokio::time::sleep(self.config.checkpoint_interval).await;
     }
 
-    /// Starts a new pass as soon as the current one, if any, has ended.
+    /// Starts a new pass over all images as soon as the current one, if any, has ended.
     fn hurry(&mut self) {
         self.run_requested = true;
     }

@@ -5,7 +5,7 @@
 pub(super) struct UpdateFacts {
     /// Whether the image is active or deactivated, and not held by a task.
     pub(super) is_settled: bool,
-    /// Whether the image has a location that reading the image would correct.
+    /// Whether one of the image's locations has an outdated store ID or outdated credentials that can be corrected.
     pub(super) has_stale_location: bool,
     /// Whether the image lacks a manifest or the required hashes.
     pub(super) needs_backfill: bool,

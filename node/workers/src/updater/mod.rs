@@ -1,5 +1,5 @@
-//! The updater adds to image records what they would otherwise get only when the image is read, or never: current store
-//! IDs, a manifest and hashes.
+//! The updater corrects outdated store IDs in image records, and adds missing manifests and hashes. Without it, that
+//! would happen only when a client reads the image, or never.
 //!
 //! One node does this for the whole cluster. The records themselves show what is left to do, so a restart loses
 //! nothing.
@@ -35,7 +35,7 @@ const PAGE: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct UpdaterState {
-    /// For the pass in progress, its start time and the row of the first unfinished image.
+    /// The start time of the current pass over all images, and the registry row of its first unfinished image.
     pass: Option<(Timestamp, u32)>,
     last_pass: Option<Timestamp>,
     passes: u64,
@@ -45,7 +45,7 @@ struct UpdaterState {
 struct PendingUpdate {
     since: Timestamp,
     finding: Finding,
-    /// The record version at which the update failed permanently. It is not retried at that version.
+    /// The version of the image's record at which the update failed permanently. It is retried once the record changes.
     failed_version: Option<Version>,
 }
 
@@ -102,7 +102,7 @@ impl Updater {
 
     /// Returns when the next pass is due: one interval after the last pass, or else after the oldest image was created.
     fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
-        // Ignore a time that was saved while the clock was far ahead.
+        // Ignore a last pass far in the future. It was saved while the clock was wrong, and would delay the next.
         let (registry, interval) = (&self.services.registry, self.config.interval);
         let is_sane = |last: &Timestamp| *last <= registry.clock().plus(interval);
         let from = match self.state.last_pass.filter(is_sane) {
@@ -116,8 +116,8 @@ impl Updater {
         Ok(from.map(|from| from.plus(interval)))
     }
 
-    /// Returns the next image of the pass or, between passes, one that is due for a retry. The cursor stays on an image
-    /// until it is done.
+    /// Returns the next image that needs an update: from the current pass over all images or, between passes, one that
+    /// is due for a retry. The pass stays at an image until that image is done.
     fn next_image(&mut self) -> Result<Option<(Arc<Image>, RecordUpdate)>, Error> {
         let view = self.services.registry.read_local();
         let Some((began, row)) = self.state.pass else {
@@ -160,7 +160,7 @@ impl Updater {
         self.retries.forget(&id);
     }
 
-    /// Does the next piece of work: corrects an image's locations, or reads one slice of its data.
+    /// Does the next piece of work: corrects an image's locations, or hashes the next part of its data.
     async fn advance(&mut self) -> Result<Work, Error> {
         let services = Arc::clone(&self.services);
         let slice = cpu_throttle::slice_bytes(self.config.slice);
@@ -256,7 +256,7 @@ impl Updater {
 
 impl Worker for Updater {
     const NAME: &'static str = "updater";
-    /// Cancelling is safe because each change is a single command.
+    /// Shutdown may cancel a step, because each update is a single, atomic registry command.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

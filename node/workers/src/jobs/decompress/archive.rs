@@ -40,7 +40,7 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
         }
         entries.push(entry);
     }
-    // Fail before the first of several disks is expanded.
+    // Fail now if the archive has several large files, before any time is spent expanding the first.
     at_most_one(&large)?;
     let mut selector = DiskSelector::new(handle);
     for entry in entries {
@@ -77,7 +77,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
                 None => selector.add(name, entry.size(), &mut entry)?,
             }
         }
-        // Drain this entry now, so that its remainder does not count against the next header's budget.
+        // Read the rest of this entry now, so that it does not count against the size limit for the next header.
         io::copy(&mut entry, &mut io::sink())?;
         budget.set(MAX_TAR_HEADER_BYTES);
     }
@@ -156,7 +156,8 @@ impl<R: BufRead> SparseReader<R> {
             end = next_end;
             extents.push_back(start..end);
         }
-        // Skip the padding. The limit started as a multiple of the block size, so the remainder is its length.
+        // Skip the padding after the sparse map. The read limit of `map` started as a multiple of the block size, so
+        // what is left of it, modulo the block size, is the padding's length.
         map.set_limit(map.limit() % TAR_BLOCK_BYTES);
         io::copy(&mut map, &mut io::sink())?;
         Ok(Self {

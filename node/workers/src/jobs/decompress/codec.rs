@@ -1,5 +1,6 @@
-//! Decoders of compressed streams. A stream is one or more members, each of which may be followed by zeros. Other data
-//! after a complete member, such as a signature, is ignored, as `gunzip` ignores it.
+//! Decoders of compressed streams. A stream is one or more independently compressed parts ("members"), each of which
+//! may be followed by zeros. Other data after a complete member, such as a signature, is ignored, as `gunzip` ignores
+//! it.
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
@@ -80,7 +81,8 @@ impl Codec {
         }
     }
 
-    /// Returns true if `next` begins a member, even one that is cut off within its magic number.
+    /// Returns true if `next` is the start of another compressed member of the stream, even if the data ends within the
+    /// member's magic number.
     fn begins_member(self, next: &[u8]) -> bool {
         let magic: &[u8] = match self {
             Self::Gzip => b"\x1f\x8b",
@@ -97,7 +99,7 @@ impl Codec {
 /// The compressed input, preceded by bytes that were read ahead.
 type Input<R> = Chain<Cursor<Vec<u8>>, BufReader<R>>;
 
-/// The decoder of one member.
+/// The decoder of one member, which is an independently compressed part of a stream.
 enum Member<R: Read> {
     Gzip(Box<GzDecoder<Input<R>>>),
     Xz(Box<XzReader<Input<R>>>),
@@ -158,7 +160,8 @@ fn has_zlib_header(head: &[u8]) -> bool {
         .is_some_and(|bytes| bytes[0] & 0x8f == 8 && u16::from_be_bytes(*bytes).is_multiple_of(31))
 }
 
-/// Turns the error for a window above the limit into a message for the user, because such data is not damaged.
+/// Replaces zstd's "window too large" error with advice for the user, who would otherwise be told that the data is
+/// damaged. Other errors are returned unchanged.
 fn explain_zstd_error(error: io::Error) -> io::Error {
     let cause = error
         .get_ref()
@@ -171,10 +174,10 @@ fn explain_zstd_error(error: io::Error) -> io::Error {
     ))
 }
 
-/// Reads the decoded data of all members of a stream.
+/// Decompresses a whole stream, which may consist of several concatenated members.
 pub(super) struct Decoder<R: Read> {
     codec: Codec,
-    /// `None` after the last member.
+    /// The decoder of the stream's current member, or `None` after the last member.
     member: Option<Member<R>>,
 }
 

@@ -12,9 +12,9 @@ use super::{
     read_at_most, user_message,
 };
 
-/// Every magic number lies within this many bytes.
+/// How many bytes from the start of the data are needed to see every magic number that is checked.
 pub(super) const MAGIC_BYTES: u64 = 1024;
-/// Enough compressed input to decode [`MAGIC_BYTES`]: bzip2 needs a whole block of up to 900 kB.
+/// How much compressed input is enough to decode the first [`MAGIC_BYTES`]: bzip2 needs a whole block of up to 900 kB.
 const COMPRESSED_HEAD_BYTES: u64 = 1 << 20;
 
 /// Offset and magic number of kernels and ramdisks.
@@ -62,7 +62,7 @@ pub(crate) enum Content {
     Compressed(Codec),
     Zip,
     Tar,
-    /// The name of a compressed format that has no decoder.
+    /// Data in a compressed format that Glimpse cannot decode, with the format's name.
     Unsupported(&'static str),
 }
 
@@ -74,7 +74,7 @@ impl Content {
         blocking(move || Self::from_head(&head)).await
     }
 
-    /// Classifies a body as [`Self::from_file`] does a file, and returns the whole body again.
+    /// Classifies an HTTP body by its first bytes. Also returns the whole body, including the bytes that were read.
     pub(crate) async fn from_body(body: Body<'_>) -> Result<(Self, Body<'_>), String> {
         let mut body = body.fuse();
         let mut head = Vec::new();
@@ -118,7 +118,7 @@ impl Content {
         ))
     }
 
-    /// Classifies the outermost layer only.
+    /// Classifies data by the magic number in `head`, without looking inside compressed data.
     pub(super) fn from_magic(head: &[u8]) -> Self {
         let has =
             |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
@@ -156,7 +156,8 @@ impl Content {
     }
 }
 
-/// Returns what a decoder produces before any error, up to [`MAGIC_BYTES`]. Damage is reported when the data is expanded.
+/// Returns up to [`MAGIC_BYTES`] of a decoder's output. Errors are ignored here, because they are reported later, when
+/// the data is expanded.
 fn first_bytes<E>(decoder: Result<impl Read, E>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Ok(decoder) = decoder {
@@ -167,7 +168,7 @@ fn first_bytes<E>(decoder: Result<impl Read, E>) -> Vec<u8> {
 
 /// Returns the uncompressed bytes at the start of legacy lz4 data, which include the magic number of a ramdisk.
 fn first_lz4_literals(head: &[u8]) -> Option<&[u8]> {
-    // The size of the first block precedes its first token.
+    // After the magic number, skip the first block's four-byte size to get to its first token.
     let (token, mut rest) = head.strip_prefix(LEGACY_LZ4)?.get(4..)?.split_first()?;
     let mut length = usize::from(*token >> 4);
     let mut is_longer = length == 15;
@@ -191,7 +192,8 @@ fn is_lzma(head: &[u8]) -> bool {
     let size = u64::from_le_bytes(size);
     // Encoders use dictionaries of 2^n or 2^n + 2^(n-1) bytes.
     let is_round = dictionary >= 4096 && matches!(dictionary >> dictionary.trailing_zeros(), 1 | 3);
-    // A stated size is weaker evidence than the value for an unknown size, so it counts only with the default properties.
+    // The size field is either all ones ("unknown") or a real size. Other data easily looks like a real size, so accept
+    // one only if the properties byte has its default value.
     let has_size = properties == 0x5d && (1..1u64 << 44).contains(&size);
     is_round && (has_size || (properties < 225 && size == u64::MAX))
 }

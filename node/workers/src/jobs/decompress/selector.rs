@@ -9,8 +9,8 @@ use super::{Content, read_at_most, user_error};
 
 /// Maximum size of a file that may accompany a disk, such as a README or a signature.
 const MAX_SMALL_BYTES: u64 = 1 << 20;
-/// The length of the prefix that classifies a small file. Shorter files, such as signatures, need a magic number to count
-/// as a disk.
+/// How many bytes of a small file are examined to decide whether it could be a disk. Shorter files, such as signatures,
+/// need a magic number to count as a disk.
 const HEAD_BYTES: u64 = 4096;
 const MAX_NAMES_SHOWN: usize = 5;
 const MAX_NAME_CHARS: usize = 100;
@@ -39,7 +39,7 @@ pub(super) struct DiskSelector<'a> {
     disks: Vec<String>,
     /// The names of the small files that could be a disk.
     candidates: Vec<String>,
-    /// The content of the first candidate, or of the first file while there is no candidate.
+    /// The content of the first small file that could be a disk or, until there is one, of the archive's first file.
     kept: Vec<u8>,
     has_large_file: bool,
 }
@@ -89,7 +89,7 @@ impl<'a> DiskSelector<'a> {
         Ok(())
     }
 
-    /// Passes a small disk to the handler if there was no large file.
+    /// Ends the archive. If it had no large file, passes the only possible disk to the handler, or fails.
     pub(super) fn finish(self) -> io::Result<()> {
         if self.has_large_file {
             return Ok(());
@@ -115,7 +115,7 @@ pub(super) fn quoted(name: &[u8]) -> String {
     format!("{name:?}")
 }
 
-/// Fails if there are several names of possible disks.
+/// Fails if `disks`, the names of the archive's files that could be the disk, has more than one entry.
 pub(super) fn at_most_one(disks: &[String]) -> io::Result<()> {
     if disks.len() <= 1 {
         return Ok(());

@@ -234,7 +234,7 @@ async fn deflate_is_decoded_with_and_without_its_zlib_header() {
 
 #[tokio::test]
 async fn the_ratios_of_two_content_codings_do_not_multiply() {
-    // Each coding alone stays below the limit.
+    // Each of the two gzip layers stays below the ratio limit, but together they exceed it.
     let once = gzip(&vec![0; 1 << 20]).repeat(65);
     let twice = decoded(&gzip(&once), &[Codec::Gzip, Codec::Gzip]).await;
     assert!(twice.is_err_and(|error| error.contains("max_ratio")));

@@ -95,7 +95,8 @@ fn simulate(seed: u64) -> RepairSummary {
     })
 }
 
-/// Returns true if some node's clock has caught up with the log's time, which stands still after a clock is set back.
+/// Returns true if some node's clock has caught up with the time of the Raft log. After a clock is set back, the log's
+/// time stands still until then, and no lease expires.
 fn is_on_time(world: &World) -> bool {
     let doors = world.shared.registries.lock();
     doors

@@ -200,12 +200,12 @@ impl SimNode {
         })
     }
 
-    /// Returns the part of a store that `node` can access directly.
+    /// Returns the store as `node` accesses it directly, without the directories of other nodes.
     fn local_store(&self, store: &str, node: u64) -> NamedStore {
         named_store(store, self.store_on(Disk::for_store(store, node)))
     }
 
-    /// Returns the whole store, including the parts that are reached through other nodes.
+    /// Returns the whole store, including the directories that are reached through other nodes.
     fn clustered_store(&self, store: &str) -> NamedStore {
         let mut named = self.local_store(store, self.registry.node());
         if store != SERVER {
@@ -238,7 +238,7 @@ impl Peers for SimNode {
             raft_id: node.raft_id,
             name: node.name.clone(),
         }));
-        // Founding nodes know each other before the registry lists them.
+        // Add the three founding nodes, which know each other before the registry lists them.
         let is_unknown = |id: &u64| {
             *id != self.registry.node() && known.nodes.iter().all(|node| node.raft_id != *id)
         };

@@ -98,7 +98,7 @@ impl StorageState {
             && image.upload.is_none()
             && !is_imported(image)
             && !self.late_deletes.contains_key(&image.id)
-            // Unfinished uploads are left alone if the image has data.
+            // Unfinished uploads matter only if the image has no data. Otherwise the reaper leaves them alone.
             && !(image.locations.is_empty() && self.has_attempts(image.id))
             && known
                 .view
@@ -113,7 +113,8 @@ impl StorageState {
             Ok(Some(image)) if image.is_deleted() => true,
             Ok(Some(image)) if image.is_lost() && self.ground_truth[&id].may_be_lost => true,
             Ok(Some(image)) => self.is_settled(known, &image),
-            // A replicator's probe object for telling two stores apart, keyed by its node's ID, may remain.
+            // The image is gone, so nothing of it may remain. Small IDs are exempt: they are node IDs, which the
+            // replicator uses as keys for the probe objects that tell two stores apart.
             Ok(None) => {
                 self.disks_of(id).is_empty() && !self.has_attempts(id) || id < image_id(1 << 32)
             }
@@ -121,8 +122,8 @@ impl StorageState {
         }
     }
 
-    /// Checks that, unless a node was lost, a copy leaves a record only through the reaper and only if the placement
-    /// rule can spare it.
+    /// Checks each copy that has disappeared from an image's record: it must have gone to the reaper, and the placement
+    /// rule must still be met. Nothing is checked once a node has been replaced.
     fn check_holder_changes(&mut self, known: &LatestState, image: &Image) {
         let (id, here) = (image.id, image.copies().filter(|copy| copy.store == LOCAL));
         let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
@@ -132,7 +133,7 @@ impl StorageState {
             let is_queued = leaving
                 .iter()
                 .any(|copy| known.disk_of(copy) == Some(*disk));
-            // A stale location is deleted under a different key.
+            // Exempt sabotaged images: if a location pointed to a wrong key, the deletion was recorded under that key.
             let is_gone = self.deleted.contains(&(id, *disk)) || self.ground_truth[&id].was_damaged;
             assert!(
                 is_queued || is_gone,
@@ -214,8 +215,8 @@ impl SimStorage {
         );
     }
 
-    /// Checks the records that have changed. If `at_open` is set, also checks the inconsistencies that are still
-    /// unrepaired.
+    /// Checks the image records that have changed. If `at_open` is set, also checks that no unrepaired inconsistency
+    /// has exceeded its time limit.
     pub(super) fn inspect(&self, shared: &Shared, at_open: bool) {
         let (Some(known), mut state) = (LatestState::capture(shared), self.lock()) else {
             return;
@@ -228,7 +229,8 @@ impl SimStorage {
             state.inspected = image.updated_at;
             state.check_holder_changes(&known, &image);
             let is_marked = image.copies().any(|copy| copy.defect().is_some());
-            // A node that is replaced may still record a copy on the disk that leaves with it.
+            // A defect is legitimate after sabotage, or after a node was replaced: the old node may still have recorded
+            // a copy on the disk that left with it.
             let may_be = state.was_replaced
                 || state
                     .ground_truth

@@ -146,10 +146,10 @@ pub(super) async fn run(shared: Arc<Shared>, estate: SimStorage) {
             Orphan | WrongMount => saboteur.orphan(kind).await,
             Drain => saboteur.drain().await,
             WrongUsage => saboteur.miscount().await,
-            // The uploading clients cause these two, so use their turns for other client operations.
+            // The uploading clients cause these two kinds themselves, so perform other client operations instead.
             HalfUploaded => saboteur.act_as_client().await,
             Unfinished => saboteur.delete_and_restore().await,
-            // The server causes this when a defective object is removed from it.
+            // A late delete happens when a defective object is removed from the server, so damage an object there.
             LateDelete => saboteur.damage_image(OnlyCached, Some(SERVER)).await,
             _ => saboteur.damage_image(kind, None).await,
         };
@@ -249,7 +249,7 @@ impl Saboteur<'_> {
         let mut state = self.sim_storage.lock();
         (is_there && self.shared.is_open()).then_some(())?;
         for (number, id) in ids.iter().enumerate() {
-            // For a wrong mount, create too few unfinished uploads to stop the reaper on their own.
+            // Create at most six unfinished uploads, too few to reach the reaper's orphan limit by themselves.
             if disk == Disk::Server && number < 6 && self.rng.random_bool(0.6) {
                 state.attempt(*id);
                 continue;
@@ -267,7 +267,7 @@ impl Saboteur<'_> {
             state.foreign_objects.extend(ids);
             state.record_inconsistency(WrongMount, None);
         } else {
-            // An orphan on the server may have to wait for the operator, along with those of a wrong mount.
+            // Set no time limit for an orphan on the server: after a wrong mount, it waits for the operator.
             let waits = disk == Disk::Server;
             state.record_inconsistency(Orphan, ids.first().copied().filter(|_| !waits));
         }

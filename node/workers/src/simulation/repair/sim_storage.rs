@@ -90,7 +90,7 @@ pub(super) struct StorageState {
     /// Pairs of nodes whose network link is cut.
     pub(super) cut_links: BTreeSet<(u64, u64)>,
     pub(super) was_replaced: bool,
-    /// Objects that look orphaned but belong to another cloud, until the operator confirms the orphans.
+    /// Objects that look orphaned but belong to another cloud. They must stay until the operator confirms removal.
     pub(super) foreign_objects: BTreeSet<ImageId>,
     /// Images with an unrepaired inconsistency, and when it was introduced.
     pub(super) unrepaired: BTreeMap<ImageId, Instant>,
@@ -98,10 +98,9 @@ pub(super) struct StorageState {
     pub(super) miscounted: Option<Instant>,
     pub(super) inconsistencies: BTreeMap<Inconsistency, u64>,
     pub(super) slowest: Duration,
-    /// Record changes up to this time have been inspected.
+    /// The oracle has checked the image records that were changed up to this time.
     pub(super) inspected: Timestamp,
-    /// The node-local disks that each record listed at its last inspection. The next field holds every object ever
-    /// deleted.
+    /// For each image, the node-local disks on which its record listed a copy when the oracle last checked it.
     pub(super) recorded: BTreeMap<ImageId, BTreeSet<Disk>>,
     pub(super) deleted: BTreeSet<(ImageId, Disk)>,
     pub(super) worker_states: Vec<Weak<SharedWorkerState>>,

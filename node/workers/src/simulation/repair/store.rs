@@ -22,7 +22,7 @@ use super::{
 };
 use crate::simulation::world::Shared;
 
-/// A placeholder ID that records a wrong listing in the set of wrong responses already given.
+/// A fake image ID that stands for a store's listing in `lied_about`, the set of objects with a wrong response.
 const LISTING: ImageId = ImageId([0; 16]);
 
 #[derive(Clone)]
@@ -61,8 +61,8 @@ impl SimStore {
         }
     }
 
-    /// Decides whether a delete is delayed, and schedules it if so. The delay is the longest that the spool can
-    /// compensate for.
+    /// Decides whether the server carries out this delete late, and schedules it if so. The delay is `keep_spooled`,
+    /// the longest after which the replicator can still restore the image from its spool.
     fn is_late(&self, id: ImageId) -> bool {
         let mut state = self.sim_storage.lock();
         let is_defective = state
@@ -191,8 +191,8 @@ impl Store for SimStore {
                 size: object.data.len() as u64,
             })
         }));
-        // A spool is rarely listed, so it fails more often. Other stores give at most one empty listing, because a
-        // second scan cannot detect two.
+        // Sometimes return a wrongly empty listing, more often for a spool because it is rarely listed. Other stores do
+        // so at most once, because the reaper's second scan cannot detect two wrong listings.
         let is_spool = matches!(self.disk, Disk::Spool(_));
         if state.fails(if is_spool { 0.5 } else { 0.1 })
             && (is_spool || state.lied_about.insert((LISTING, self.disk)))

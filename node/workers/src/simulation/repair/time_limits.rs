@@ -7,7 +7,7 @@ use glimpse_config::WorkersConfig;
 
 use crate::simulation::host::LEASE;
 
-/// Maximum number of images in a cluster. The next constant is the size of the largest image in bytes.
+/// Maximum number of images in a simulated cluster.
 pub(super) const MAX_IMAGES: u32 = 40;
 pub(super) const MAX_IMAGE_BYTES: usize = (1 << 20) + 64;
 
@@ -28,7 +28,7 @@ pub(super) fn config() -> WorkersConfig {
         reaper.orphan_grace,
         reaper.max_orphans,
     ) = (ms(400), ms(500), 8);
-    // The oracle expects orphans to be deleted within the time limit.
+    // Turn off the quarantine, because the oracle expects orphans to be deleted within the time limit.
     reaper.orphan_quarantine = Duration::ZERO;
     let auditor = &mut config.store_auditor;
     (auditor.interval, auditor.scan_interval) = (ms(1500), ms(1000));
