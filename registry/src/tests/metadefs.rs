@@ -125,8 +125,10 @@ impl Model {
                 let before = before.ok_or(Rejection::DefinitionNotFound)?;
                 check_version(*expected, before.version)?;
                 self.definitions.remove(&key);
-                let types = self.types.clone();
-                self.add(index, now, *id, std::slice::from_ref(definition), bounds)?;
+                // An update creates no resource type, so the limit on resource types does not apply.
+                let (types, mut bounds) = (self.types.clone(), *bounds);
+                bounds.resource_types = u64::MAX;
+                self.add(index, now, *id, std::slice::from_ref(definition), &bounds)?;
                 self.types = types;
                 let key = (*id, definition.kind, definition.name.clone());
                 let after = self.definitions.get_mut(&key).unwrap();
