@@ -91,7 +91,11 @@ fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
         assert_ne!(changed, text, "{name} is not in FORMAT");
         fs::write(&path, changed).unwrap();
         let what = if name == "version" { "layout" } else { &name };
-        let told = format!("format version 99 of {what} (this build supports ");
+        let supported = match name == "edges" {
+            true => "does not know that format",
+            false => "supports ",
+        };
+        let told = format!("format version 99 of {what} (this build {supported}");
         let before = snapshot_files(temp.path());
         let error = DataDir::open(temp.path(), NOW).unwrap_err();
         assert!(matches!(error, DataDirError::Format { .. }), "{error}");
