@@ -432,7 +432,7 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
     node.wait_for_log("too many objects look orphaned").await;
     let doctor = node.command(&["doctor", "orphans"]).await;
     assert!(
-        doctor.code == Some(1) && doctor.stdout.contains("3 of 4 objects"),
+        doctor.code == Some(1) && doctor.stdout.contains("look orphaned: 3 of 4"),
         "{}",
         doctor.stdout
     );

@@ -176,7 +176,7 @@ async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
         .await;
     assert_eq!(
         wait_for_backlog(&node, 1).await["findings"][0]["remedy"],
-        "copied"
+        "it will be copied"
     );
     far.client().show(&id).await.expect(404);
     set("dry_run=").await;
