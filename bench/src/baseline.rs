@@ -144,7 +144,7 @@ struct Comparison {
     unit: String,
     baseline: Option<f64>,
     new: Option<f64>,
-    /// `new / baseline`.
+    /// The new measurement divided by the baseline's.
     ratio: Option<f64>,
     /// Whether the new build is worse by more than `TOLERANCE`, or `None` if a build has no result.
     is_worse: Option<bool>,

@@ -35,7 +35,7 @@ struct FillState {
     joined: Notify,
 }
 
-/// The result of [`Fills::join`].
+/// How a reader gets a chunk that it missed in the cache. A fill is the fetch of a chunk from its source.
 pub(crate) enum Joined {
     /// The chunk has been cached in the meantime, so there is no need to wait.
     Cached(Bytes),

@@ -41,6 +41,9 @@ use crate::{
 /// enough that a request which panics on every node does not take them all out of service permanently.
 const NOT_READY_AFTER_PANIC: Duration = Duration::from_secs(60);
 
+/// The start of the reason that a node without a leader gives for not being ready.
+const NO_LEADER: &str = "the registry has no leader";
+
 /// State shared by the admin handlers.
 pub struct Admin {
     /// The components of the running node.
@@ -162,7 +165,7 @@ impl Admin {
             let last_error = cluster.and_then(|cluster| cluster.last_connect_error());
             let last_error =
                 last_error.map_or(String::new(), |cause| format!("; last error: {cause}"));
-            reasons.push(format!("the registry has no leader{last_error}"));
+            reasons.push(format!("{NO_LEADER}{last_error}"));
         } else if cluster.is_some() {
             // Require a recent successful registry read: a node that cannot keep up with its leader cannot serve reads.
             let max_age =

@@ -262,7 +262,7 @@ pub enum CopyCommand {
     /// the lease `duty`. Otherwise a former holder's late command could clear an entry that the current holder is still
     /// working on, and a new copy could be written at the location that it is about to delete.
     Reaped {
-        /// The [`crate::cluster::Duty::name`] of the lease.
+        /// The name of the lease that the sender must still hold.
         duty: String,
         /// The process that deleted the data.
         incarnation: u128,
@@ -366,7 +366,7 @@ pub struct UploadedData {
     pub checksum: String,
     /// Name of the configured hash algorithm.
     pub os_hash_algo: String,
-    /// Hash of the data with that algorithm, in hex.
+    /// Hash of the image's data in hex, computed with the algorithm that `os_hash_algo` names.
     pub os_hash_value: String,
     /// The manifest that lists the data's chunk digests.
     pub manifest: ManifestRef,

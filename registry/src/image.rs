@@ -228,7 +228,7 @@ pub struct Image {
     pub checksum: Option<String>,
     /// Name of the configured hash algorithm.
     pub os_hash_algo: Option<String>,
-    /// Hash of the data with that algorithm, in hex.
+    /// Hash of the image's data in hex, computed with the algorithm that `os_hash_algo` names.
     pub os_hash_value: Option<String>,
     /// The creation time. It increases with `row`, except for images marked
     /// [`crate::record::ImageRecord::out_of_order`].

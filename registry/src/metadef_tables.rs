@@ -14,7 +14,7 @@ const READING: &str = "reading metadata definitions";
 
 /// Namespace name → namespace id (16 bytes) and a checksum.
 pub(crate) const NAMES: TableSpec = TableSpec::new(10, "metadef_names", READING);
-/// Namespace id → [`Namespace`].
+/// The metadata definition namespaces: namespace id → [`Namespace`].
 pub(crate) const NAMESPACES: TableSpec = TableSpec::new(11, "metadef_namespaces", READING);
 /// Namespace id, kind, name → [`Definition`].
 pub(crate) const DEFINITIONS: TableSpec = TableSpec::new(12, "metadef_definitions", READING);

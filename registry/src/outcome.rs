@@ -36,19 +36,19 @@ pub enum Outcome {
 /// being applied again. It identifies a record instead of containing it, and so is always small.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remembered {
-    /// The image of an [`Outcome::Image`].
+    /// The command returned the image with this ID.
     Image(ImageId),
-    /// The image and project of an [`Outcome::Member`].
+    /// The command returned an image member, identified by the image ID and the member project.
     Member(ImageId, String),
-    /// Stands for [`Outcome::Done`].
+    /// The command succeeded and returned nothing.
     Done,
-    /// The reason of an [`Outcome::Rejected`].
+    /// The command was rejected for this reason.
     Rejected(Rejection),
-    /// The namespace of an [`Outcome::Namespace`].
+    /// The command returned the metadata definition namespace with this ID.
     Namespace(NamespaceId),
-    /// The namespace, kind and name of an [`Outcome::Definition`].
+    /// The command returned a metadata definition, identified by its namespace, kind and name.
     Definition(NamespaceId, Kind, String),
-    /// The task of an [`Outcome::Task`].
+    /// The command returned the task with this ID.
     Task(TaskId),
 }
 
@@ -215,7 +215,7 @@ pub enum Rejection {
     Closed,
 }
 
-/// What a [`Rejection::CountQuota`] counts.
+/// The kinds of things whose number is limited by a quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CountedThing {
     /// Tags of an image.

@@ -45,58 +45,58 @@ pub enum MemberFilter {
 /// The text columns that a listing can filter on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TextColumn {
-    /// `name`
+    /// The image's name (`name`).
     Name,
-    /// `owner`
+    /// The project that owns the image (`owner`).
     Owner,
-    /// `disk_format`
+    /// The image's disk format (`disk_format`).
     DiskFormat,
-    /// `container_format`
+    /// The image's container format (`container_format`).
     ContainerFormat,
-    /// `checksum`
+    /// The MD5 of the image's data (`checksum`).
     Checksum,
-    /// `os_hash_algo`
+    /// The algorithm of the image's secure hash (`os_hash_algo`).
     OsHashAlgo,
-    /// `os_hash_value`
+    /// The secure hash of the image's data (`os_hash_value`).
     OsHashValue,
 }
 
 /// The numeric columns that a listing can filter on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum NumberColumn {
-    /// `size`
+    /// The size of the image's data in bytes (`size`).
     Size,
-    /// `virtual_size`
+    /// The size of the virtual disk in bytes (`virtual_size`).
     VirtualSize,
-    /// `min_disk`
+    /// The disk space needed to boot the image, in GB (`min_disk`).
     MinDisk,
-    /// `min_ram`
+    /// The memory needed to boot the image, in MB (`min_ram`).
     MinRam,
 }
 
 /// The time columns that a listing can filter on. They are compared in whole seconds, as they are displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TimeColumn {
-    /// `created_at`
+    /// When the image was created (`created_at`).
     CreatedAt,
-    /// `updated_at`
+    /// When the image was last changed (`updated_at`).
     UpdatedAt,
 }
 
 /// A comparison operator in a time filter, such as `gt:`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison {
-    /// `gt:`
+    /// Later than the given time (`gt:`).
     Gt,
-    /// `gte:`
+    /// At or after the given time (`gte:`).
     Gte,
-    /// `lt:`
+    /// Earlier than the given time (`lt:`).
     Lt,
-    /// `lte:`
+    /// At or before the given time (`lte:`).
     Lte,
     /// `eq:`, or no operator.
     Eq,
-    /// `neq:`
+    /// Different from the given time (`neq:`).
     Neq,
 }
 
@@ -128,21 +128,21 @@ pub enum Filter {
 /// A value of the `sort_key=` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum SortKey {
-    /// `name`
+    /// The image's name (`name`).
     Name,
-    /// `status`
+    /// The image's status (`status`).
     Status,
-    /// `container_format`
+    /// The image's container format (`container_format`).
     ContainerFormat,
-    /// `disk_format`
+    /// The image's disk format (`disk_format`).
     DiskFormat,
-    /// `size`
+    /// The size of the image's data in bytes (`size`).
     Size,
-    /// `id`
+    /// The image's ID (`id`).
     Id,
-    /// `created_at`
+    /// When the image was created (`created_at`).
     CreatedAt,
-    /// `updated_at`
+    /// When the image was last changed (`updated_at`).
     UpdatedAt,
 }
 

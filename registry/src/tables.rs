@@ -77,7 +77,7 @@ pub(crate) const RECORDS: TableSpec = TableSpec::new(2, "records", "reading an i
 pub(crate) const MEMBERS: TableSpec = TableSpec::new(3, "members", "reading members");
 /// Image id → [`UploadState`]. If the image is deleted, the entry remains until the upload is aborted.
 pub(crate) const UPLOADS: TableSpec = TableSpec::new(4, "uploads", "reading uploads");
-/// Sequence number → [`crate::image::PendingDelete`].
+/// The queue of data to delete from the stores: sequence number → [`crate::image::PendingDelete`].
 pub(crate) const PENDING_DELETES: TableSpec =
     TableSpec::new(5, "pending_deletes", "reading the deletion queue");
 /// Image id, sequence number → empty value. Indexes the pending deletes by image.
@@ -99,7 +99,7 @@ pub(crate) const DEDUP_HISTORY: TableSpec = TableSpec::new(
 /// Posting key ([`crate::postings`]) → serialized roaring bitmap of row numbers and a checksum.
 pub(crate) const POSTINGS: TableSpec = TableSpec::new(9, "postings", "reading an index");
 
-/// Sequence number → [`Task`].
+/// The task records: sequence number → [`Task`].
 pub(crate) const TASKS: TableSpec = TableSpec::new(14, "tasks", "reading tasks");
 /// [`task_keys`] → the task's sequence number.
 pub(crate) const TASK_INDEX: TableSpec = TableSpec::new(15, "task_index", "reading tasks");
@@ -130,15 +130,15 @@ pub(crate) const ALL: [TableSpec; TABLE_COUNT] = [
 
 /// Key of the table format.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
-/// Key of [`Meta`].
+/// Key of the row that holds the registry's log position and counters ([`Meta`]).
 pub(crate) const META_KEY: &[u8] = b"state";
 /// Key of the [`Cluster`]. A node that has always been standalone has no such row.
 pub(crate) const CLUSTER_KEY: &[u8] = b"cluster";
 
-/// Key of the [`crate::mirror::Mark`].
+/// Key of the row that identifies which state of the database is mirrored ([`crate::mirror::Mark`]).
 pub(crate) const MARK_KEY: &[u8] = b"mark";
 
-/// Key of the [`crate::mirror::Halfway`].
+/// Key of the row that holds the progress of a new mirror's initial load ([`crate::mirror::Halfway`]).
 pub(crate) const HALFWAY_KEY: &[u8] = b"halfway";
 
 /// Returns the key that marks an image row as [`crate::record::ImageRecord::out_of_order`].

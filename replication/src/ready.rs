@@ -38,11 +38,15 @@ impl<M: StateMachine> Core<M> {
         self.persist(&mut ready)?;
 
         if let Some(soft) = ready.ss() {
+            let change = match soft.leader_id {
+                0 => "there is no leader",
+                _ => "the leader changed",
+            };
             tracing::info!(
                 raft.term = self.raw.raft.term,
                 raft.leader = soft.leader_id,
                 raft.leads = soft.raft_state == StateRole::Leader,
-                "the leader changed"
+                "{change}"
             );
             // Raft forgets a ReadIndex request when the leader changes, so queue its reads again.
             self.reads.restart();

@@ -74,7 +74,7 @@ pub(crate) fn redact_url(url: &str) -> String {
     let Ok(mut url) = Url::parse(url) else {
         return "no URL".to_owned();
     };
-    // These calls fail only for URLs that cannot contain credentials.
+    // Setting a URL's username or password fails only if the URL cannot contain credentials.
     let _ = url.set_username("");
     let _ = url.set_password(None);
     url.as_str().trim_end_matches('/').to_owned()

@@ -142,7 +142,7 @@ impl Layout {
         fs::rename(self.segment_path(segment), self.quarantine_path(segment))
     }
 
-    /// Undoes [`Layout::quarantine`], ignoring errors.
+    /// Renames a quarantined segment file back to its normal path, ignoring errors.
     pub(super) fn undo_quarantine(&self, segment: u32) {
         let _ = fs::rename(self.quarantine_path(segment), self.segment_path(segment));
     }

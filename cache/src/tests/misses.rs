@@ -212,7 +212,7 @@ async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
     }
     assert_eq!(cache.whereabouts(names[0]), Whereabouts::Disk);
     cache.pin([]);
-    // Once unpinned, they are evicted in favor of chunks that are read repeatedly.
+    // Once unpinned, chunks are evicted in favor of chunks that are read repeatedly.
     for number in 40..70 {
         for _ in 0..3 {
             fill(&cache, number).await;

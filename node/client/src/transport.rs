@@ -1,7 +1,7 @@
 //! The HTTP client for requests to an OpenStack cloud. It applies the cloud's TLS settings, never follows redirects,
 //! and limits the size and duration of responses other than image data.
 
-use std::time::Duration;
+use std::{error::Error as _, io, iter::successors, time::Duration};
 
 use glimpse_config::cloud::{Cloud, credentials};
 use glimpse_http::outbound;
@@ -94,8 +94,16 @@ pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedRe
 /// Formats a request error with the server's origin and the full chain of causes. The rest of the URL is omitted
 /// because it may contain secrets.
 pub fn format_request_error(error: reqwest::Error) -> String {
-    match error.url().map(|url| url.origin().ascii_serialization()) {
-        Some(server) => format!("{server}: {}", outbound::format_request_error(error)),
-        None => outbound::format_request_error(error),
+    let is_refused = successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    let server = error.url().map(|url| url.origin().ascii_serialization());
+    let cause = outbound::format_request_error(error);
+    match server {
+        Some(server) if is_refused => {
+            format!("{server}: {cause}; check that the server is running at this address")
+        }
+        Some(server) => format!("{server}: {cause}"),
+        None => cause,
     }
 }

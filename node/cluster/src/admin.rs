@@ -445,6 +445,9 @@ async fn exchange(
     match timeout(limit, exchange).await {
         Ok(Ok((_, Reply::Refused(cause)))) => Err(cause),
         Ok(Ok((_, reply))) => Ok(reply),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(format!(
+            "{name} ({address}): {error}. Check that the node is running at this address."
+        )),
         Ok(Err(error)) => {
             let cause = format_connect_error(&error, under_tls);
             Err(format!("{name} ({address}): {cause}"))

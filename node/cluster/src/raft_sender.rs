@@ -108,6 +108,10 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
                 (delays, last_error) = (RECONNECT_BACKOFF.build(), String::new());
                 match send_all(stream, &mut queue).await {
                     Ok(()) => return,
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                        let error = "the peer closed the connection";
+                        tracing::info!(peer.name, %error, "lost the connection to a peer");
+                    }
                     Err(error) => {
                         tracing::info!(peer.name, %error, "lost the connection to a peer");
                     }

@@ -75,43 +75,44 @@ use self::{problems::Problems, renamed::Spelling};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// `[node]`
+    /// The `[node]` section of the configuration: the node's name and data directory.
     pub node: NodeConfig,
-    /// `[api]`
+    /// The `[api]` section of the configuration: the Image API's listener and behavior.
     pub api: ApiConfig,
-    /// `[admin]`
+    /// The `[admin]` section of the configuration: the listener for metrics, health and status.
     pub admin: AdminConfig,
-    /// `[auth]`
+    /// The `[auth]` section of the configuration: how callers are authenticated and authorized.
     pub auth: AuthConfig,
-    /// `[key_manager]`
+    /// The `[key_manager]` section of the configuration: how to reach Barbican, the key manager.
     pub key_manager: KeyManagerConfig,
-    /// `[cluster]`
+    /// The `[cluster]` section of the configuration: how this node joins and reaches the other nodes.
     pub cluster: ClusterConfig,
-    /// `[registry]`
+    /// The `[registry]` section of the configuration: how the registry stores image records.
     pub registry: RegistryConfig,
-    /// `[[stores]]`
+    /// The `[[stores]]` sections of the configuration: the backends that hold image data.
     pub stores: Vec<StoreConfig>,
-    /// `[[placement]]`
+    /// The `[[placement]]` sections of the configuration: the rules that choose the stores for an image.
     pub placement: Vec<Placement>,
-    /// `[[sites]]`
+    /// The `[[sites]]` sections of the configuration: the other sites that images are replicated to or from.
     pub sites: Vec<SiteConfig>,
-    /// `[cache]`
+    /// The `[cache]` section of the configuration: the node's cache of image data.
     pub cache: CacheConfig,
-    /// `[edge]`
+    /// The `[edge]` section of the configuration: how the node acts as an edge, a caching proxy for an upstream Image
+    /// API.
     pub edge: EdgeConfig,
-    /// `[limits]`
+    /// The `[limits]` section of the configuration: quotas and limits on requests.
     pub limits: Limits,
-    /// `[image_format]`
+    /// The `[image_format]` section of the configuration: the allowed image formats and how image data is inspected.
     pub image_format: ImageFormatConfig,
-    /// `[import]`
+    /// The `[import]` section of the configuration: the methods and plugins of image import.
     pub import: ImportConfig,
-    /// `[locations]`
+    /// The `[locations]` section of the configuration: how image locations are exposed and accepted.
     pub locations: LocationsConfig,
-    /// `[outbound]`
+    /// The `[outbound]` section of the configuration: the HTTP requests that the node sends to other servers.
     pub outbound: OutboundConfig,
-    /// `[workers]`
+    /// The `[workers]` section of the configuration: the background workers.
     pub workers: WorkersConfig,
-    /// `[log]`
+    /// The `[log]` section of the configuration: the level and format of the log.
     pub log: LogConfig,
     /// The keys that were set by environment variables.
     #[serde(skip)]

@@ -100,7 +100,7 @@ fn unknown_key_message(known: &Table, key: &str) -> String {
 /// distance is at most 2 and less than half the length of `wrong`.
 pub fn nearest_name<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
     let (steps, name) = names
-        .map(|name| (strsim::levenshtein(name, wrong), name))
+        .map(|name| (strsim::osa_distance(name, wrong), name))
         .min()?;
     (steps <= 2 && steps * 2 < wrong.len()).then_some(name)
 }

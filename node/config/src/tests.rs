@@ -199,6 +199,12 @@ fn unknown_keys_are_all_refused_by_name_at_once() {
 }
 
 #[test]
+fn a_transposition_counts_as_one_edit() {
+    let nearest = crate::schema::nearest_name(["path", "size"].into_iter(), "szie");
+    assert_eq!(nearest, Some("size"));
+}
+
+#[test]
 fn values_of_a_wrong_type_are_refused_by_key() {
     for (text, key, words) in [
         ("[api]\nlisten = 1", "api.listen", "expected a string"),

@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl ChunkBody {
-    /// Calls [`Self::from_plane`].
+    /// Creates a response body that serves an image range chunk by chunk, using the data plane of `app`.
     #[deprecated = "use `from_plane`"]
     pub fn new(
         app: Arc<impl AsRef<Arc<DataPlane>>>,
@@ -37,7 +37,7 @@ impl ChunkBody {
 }
 
 impl ChunkSource {
-    /// Calls [`Self::from_plane`].
+    /// Creates the source from which the cache fetches a chunk, using the data plane of `app`.
     #[deprecated = "use `from_plane`"]
     pub fn new(
         app: Arc<impl AsRef<Arc<DataPlane>>>,
@@ -48,7 +48,7 @@ impl ChunkSource {
         Self::from_plane(Arc::clone((*app).as_ref()), locations, name, offset)
     }
 
-    /// Calls [`Self::for_peer`].
+    /// Creates the source from which the cache fetches a chunk for another node, using the data plane of `app`.
     #[deprecated = "use `for_peer`"]
     pub fn for_another(
         app: Arc<impl AsRef<Arc<DataPlane>>>,
@@ -61,7 +61,7 @@ impl ChunkSource {
 }
 
 impl TrustedBody {
-    /// Calls [`Self::open`].
+    /// Creates a response body that reads from a trusted store, using the data plane of `app`.
     #[deprecated = "use `open`"]
     pub async fn begin(
         app: Arc<impl AsRef<Arc<DataPlane>>>,

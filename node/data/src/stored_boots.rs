@@ -86,7 +86,9 @@ pub async fn delete_if_no_data(registry: &Registry, image: ImageId) -> Result<()
 mod tests {
     use super::*;
 
-    /// Reports one boot per letter, each letter naming a project, and returns the positions of the reports that remain.
+    /// Adds one boot per letter of `projects` to an empty `StoredBoots`, as reported by the project that the letter
+    /// names. Only four boots fit, so each further one evicts another. Returns the indexes in `projects` of the boots
+    /// that are still stored at the end.
     fn remaining_reports(projects: &str) -> Vec<u32> {
         let mut kept = StoredBoots::default();
         for (place, project) in (0..).zip(projects.chars()) {

@@ -285,11 +285,11 @@ impl From<BadQuery> for ApiError {
 /// The format of an error body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorFormat {
-    /// `text/plain`
+    /// An error body in plain text (`text/plain`).
     Plain,
-    /// `text/html`
+    /// An error body in HTML (`text/html`).
     Html,
-    /// `application/json`
+    /// An error body in JSON (`application/json`).
     Json,
 }
 

@@ -17,7 +17,7 @@ pub struct Token {
     pub user: User,
     /// The token's authorization scope.
     pub scope: Scope,
-    /// The names of the user's roles in that scope, as Keystone spells them.
+    /// The names of the user's roles in the token's scope, as Keystone spells them.
     pub roles: Vec<String>,
     /// The calls that the token's application credential allows. `None` means all.
     pub access_rules: Option<Vec<AccessRule>>,

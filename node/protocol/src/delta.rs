@@ -35,7 +35,7 @@ pub enum DeltaEntry {
 pub struct ChunkAddress {
     /// The image that contains the chunk.
     pub image: ImageId,
-    /// The index of the chunk in that image.
+    /// The chunk's position in the image that contains it, counted in chunks from 0.
     pub index: u32,
 }
 

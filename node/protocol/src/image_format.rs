@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::properties::Properties;
 
-/// `[image_format]`
+/// The `[image_format]` section of the configuration: the allowed image formats and how image data is inspected.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageFormatConfig {

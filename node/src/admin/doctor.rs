@@ -19,7 +19,7 @@ use glimpse_workers::{
 use http::StatusCode;
 use tokio::sync::Semaphore;
 
-use super::{Admin, unavailable, workers::is_operator};
+use super::{Admin, NO_LEADER, unavailable, workers::is_operator};
 use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
@@ -116,8 +116,15 @@ fn check_configuration(admin: &Admin) -> Vec<Finding> {
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
 async fn check_node(admin: &Admin) -> CheckResult {
     let Found { reasons, warnings } = admin.disks.look().await;
-    let remedy = "send no requests to this node until that is fixed";
-    let not_ready = |why| Finding::new("this node", why, remedy);
+    let not_ready = |why: String| {
+        let remedy = if why.starts_with(NO_LEADER) {
+            "a leader needs a quorum: start the stopped voters and check that they can reach each other; if they are \
+             lost, see docs/backup.md"
+        } else {
+            "send no requests to this node until that is fixed"
+        };
+        Finding::new("this node", why, remedy)
+    };
     let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
     found.extend(problems_to_findings(
         admin.pool_problems(warnings),

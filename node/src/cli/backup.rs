@@ -56,8 +56,8 @@ pub(super) enum SnapshotCommand {
     },
     /// Create a new single-node cluster from a snapshot
     ///
-    /// The node must have no data directory. The new cluster takes over the configured stores, so any nodes of the old
-    /// cluster that are still running can no longer use them.
+    /// The node must have no data directory, or one that contains only stores. The new cluster takes over the
+    /// configured stores, so any nodes of the old cluster that are still running can no longer use them.
     #[command(after_help = "Example:
   glimpse cluster snapshot restore glimpse.snapshot -c glimpse.toml")]
     Restore {
@@ -81,11 +81,13 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
             let config = common.config.load()?;
             if *skip_damaged {
                 return salvage_damaged(&config, file, now, common.output());
-            } else if *salvage {
-                backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
-            } else {
-                save(&config, file)?;
             }
+            if *salvage {
+                backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
+                let text = || format!("saved the salvaged snapshot to {}\n", file.display());
+                return Ok(common.output().print(&saved_file(file), 0, text));
+            }
+            save(&config, file)?;
             Ok(common.output().print(&saved_file(file), 0, String::new))
         }
         SnapshotCommand::Restore { file, common } => {

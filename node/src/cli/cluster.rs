@@ -141,7 +141,14 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     let status = request_local_status(&config, AdminRequest::Status).await?;
     let status = status.ok_or_else(|| "the node returned no cluster status".to_owned())?;
     let code = u8::from(status.leader.is_none());
-    Ok(common.output().print(&status, code, || table(&status)))
+    let advice = if status.leader.is_none() {
+        "The cluster has no leader, and needs a quorum to elect one. Start the stopped voters and check that they can \
+         reach each other. If they are lost, see docs/backup.md.\n"
+    } else {
+        ""
+    };
+    let text = || table(&status) + advice;
+    Ok(common.output().print(&status, code, text))
 }
 
 async fn join_cluster(common: &ConfigAndOutput, member: &str, replace: bool) -> CommandResult {

@@ -65,6 +65,8 @@ enum Command {
     #[command(after_help = "Example:\n  glimpse reload -c glimpse.toml")]
     Reload(AdminOptions),
     /// Manage cluster membership and snapshots
+    ///
+    /// These commands take --config, not --endpoint. Run them on the machine of a node.
     #[command(subcommand)]
     #[command(after_help = "Examples:
   glimpse cluster status -c glimpse.toml

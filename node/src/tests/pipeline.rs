@@ -518,7 +518,7 @@ async fn a_slow_store_holds_the_client_back_within_the_window() {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
     }
-    // From then on, the pipeline is never ahead of the store by more than that amount plus the current body frame.
+    // The pipeline is never ahead of the store by more than `DEFAULT_UPLOAD_WINDOW` plus the current body frame.
     for written in 1..=40u64 {
         gate.add_permits(1);
         while waiting.load(Ordering::SeqCst) as u64 <= written && written < 40 {

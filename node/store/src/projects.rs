@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::{Result, Secret};
 
-/// A multi-tenant store ([`crate::Store::projects`]).
+/// The operations of a multi-tenant store, which keeps each image's data in the project that owns the image.
 #[async_trait]
 pub trait Projects: Send + Sync {
     /// Gives the store the means to look up which project owns a key. Call it once. Until then, all objects go to the
@@ -39,7 +39,7 @@ pub struct User<'a> {
     pub id: &'a str,
     /// The ID of the project that the user is acting in.
     pub project: &'a str,
-    /// The user's roles in that project, in lower case.
+    /// The user's roles in the project that the user is acting in, in lower case.
     pub roles: &'a [String],
     /// The user's authentication token.
     pub token: Secret,

@@ -34,7 +34,8 @@ pub struct CacheAuditor {
     walk: WalkSchedule,
     /// Rate limit in bytes per second.
     rate: u64,
-    /// How many walks through all cache slots it takes to verify each chunk on disk once, or 0 if those are never read.
+    /// How many walks through all cache slots it takes to verify each chunk on disk once, or 0 if chunks on disk are
+    /// never read.
     rounds: u64,
     /// The number of this process's first walk through the cache, which selects the on-disk chunks that the walk reads.
     /// It is derived from the clock, so that a restarted node does not always begin with the same chunks.

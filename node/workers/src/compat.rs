@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl CacheAuditor {
-    /// Calls [`Self::from_services`].
+    /// Creates the cache auditor worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Option<Self> {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -21,7 +21,7 @@ impl CacheAuditor {
 }
 
 impl Cleaner {
-    /// Calls [`Self::from_services`].
+    /// Creates the cleaner worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -29,7 +29,7 @@ impl Cleaner {
 }
 
 impl Importer {
-    /// Calls [`Self::from_services`].
+    /// Creates the importer worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -37,7 +37,7 @@ impl Importer {
 }
 
 impl PolicyReader {
-    /// Calls [`Self::from_services`].
+    /// Creates the policy reader worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -45,7 +45,7 @@ impl PolicyReader {
 }
 
 impl Prefetcher {
-    /// Calls [`Self::from_services`].
+    /// Creates the prefetcher worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -53,7 +53,7 @@ impl Prefetcher {
 }
 
 impl Purger {
-    /// Calls [`Self::from_services`].
+    /// Creates the purger worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -61,7 +61,7 @@ impl Purger {
 }
 
 impl Reaper {
-    /// Calls [`Self::from_services`].
+    /// Creates the reaper worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>, config: ReaperConfig) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()), config)
@@ -69,7 +69,7 @@ impl Reaper {
 }
 
 impl RegistryAuditor {
-    /// Calls [`Self::from_services`].
+    /// Creates the registry auditor worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -77,7 +77,7 @@ impl RegistryAuditor {
 }
 
 impl Sharer {
-    /// Calls [`Self::from_services`].
+    /// Creates the sharer worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Option<Self> {
         Self::from_services(Arc::clone((*app).as_ref()))
@@ -85,7 +85,7 @@ impl Sharer {
 }
 
 impl Updater {
-    /// Calls [`Self::from_services`].
+    /// Creates the updater worker, using the services of `app`.
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()))

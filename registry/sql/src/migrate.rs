@@ -28,7 +28,7 @@ fn needs_migration(problem: &str) -> Error {
 /// entries that triggers add.
 const INITIAL_INBOX_ID: i64 = -(1 << 62);
 
-/// What [`migrate`] has done.
+/// The changes that a migration made to prepare the SQL database for Glimpse.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Migrated {
     /// Whether the database was empty and Glance's tables were created.

@@ -52,7 +52,7 @@ pub enum BadLocation {
     /// The image's status does not allow the change.
     #[error("It's not allowed to {what} locations if image status is {}.", status.as_str())]
     Status {
-        /// `add`, `replace` or `remove`.
+        /// The patch operation: `add`, `replace` or `remove`.
         what: &'static str,
         /// The image's status.
         status: Status,

@@ -40,9 +40,9 @@ fn malformed(message: impl Into<String>) -> BadPatch {
 /// The two supported patch formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MediaType {
-    /// `{"add": "/name", "value": "x"}`
+    /// Version 2.0 of the patch format, where the operation is a key: `{"add": "/name", "value": "x"}`.
     V20,
-    /// `{"op": "add", "path": "/name", "value": "x"}`
+    /// Version 2.1 of the patch format, as in JSON Patch: `{"op": "add", "path": "/name", "value": "x"}`.
     V21,
 }
 

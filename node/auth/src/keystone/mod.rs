@@ -87,7 +87,8 @@ pub struct Keystone {
     service_type: String,
     /// The region whose limits apply. Empty means any region.
     region: String,
-    /// `limits.keystone.endpoint_id`, if this client uses the account of that section.
+    /// The endpoint whose quotas are read (`limits.keystone.endpoint_id`), if this client uses the account in
+    /// `[limits.keystone]`.
     limits_endpoint: Option<String>,
     /// The total timeout for a call, including queueing, login and retries.
     timeout: Duration,

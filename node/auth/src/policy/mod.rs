@@ -83,7 +83,7 @@ impl WatchedFiles {
     }
 }
 
-/// The result of [`Policy::reread`].
+/// The result of checking the policy files for changes and reloading them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReloadOutcome {
     /// No file has changed.

@@ -35,13 +35,13 @@ const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 /// The supported values of the `img_signature_key_type` property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
-    /// `RSA-PSS`
+    /// An RSA key with PSS padding, named `RSA-PSS`.
     RsaPss,
-    /// `DSA`
+    /// A key for the Digital Signature Algorithm, named `DSA`.
     Dsa,
-    /// `ECC_SECP384R1`
+    /// An ECDSA key on the curve P-384, named `ECC_SECP384R1`.
     P384,
-    /// `ECC_SECP521R1`
+    /// An ECDSA key on the curve P-521, named `ECC_SECP521R1`.
     P521,
 }
 

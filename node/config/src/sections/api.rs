@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ApiTls, CorsConfig};
 
-/// `[api]`
+/// The `[api]` section of the configuration: the Image API's listener and behavior.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiConfig {
@@ -28,9 +28,9 @@ pub struct ApiConfig {
     pub healthcheck_allowed_sources: Vec<String>,
     /// Return 404 for `/healthcheck` requests that came through a proxy.
     pub healthcheck_ignore_proxied: bool,
-    /// `[api.cors]`
+    /// The `[api.cors]` section of the configuration: cross-origin requests from browsers.
     pub cors: CorsConfig,
-    /// `[api.tls]`
+    /// The `[api.tls]` section of the configuration: TLS on the API listener.
     pub tls: ApiTls,
     /// Include `direct_url` in image responses.
     pub show_image_direct_url: bool,
@@ -44,11 +44,11 @@ pub struct ApiConfig {
     pub hashing_algorithm: Algorithm,
     /// Enable the extension routes under `glimpse/v1/`, which edges and other sites use.
     pub chunks: bool,
-    /// `[api.events]`
+    /// The `[api.events]` section of the configuration: the API's feed of change events.
     pub events: EventsConfig,
 }
 
-/// `api.name_match`
+/// How the name filter of an image listing compares names (`api.name_match`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NameMatch {

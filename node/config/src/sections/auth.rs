@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{KeystoneConfig, RemoteConfig};
 
-/// `[auth]`
+/// The `[auth]` section of the configuration: how callers are authenticated and authorized.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuthConfig {
@@ -34,7 +34,7 @@ pub struct AuthConfig {
     pub allow_insecure: bool,
     /// Allow unauthenticated callers to read public resources.
     pub allow_anonymous: bool,
-    /// `[auth.keystone]`
+    /// The `[auth.keystone]` section of the configuration: how to reach Keystone and validate tokens.
     pub keystone: KeystoneConfig,
 }
 
@@ -56,7 +56,7 @@ impl Default for AuthConfig {
     }
 }
 
-/// `auth.mode`
+/// How callers are authenticated (`auth.mode`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum AuthMode {
     /// Every caller is an admin of project "default".
@@ -79,7 +79,7 @@ impl AuthMode {
     }
 }
 
-/// `auth.property_protection_rule_format`
+/// How the rules in the property protection file are written (`auth.property_protection_rule_format`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleFormat {

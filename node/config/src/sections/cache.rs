@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Config;
 
-/// `[cache]`
+/// The `[cache]` section of the configuration: the node's cache of image data.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CacheConfig {

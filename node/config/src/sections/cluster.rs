@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
-/// `[cluster]`
+/// The `[cluster]` section of the configuration: how this node joins and reaches the other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterConfig {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterTls, NbdConfig, NbdLimits, Window};
 
-/// `[edge]`
+/// The `[edge]` section of the configuration: how the node acts as an edge, a caching proxy for an upstream Image API.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeConfig {
@@ -59,19 +59,20 @@ pub struct EdgeConfig {
     /// The file mode of `socket` and of the NBD sockets. `None` restricts them to the node's user.
     #[serde(with = "values::file_mode")]
     pub socket_mode: Option<u32>,
-    /// `[[edge.nbd]]`
+    /// The `[[edge.nbd]]` sections of the configuration: the listeners that export images as network block devices.
     pub nbd: Vec<NbdConfig>,
-    /// `[edge.nbd_limits]`
+    /// The `[edge.nbd_limits]` section of the configuration: limits on network block device (NBD) clients.
     pub nbd_limits: NbdLimits,
-    /// `[edge.link]`
+    /// The `[edge.link]` section of the configuration: how an edge uses the network link to its upstream.
     pub link: LinkConfig,
-    /// `[edge.site]`
+    /// The `[edge.site]` section of the configuration: how the edges of one site reach each other.
     pub site: EdgeSiteConfig,
-    /// `[edge.boot_sets]`
+    /// The `[edge.boot_sets]` section of the configuration: how an edge learns which chunks machines read while
+    /// booting.
     pub boot_sets: BootSetsConfig,
 }
 
-/// `edge.unverified`
+/// Whether an edge serves an image's data before it has verified the image's hash (`edge.unverified`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unverified {
@@ -81,7 +82,7 @@ pub enum Unverified {
     Hold,
 }
 
-/// `[edge.link]`
+/// The `[edge.link]` section of the configuration: how an edge uses the network link to its upstream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinkConfig {
@@ -103,7 +104,7 @@ pub struct LinkConfig {
     pub patience: Duration,
 }
 
-/// `[edge.site]`
+/// The `[edge.site]` section of the configuration: how the edges of one site reach each other.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeSiteConfig {
@@ -117,7 +118,7 @@ pub struct EdgeSiteConfig {
     pub tls: ClusterTls,
 }
 
-/// `[edge.boot_sets]`
+/// The `[edge.boot_sets]` section of the configuration: how an edge learns which chunks machines read while booting.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BootSetsConfig {

@@ -26,7 +26,7 @@ pub(crate) const PLUGINS: [&str; 4] = [
     "image_decompression",
 ];
 
-/// `[import]`
+/// The `[import]` section of the configuration: the methods and plugins of image import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImportConfig {
@@ -58,13 +58,15 @@ pub struct ImportConfig {
     /// The longest time that an import waits when its source responds with `Retry-After`.
     #[serde(with = "values::duration")]
     pub max_retry_after: Duration,
-    /// `[import.inject]`
+    /// The `[import.inject]` section of the configuration: the plugin that adds properties to imported images.
     pub inject: InjectConfig,
-    /// `[import.decompression]`
+    /// The `[import.decompression]` section of the configuration: the plugin that decompresses imported data.
     pub decompression: DecompressionConfig,
-    /// `[import.conversion]`
+    /// The `[import.conversion]` section of the configuration: the plugin that converts imported images to another disk
+    /// format.
     pub conversion: ConversionConfig,
-    /// `[import.glance_download]`
+    /// The `[import.glance_download]` section of the configuration: the method that imports images from another Image
+    /// API.
     pub glance_download: GlanceDownloadConfig,
     /// Restricts the URLs that imports may fetch from.
     pub uri_filter: UriFilter,

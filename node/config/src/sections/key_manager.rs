@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AuthMode, Config, Problems};
 
-/// `[key_manager]`
+/// The `[key_manager]` section of the configuration: how to reach Barbican, the key manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyManagerConfig {

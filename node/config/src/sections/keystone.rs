@@ -10,7 +10,7 @@ use crate::{AuthMode, Config, Problems, database::read_secret, validate::is_url}
 
 const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3\"";
 
-/// `[auth.keystone]`
+/// The `[auth.keystone]` section of the configuration: how to reach Keystone and validate tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeystoneConfig {

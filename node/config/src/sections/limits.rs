@@ -41,7 +41,7 @@ pub struct Limits {
     /// How long unified limits are cached.
     #[serde(with = "values::duration_or_zero")]
     pub unified_cache_time: Duration,
-    /// `[limits.keystone]`
+    /// The `[limits.keystone]` section of the configuration: per-project quotas that are read from Keystone.
     pub keystone: LimitsKeystoneConfig,
     /// Maximum number of images that a project may create per minute. 0 means unlimited.
     pub create_rate: u32,

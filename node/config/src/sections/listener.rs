@@ -58,7 +58,7 @@ impl Default for CorsConfig {
     }
 }
 
-/// `[api.tls]`
+/// The `[api.tls]` section of the configuration: TLS on the API listener.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiTls {

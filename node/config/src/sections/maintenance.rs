@@ -15,7 +15,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// stores. Also, external caches are keyed by image ID, so a reused ID could serve the wrong data (OSSN-0075).
 const MIN_KEEP_IDS: Duration = Duration::from_secs(30 * DAY.as_secs());
 
-/// `[workers.registry_auditor]`
+/// The `[workers.registry_auditor]` section of the configuration: the worker that checks the registry for
+/// inconsistencies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegistryAuditorConfig {
@@ -78,7 +79,7 @@ impl RegistryAuditorConfig {
     }
 }
 
-/// `[workers.updater]`
+/// The `[workers.updater]` section of the configuration: the worker that reads image data to complete image records.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdaterConfig {
@@ -122,7 +123,7 @@ impl Default for UpdaterConfig {
     }
 }
 
-/// `[workers.purger]`
+/// The `[workers.purger]` section of the configuration: the worker that frees the reserved IDs of deleted images.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PurgerConfig {

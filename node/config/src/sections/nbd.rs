@@ -28,7 +28,7 @@ pub struct NbdConfig {
     pub cloud: String,
 }
 
-/// `[edge.nbd_limits]`
+/// The `[edge.nbd_limits]` section of the configuration: limits on network block device (NBD) clients.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NbdLimits {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
-/// `[node]`
+/// The `[node]` section of the configuration: the node's name and data directory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeConfig {
@@ -29,7 +29,7 @@ impl Default for NodeConfig {
     }
 }
 
-/// `[admin]`
+/// The `[admin]` section of the configuration: the listener for metrics, health and status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AdminConfig {

@@ -29,7 +29,7 @@ pub struct RemoteConfig {
     pub concurrency: usize,
 }
 
-/// `auth.remote.content_type`
+/// How the body of a request to a remote policy server is encoded (`auth.remote.content_type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoteContent {
     /// A form with three fields that each contain JSON.

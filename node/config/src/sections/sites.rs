@@ -37,7 +37,7 @@ pub struct SiteConfig {
     pub window: Window,
 }
 
-/// `[workers.site_replicator]`
+/// The `[workers.site_replicator]` section of the configuration: the worker that replicates images between sites.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteReplicatorConfig {

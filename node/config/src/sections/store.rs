@@ -9,7 +9,7 @@ use glimpse_host::values;
 use glimpse_store::{Secret, layers::Retry, rbd, remote::Settings, s3, swift};
 use serde::{Deserialize, Serialize};
 
-/// `[[stores]]`
+/// The `[[stores]]` sections of the configuration: the backends that hold image data.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreConfig {
@@ -77,11 +77,11 @@ pub struct StoreConfig {
     pub upload_memory: u64,
     /// `s3`, `swift`: make the server verify each part against its checksum.
     pub checksums: bool,
-    /// `[stores.rbd]`
+    /// The `[stores.rbd]` section of the configuration: the settings of a Ceph RBD store.
     pub rbd: rbd::Config,
-    /// `[stores.s3]`
+    /// The `[stores.s3]` section of the configuration: the settings of an S3 store.
     pub s3: s3::Config,
-    /// `[stores.swift]`
+    /// The `[stores.swift]` section of the configuration: the settings of a Swift store.
     pub swift: swift::Config,
 }
 

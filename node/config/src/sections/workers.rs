@@ -51,23 +51,29 @@ pub struct WorkersConfig {
     #[serde(with = "values::duration")]
     #[serde(rename = "node_down_timeout", alias = "absence")]
     pub absence: Duration,
-    /// `[workers.prefetcher]`
+    /// The `[workers.prefetcher]` section of the configuration: the worker that loads images into the cache ahead of
+    /// use.
     pub prefetcher: PrefetcherConfig,
-    /// `[workers.cleaner]`
+    /// The `[workers.cleaner]` section of the configuration: the worker that evicts unused images from the cache.
     pub cleaner: CleanerConfig,
-    /// `[workers.reaper]`
+    /// The `[workers.reaper]` section of the configuration: the worker that removes deleted images' data from the
+    /// stores.
     pub reaper: ReaperConfig,
-    /// `[workers.registry_auditor]`
+    /// The `[workers.registry_auditor]` section of the configuration: the worker that checks the registry for
+    /// inconsistencies.
     pub registry_auditor: RegistryAuditorConfig,
-    /// `[workers.updater]`
+    /// The `[workers.updater]` section of the configuration: the worker that reads image data to complete image
+    /// records.
     pub updater: UpdaterConfig,
-    /// `[workers.purger]`
+    /// The `[workers.purger]` section of the configuration: the worker that frees the reserved IDs of deleted images.
     pub purger: PurgerConfig,
-    /// `[workers.site_replicator]`
+    /// The `[workers.site_replicator]` section of the configuration: the worker that replicates images between sites.
     pub site_replicator: SiteReplicatorConfig,
-    /// `[workers.store_auditor]`
+    /// The `[workers.store_auditor]` section of the configuration: the worker that verifies the image data in the
+    /// stores.
     pub store_auditor: StoreAuditorConfig,
-    /// `[workers.replicator]`
+    /// The `[workers.replicator]` section of the configuration: the worker that maintains the copies of image data on
+    /// the nodes.
     pub replicator: ReplicatorConfig,
 }
 
@@ -99,7 +105,7 @@ impl Default for WorkersConfig {
     }
 }
 
-/// `[workers.prefetcher]`
+/// The `[workers.prefetcher]` section of the configuration: the worker that loads images into the cache ahead of use.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrefetcherConfig {
@@ -125,7 +131,7 @@ impl Default for PrefetcherConfig {
     }
 }
 
-/// `[workers.cleaner]`
+/// The `[workers.cleaner]` section of the configuration: the worker that evicts unused images from the cache.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CleanerConfig {
@@ -146,7 +152,7 @@ impl Default for CleanerConfig {
     }
 }
 
-/// `[workers.reaper]`
+/// The `[workers.reaper]` section of the configuration: the worker that removes deleted images' data from the stores.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReaperConfig {
@@ -220,7 +226,7 @@ impl Default for ReaperConfig {
     }
 }
 
-/// `[workers.store_auditor]`
+/// The `[workers.store_auditor]` section of the configuration: the worker that verifies the image data in the stores.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreAuditorConfig {
@@ -278,7 +284,8 @@ impl Default for StoreAuditorConfig {
     }
 }
 
-/// `[workers.replicator]`
+/// The `[workers.replicator]` section of the configuration: the worker that maintains the copies of image data on the
+/// nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicatorConfig {

@@ -88,7 +88,7 @@ impl Locations {
                 health: Arc::clone(&named.health),
                 trusted: named.trusted && keep == named.keep,
             };
-            // Add a fallback that reads from other nodes, in case the local object of that name is a different one.
+            // Add a fallback that reads from other nodes, in case this node has a different object under the same name.
             let away = named.away(location);
             let away = away.map(|store| place(store, Keep::Both));
             let first = place(named.of(location), named.keep_of(location));

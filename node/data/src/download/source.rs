@@ -45,7 +45,7 @@ pub struct ChunkSource {
     locations: Arc<Locations>,
     chunk: ChunkName,
     offset: u64,
-    /// The byte offset up to which one store request may extend, because this node needs those later chunks too.
+    /// The byte offset up to which one store request may extend, to also fetch following chunks that this node needs.
     run_end: u64,
     /// When the chunk was requested.
     began: Instant,

@@ -26,7 +26,7 @@ pub struct DeadUpload {
     pub lease_until: Timestamp,
     /// The destination store.
     pub store: String,
-    /// Whether an object under the image's key in that store belongs to this upload.
+    /// Whether an object under the image's key in the destination store belongs to this upload.
     pub has_object: bool,
 }
 

@@ -85,7 +85,8 @@ impl Upstream {
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
         let response = self.send(make, PoolKind::Own).await?;
-        // A load balancer sends such a status when all its backends are down, so check whether the edge is now offline.
+        // The status may come from a load balancer whose backends are all down, so check whether the edge is now
+        // offline.
         if endpoint::is_down_status(response.status()) {
             for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.is_up()) {
                 self.check_health(endpoint).await;

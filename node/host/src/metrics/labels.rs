@@ -27,7 +27,7 @@ pub struct WorkerLabels {
     pub store: String,
 }
 
-/// Labels of [`super::Metrics::http_requests`].
+/// The labels of the metric that counts HTTP requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
     /// The route template, never the actual path.
@@ -38,7 +38,7 @@ pub struct RequestLabels {
     pub status: &'static str,
 }
 
-/// Label of [`super::Metrics::http_request_duration`].
+/// The label of the metric that measures the duration of HTTP requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RouteLabel {
     /// The route template.
@@ -59,7 +59,7 @@ pub struct OutcomeLabel {
     pub outcome: &'static str,
 }
 
-/// Label of [`super::Metrics::node_build`].
+/// The labels of the metric that identifies the node and its build.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct BuildLabel {
     /// The Glimpse version.

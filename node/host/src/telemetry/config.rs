@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::values;
 
-/// `[log]`
+/// The `[log]` section of the configuration: the level and format of the log.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogConfig {
@@ -31,7 +31,7 @@ impl Default for LogConfig {
     }
 }
 
-/// `log.format`
+/// The format of log lines (`log.format`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {

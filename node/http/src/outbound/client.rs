@@ -337,7 +337,7 @@ impl Outbound {
 /// its own.
 fn carry_credentials(from: &Url, to: &mut Url) {
     if from.origin() == to.origin() && to.username().is_empty() && to.password().is_none() {
-        // These fail only for a URL without a host.
+        // Setting a URL's username or password fails only if the URL has no host.
         to.set_username(from.username()).ok();
         to.set_password(from.password()).ok();
     }
@@ -348,7 +348,7 @@ pub fn redact_url(url: &str) -> String {
     let Ok(mut url) = Url::parse(&without_credentials(url)) else {
         return "(invalid URL)".to_owned();
     };
-    // These fail only for a URL that cannot have credentials.
+    // Setting a URL's username or password fails only if the URL cannot have credentials.
     let _none = (url.set_username(""), url.set_password(None));
     url.set_query(None);
     url.set_fragment(None);

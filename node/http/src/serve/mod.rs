@@ -381,7 +381,7 @@ fn record_connection_end(
         Ok(Ok(())) => {}
         Ok(Err(ConnectionError { client, cause })) => {
             counters.failed.inc();
-            // Log it here, because such a request never reaches the API and has no access log line.
+            // Log a request in the wrong protocol here, because it never reaches the API and has no access log line.
             if cause.is_wrong_protocol()
                 && let Some(count) = bad_request_log.record(Instant::now())
             {

@@ -20,33 +20,33 @@ use tokio::sync::{mpsc, oneshot};
 /// (`shake_128`, `shake_256`) are left out; in Glance they fail on the first upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
-    /// `md5`
+    /// The MD5 hash algorithm, named `md5`.
     Md5,
-    /// `sha1`
+    /// The SHA-1 hash algorithm, named `sha1`.
     Sha1,
-    /// `sha224`
+    /// The SHA-224 hash algorithm, named `sha224`.
     Sha224,
-    /// `sha256`
+    /// The SHA-256 hash algorithm, named `sha256`.
     Sha256,
-    /// `sha384`
+    /// The SHA-384 hash algorithm, named `sha384`.
     Sha384,
-    /// `sha512`
+    /// The SHA-512 hash algorithm, named `sha512`.
     Sha512,
-    /// `sha512_224`
+    /// The SHA-512/224 hash algorithm, named `sha512_224`.
     Sha512_224,
-    /// `sha512_256`
+    /// The SHA-512/256 hash algorithm, named `sha512_256`.
     Sha512_256,
-    /// `sha3_224`
+    /// The SHA3-224 hash algorithm, named `sha3_224`.
     Sha3_224,
-    /// `sha3_256`
+    /// The SHA3-256 hash algorithm, named `sha3_256`.
     Sha3_256,
-    /// `sha3_384`
+    /// The SHA3-384 hash algorithm, named `sha3_384`.
     Sha3_384,
-    /// `sha3_512`
+    /// The SHA3-512 hash algorithm, named `sha3_512`.
     Sha3_512,
-    /// `blake2b`
+    /// The BLAKE2b hash algorithm, named `blake2b`.
     Blake2b,
-    /// `blake2s`
+    /// The BLAKE2s hash algorithm, named `blake2s`.
     Blake2s,
 }
 

@@ -46,7 +46,7 @@ const MIB: usize = 1 << 20;
 /// Time after which a program or request is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The key that [`round_trip`] uses.
+/// The key of the object that the round-trip test writes and reads back.
 const ROUND_TRIP_KEY: &str = "round-trip";
 
 /// Read-locked by each test that needs the servers to respond, and write-locked by a test that stops one.

@@ -213,7 +213,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
 
         pool.settings.timeout = Duration::from_secs(2);
         let store = pool.store();
-        // Retry, because such a short timeout can also expire on a busy machine.
+        // Retry, because the 2-second timeout can also expire on a busy machine.
         let read = || async {
             let size = store.stat(&url).await.ok()?.size;
             collect(&*store, &url, 0..size).await.ok()

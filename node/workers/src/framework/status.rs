@@ -50,13 +50,13 @@ pub struct Status {
 
 /// A handle for observing and controlling one running worker.
 pub struct WorkerControl {
-    /// The value of [`Worker::NAME`].
+    /// The worker's name in status output, metrics and logs.
     pub name: &'static str,
-    /// The result of [`Worker::store`].
+    /// The store that this worker handles, if several workers have the same name and each handles one store.
     pub store: Option<String>,
-    /// The value of [`Worker::CAN_PAUSE`].
+    /// Whether an operator may pause the worker.
     pub can_pause: bool,
-    /// The value of [`Worker::CAN_DRY_RUN`].
+    /// Whether the worker supports dry runs, in which it only reports what it would change.
     pub can_dry_run: bool,
     /// The configured limits, from [`Worker::pace`].
     pub pace: RateLimit,

@@ -483,11 +483,13 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
                     && let VerifyOutcome::Defect(defect, cause) = verifier.check_size().await
                 {
+                    let holder = verifier.copy.holder();
+                    let node = holder.map_or(String::new(), |name| format!(" (on node {name})"));
                     findings.push(Finding::new(
                         Finding::copy_subject(image.id, &verifier.copy.store),
-                        format!("{}: {cause}", defect.as_str()),
-                        "once store-scanner has found and rechecked it, the replicator rebuilds the copy if it finds \
-                         the data",
+                        format!("{}: {cause}{node}", defect.as_str()),
+                        "once store-scanner has found it and rechecked it after workers.store_auditor.recheck_delay, \
+                         the replicator rebuilds the copy if it finds the data",
                     ));
                 }
             }

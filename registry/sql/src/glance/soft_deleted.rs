@@ -173,7 +173,7 @@ impl SoftDeleteTable {
         }
     }
 
-    /// Returns the ID in `key`, or `None` if this table's rows do not belong to that kind of record (image or task).
+    /// Returns the image or task ID in `key`, or `None` if this table's rows belong to another kind of record.
     fn id(&self, key: &Key) -> Option<String> {
         match (self.owner.0, key) {
             (IMAGES, Key::Image(id)) => Some(id.to_string()),

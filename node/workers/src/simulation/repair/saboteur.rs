@@ -163,7 +163,7 @@ struct Saboteur<'a> {
     rng: &'a mut StdRng,
 }
 
-/// These methods return `None` if the action is not possible at the moment.
+/// Each action of the saboteur returns `None` if it is not possible at the moment.
 impl Saboteur<'_> {
     fn is_first(&self, kind: Inconsistency) -> Option<()> {
         (!self.sim_storage.lock().inconsistencies.contains_key(&kind)).then_some(())
