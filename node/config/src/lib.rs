@@ -93,7 +93,7 @@ pub struct Config {
     pub stores: Vec<StoreConfig>,
     /// The `[[placement]]` sections of the configuration: the rules that choose the stores for an image.
     pub placement: Vec<Placement>,
-    /// The `[[sites]]` sections of the configuration: the other sites that images are replicated to or from.
+    /// The `[[sites]]` sections of the configuration: the other sites that images are replicated to.
     pub sites: Vec<SiteConfig>,
     /// The `[cache]` section of the configuration: the node's cache of image data.
     pub cache: CacheConfig,
@@ -106,9 +106,9 @@ pub struct Config {
     pub image_format: ImageFormatConfig,
     /// The `[import]` section of the configuration: the methods and plugins of image import.
     pub import: ImportConfig,
-    /// The `[locations]` section of the configuration: how image locations are exposed and accepted.
+    /// The `[locations]` section of the configuration: image data that is added by URL.
     pub locations: LocationsConfig,
-    /// The `[outbound]` section of the configuration: the HTTP requests that the node sends to other servers.
+    /// The `[outbound]` section of the configuration: limits and proxies for fetches from external servers.
     pub outbound: OutboundConfig,
     /// The `[workers]` section of the configuration: the background workers.
     pub workers: WorkersConfig,

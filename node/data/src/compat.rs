@@ -61,7 +61,7 @@ impl ChunkSource {
 }
 
 impl TrustedBody {
-    /// Creates a response body that reads from a trusted store, using the data plane of `app`.
+    /// Creates a response body that streams a byte range directly from a store, using the data plane of `app`.
     #[deprecated = "use `open`"]
     pub async fn begin(
         app: Arc<impl AsRef<Arc<DataPlane>>>,

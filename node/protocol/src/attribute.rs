@@ -73,7 +73,7 @@ pub enum AttributeError {
          Attempted: {attempted}, Maximum: {limit}"
     )]
     Quota {
-        /// The name of the attribute: `properties`, `tags` or `locations`.
+        /// What the image would have too many of: `properties`, `tags` or `locations`.
         what: &'static str,
         /// The count that the change would result in.
         attempted: u64,

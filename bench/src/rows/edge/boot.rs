@@ -61,7 +61,7 @@ struct BootResult {
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = FULL_SIZE / if options.quick { 16 } else { 1 };
-    // Install the tools now, because packages cannot be downloaded inside the network namespaces.
+    // Install nginx and Varnish now, because packages cannot be downloaded inside the network namespaces.
     install_nginx()?;
     install_varnish()?;
     let network = Network::new()?;

@@ -44,7 +44,7 @@ pub struct ApiConfig {
     pub hashing_algorithm: Algorithm,
     /// Enable the extension routes under `glimpse/v1/`, which edges and other sites use.
     pub chunks: bool,
-    /// The `[api.events]` section of the configuration: the API's feed of change events.
+    /// The `[api.events]` section of the configuration: the event streams that notify edges of changes.
     pub events: EventsConfig,
 }
 

@@ -79,7 +79,7 @@ impl RegistryAuditorConfig {
     }
 }
 
-/// The `[workers.updater]` section of the configuration: the worker that reads image data to complete image records.
+/// The `[workers.updater]` section of the configuration: the worker that brings image records up to date.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdaterConfig {

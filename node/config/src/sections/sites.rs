@@ -11,7 +11,7 @@ use crate::{
     cloud::{self, Cloud},
 };
 
-/// A `[[sites]]` entry.
+/// Another site that images are replicated to (a `[[sites]]` entry of the configuration).
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SiteConfig {
@@ -37,7 +37,7 @@ pub struct SiteConfig {
     pub window: Window,
 }
 
-/// The `[workers.site_replicator]` section of the configuration: the worker that replicates images between sites.
+/// The `[workers.site_replicator]` section of the configuration: the worker that replicates images to other sites.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteReplicatorConfig {

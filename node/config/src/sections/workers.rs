@@ -67,7 +67,7 @@ pub struct WorkersConfig {
     pub updater: UpdaterConfig,
     /// The `[workers.purger]` section of the configuration: the worker that frees the reserved IDs of deleted images.
     pub purger: PurgerConfig,
-    /// The `[workers.site_replicator]` section of the configuration: the worker that replicates images between sites.
+    /// The `[workers.site_replicator]` section of the configuration: the worker that replicates images to other sites.
     pub site_replicator: SiteReplicatorConfig,
     /// The `[workers.store_auditor]` section of the configuration: the worker that verifies the image data in the
     /// stores.
