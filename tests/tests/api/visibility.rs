@@ -101,7 +101,8 @@ async fn shared_is_for_its_members_whatever_they_decided() {
     // Access to a rejected image is logged.
     eventually("a line in the log", async || {
         let log = node.log();
-        log.contains("downloading an image it rejected").then_some(())
+        log.contains("downloading an image it rejected")
+            .then_some(())
     })
     .await;
 }

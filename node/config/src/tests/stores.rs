@@ -28,7 +28,12 @@ fn a_wrong_value_is_refused_by_its_key() {
         (RBD, "part_size", "'64MiB'", "32MiB"),
         (RBD, "rbd.pool", "''", "name"),
         (RBD, "rbd.data_pool", "'a/b'", "name"),
-        (RBD, "rbd.user", "'client.glance'", "must not include the prefix"),
+        (
+            RBD,
+            "rbd.user",
+            "'client.glance'",
+            "must not include the prefix",
+        ),
         (RBD, "rbd.pol", "'a'", "did you mean"),
         (RBD, "s3", "{ bucket = 'b' }", "of type \"rbd\""),
         (RBD, "cache", "'trust'", "of type file"),
