@@ -119,7 +119,7 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
     assert!(
         readiness_with_broken_store(&place)
             .await
-            .contains("2 endpoints")
+            .contains("2 matching endpoints")
     );
     place.set_key("region", "RegionTwo");
     assert_stores_image(&place).await;

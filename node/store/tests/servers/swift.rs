@@ -195,7 +195,10 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
     place.swift.auth_version = 2;
     place.swift.interface = "internal".to_owned();
     let error = round_trip(&*place.store()).await.unwrap_err();
-    assert!(error.to_string().contains("2 endpoints"), "{error}");
+    assert!(
+        error.to_string().contains("2 matching endpoints"),
+        "{error}"
+    );
     place.swift.region = "here".to_owned();
     round_trip(&*place.store()).await.unwrap();
     place.assert_empty_and_remove().await;
