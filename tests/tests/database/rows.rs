@@ -316,7 +316,7 @@ async fn a_change_that_went_past_the_triggers_is_found_and_not_overwritten(datab
     let found = findings(&node).await;
     assert!(
         found.contains(&format!(
-            "image/{second}: its rows were changed past the triggers"
+            "image/{second}: its rows were changed without firing the triggers"
         )),
         "{found}"
     );

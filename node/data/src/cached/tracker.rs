@@ -242,7 +242,7 @@ impl CachedImageTracker {
     }
 
     /// Pins or unpins an image. Returns `false` if too many images are pinned. The change takes effect with
-    /// [`apply_pins`].
+    /// `apply_pins`.
     pub fn pin(&self, image: ImageId, stays: bool) -> bool {
         let mut state = self.state.lock();
         if !stays {
