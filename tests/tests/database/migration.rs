@@ -438,7 +438,7 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
     let output = assert_command_fails(
         &node,
         &["import", "--from", &url, "--cut-over"],
-        "--accept-flaws",
+        "--accept-problems",
     )
     .await;
     assert!(output.stdout.contains(&id(1)), "{output:?}");
