@@ -12,6 +12,7 @@ use glimpse_auth::AuthRequest;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
+    admin::panic_message,
     cors,
     error::ApiError,
     framing,
@@ -116,12 +117,7 @@ fn log_denial(line: &AccessLogEntry, error: &ApiError) {
 /// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
 /// not ready for a while.
 fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
-    let text = panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or_default();
-    tracing::error!(panic = text, "a handler panicked");
+    tracing::error!(panic = panic_message(panic), "a handler panicked");
     metrics.note_panic();
     responses::with_connection_close(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ""))
 }

@@ -80,10 +80,15 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
     formatted.or(literal).unwrap_or_default()
 }
 
-/// Builds a response on a blocking thread, so that slow work does not delay other requests. A panic becomes a 500.
+/// Builds a response on a blocking thread, so that slow work does not delay other requests. A panic is logged and
+/// becomes a 500, as in any other admin handler.
 pub async fn blocking(respond: impl FnOnce() -> Response + Send + 'static) -> Response {
     let response = tokio::task::spawn_blocking(respond).await;
-    response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+    response.unwrap_or_else(|error| match error.try_into_panic() {
+        Ok(panic) => panic_response(panic),
+        // The runtime is shutting down and cancelled the task.
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    })
 }
 
 /// Builds the response of `/metrics`.
