@@ -118,11 +118,6 @@ pub(crate) fn read_secret(key: &str, file: Option<&PathBuf>) -> Result<Option<St
 }
 
 impl Config {
-    /// Returns true if this node runs alone: it is not in a cluster and does not keep its registry in a database.
-    pub fn is_alone(&self) -> bool {
-        self.cluster.listen.is_empty() && !self.registry.is_database()
-    }
-
     pub(crate) fn check_database(&self, found: &mut Problems) {
         let registry = &self.registry;
         found.0.extend(registry.database().err());

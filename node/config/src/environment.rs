@@ -5,26 +5,16 @@
 
 use std::ffi::OsString;
 
-use serde::Serialize;
 use toml::{Table, Value};
 
 use crate::{
-    Problem,
+    Override, Problem,
     renamed::{self, Spelling},
     schema,
 };
 
 /// The prefix of all variable names. A variable with this prefix that matches no key is an error.
 const PREFIX: &str = "GLIMPSE_";
-
-/// A key whose value comes from the environment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Override {
-    /// The key in dotted form.
-    pub key: String,
-    /// The name of the environment variable.
-    pub variable: String,
-}
 
 /// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names, values of the
 /// wrong type and keys that are set under both their old and their new name.
@@ -82,13 +72,13 @@ fn name_conflict(
 
 /// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
 fn unknown_variable_message(known: &Table, path: &str) -> String {
-    fn collect(known: &Table, prefix: &str, names: &mut Vec<String>) {
+    fn collect(known: &Table, section: &str, names: &mut Vec<String>) {
         for (key, value) in known {
-            let name = format!("{prefix}{key}");
+            let name = renamed::dotted(section, key);
             if let Value::Table(below) = value {
-                collect(below, &format!("{name}__"), names);
+                collect(below, &name, names);
             }
-            names.push(name);
+            names.push(name.replace('.', "__"));
         }
     }
     let mut names = Vec::new();

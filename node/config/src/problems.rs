@@ -1,10 +1,34 @@
-//! Collects the errors or warnings about a configuration, and has the checks that many keys share.
+//! Errors and warnings about a configuration, and the checks that many keys share.
 
-use std::{fs::File, path::Path};
+use std::{fmt, fs::File, path::Path};
 
 use glimpse_host::values::format_size;
+use serde::Serialize;
 
-use crate::{Problem, validate::is_url};
+/// An error or warning about one configuration key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// The key in dotted form, or the name of the environment variable.
+    pub key: String,
+    /// A description of the problem.
+    pub message: String,
+}
+
+impl Problem {
+    /// Creates a problem for the given key.
+    pub fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
+        Self {
+            key: key.into(),
+            message: message.into(),
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.key, self.message)
+    }
+}
 
 /// The problems found so far, in the order in which they are reported.
 #[derive(Default)]
@@ -51,4 +75,13 @@ impl Problems {
             self.add(key, format!("must be a URL such as {example:?}, or empty"));
         }
     }
+}
+
+/// Returns true if `text` is an HTTP or HTTPS URL that can be put in headers and links without escaping.
+pub(crate) fn is_url(text: &str) -> bool {
+    let plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'<' | b'>');
+    ["http://", "https://"]
+        .iter()
+        .filter_map(|scheme| text.strip_prefix(scheme))
+        .any(|host| !host.is_empty() && host.bytes().all(plain))
 }

@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use crate::{Config, Problem};
+use crate::{Config, Problem, renamed::dotted};
 
 /// Returns every key with its default, as a TOML table.
 pub(crate) fn default_table() -> Table {
@@ -19,12 +19,12 @@ pub(crate) fn unknown_keys(known: &Table, table: &Table) -> Vec<Problem> {
 
 /// Returns the dotted names of the keys whose values differ. A list is compared as a whole.
 pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
-    fn compare(old: &Table, new: &Table, prefix: &str, found: &mut Vec<String>) {
+    fn compare(old: &Table, new: &Table, section: &str, found: &mut Vec<String>) {
         for (key, value) in new {
-            let name = format!("{prefix}{key}");
+            let name = dotted(section, key);
             match (old.get(key), value) {
                 (Some(Value::Table(old)), Value::Table(new)) => {
-                    compare(old, new, &format!("{name}."), found);
+                    compare(old, new, &name, found);
                 }
                 (Some(old), new) if old == new => {}
                 (Some(_) | None, _) => found.push(name),
@@ -64,13 +64,13 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     found
 }
 
-fn walk(known: &Table, table: &Table, prefix: &str, found: &mut Vec<Problem>) {
+fn walk(known: &Table, table: &Table, section: &str, found: &mut Vec<Problem>) {
     for (key, value) in table {
-        let name = format!("{prefix}{key}");
+        let name = dotted(section, key);
         match (known.get(key), value) {
             (None, _) => found.push(Problem::new(&name, unknown_key_message(known, key))),
             (Some(Value::Table(known)), Value::Table(table)) => {
-                walk(known, table, &format!("{name}."), found);
+                walk(known, table, &name, found);
             }
             (Some(Value::Array(known)), Value::Array(items)) => {
                 let Some(Value::Table(known)) = known.first() else {
@@ -78,7 +78,7 @@ fn walk(known: &Table, table: &Table, prefix: &str, found: &mut Vec<Problem>) {
                 };
                 for (index, item) in items.iter().enumerate() {
                     if let Value::Table(table) = item {
-                        walk(known, table, &format!("{name}[{index}]."), found);
+                        walk(known, table, &format!("{name}[{index}]"), found);
                     }
                 }
             }

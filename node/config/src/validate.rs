@@ -4,7 +4,10 @@ mod bounds;
 mod cluster;
 mod edge;
 mod images;
+mod key_manager;
+mod keystone;
 mod listeners;
+mod maintenance;
 mod nbd;
 mod placement;
 mod sites;
@@ -12,7 +15,7 @@ mod stores;
 
 use glimpse_host::telemetry::parse_level;
 
-use crate::{Config, Problem, Problems};
+use crate::{Config, Problem, Problems, problems::is_url};
 
 impl Config {
     /// Returns all errors that would prevent the node from starting with this configuration.
@@ -82,13 +85,4 @@ impl Config {
             }
         }
     }
-}
-
-/// Returns true if `text` is an HTTP or HTTPS URL that can be put in headers and links without escaping.
-pub(crate) fn is_url(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'<' | b'>');
-    ["http://", "https://"]
-        .iter()
-        .filter_map(|scheme| text.strip_prefix(scheme))
-        .any(|host| !host.is_empty() && host.bytes().all(plain))
 }

@@ -2,10 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::{data_dir::DataDir, values};
+use glimpse_host::values;
 use serde::{Deserialize, Serialize};
-
-use crate::Config;
 
 /// The `[cache]` section of the configuration: the node's cache of image data.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -166,13 +164,5 @@ impl Default for CacheConfig {
             manifest_rebuild_queue: 64,
             manifest_rebuild_pause: Duration::from_secs(60),
         }
-    }
-}
-
-/// Builds the settings of the chunk cache from the configuration and the data directory.
-pub fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
-    glimpse_cache::Config {
-        hot_on_disk: config.api.tls.files().is_none(),
-        ..config.cache.chunk_cache(data_dir.cache())
     }
 }

@@ -5,8 +5,6 @@ use std::{path::PathBuf, time::Duration};
 use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
-use crate::{AuthMode, Config, Problems};
-
 /// The `[key_manager]` section of the configuration: how to reach Barbican, the key manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -57,37 +55,5 @@ impl Default for KeyManagerConfig {
             answer_size: 64 << 10,
             use_service_account: false,
         }
-    }
-}
-
-impl Config {
-    pub(crate) fn warn_key_manager(&self, found: &mut Problems) {
-        if self.key_manager.insecure {
-            let message = "anyone between this node and the key manager can forge image signatures";
-            found.add("key_manager.insecure", message);
-        }
-        let is_set = self.key_manager != KeyManagerConfig::default();
-        if is_set && self.key_manager.endpoint.is_empty() && self.auth.mode != AuthMode::Keystone {
-            let message = "has no effect without endpoint: only auth.mode = \"keystone\" has a service catalog";
-            found.add("key_manager", message);
-        }
-    }
-
-    pub(crate) fn check_key_manager(&self, found: &mut Problems) {
-        let manager = &self.key_manager;
-        let example = "https://keys.example.org:9311";
-        found.require_url_or_empty("key_manager.endpoint", &manager.endpoint, example);
-        if !matches!(&*manager.interface, "public" | "internal" | "admin") {
-            let message = "must be public, internal or admin";
-            found.add("key_manager.interface", message);
-        }
-        found.require_readable("key_manager.cafile", manager.cafile.as_deref());
-        if manager.use_service_account && self.auth.mode != AuthMode::Keystone {
-            let key = "key_manager.use_service_account";
-            found.add(key, "needs auth.mode = \"keystone\"");
-        }
-        found.require_nonzero("key_manager.concurrent_calls", manager.concurrent_calls);
-        let answer_size = manager.answer_size as u64;
-        found.require_size("key_manager.max_response_size", answer_size, 4 << 10);
     }
 }

@@ -6,10 +6,6 @@ use std::{path::PathBuf, time::Duration};
 use glimpse_host::values::{self, Secret, strings};
 use serde::{Deserialize, Serialize};
 
-use crate::{AuthMode, Config, Problems, database::read_secret, validate::is_url};
-
-const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3\"";
-
 /// The `[auth.keystone]` section of the configuration: how to reach Keystone and validate tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -172,107 +168,6 @@ impl KeystoneConfig {
         match self.www_authenticate_uri.as_str() {
             "" => &self.auth_url,
             uri => uri,
-        }
-    }
-
-    /// Checks the URL and the TLS files.
-    pub(crate) fn check_connection(&self, section: &str, found: &mut Problems) {
-        if !is_url(&self.auth_url) {
-            found.add(format!("{section}.auth_url"), NOT_A_URL);
-        }
-        found.require_readable(&format!("{section}.cafile"), self.cafile.as_deref());
-        found.require_readable(&format!("{section}.certfile"), self.certfile.as_deref());
-        found.require_readable(&format!("{section}.keyfile"), self.keyfile.as_deref());
-        if self.certfile.is_some() != self.keyfile.is_some() {
-            let key = format!("{section}.certfile");
-            found.add(key, "must be set together with keyfile");
-        }
-    }
-
-    /// Checks that the account has its password or secret. `reason` says why the account is needed.
-    pub(crate) fn check_secret(&self, section: &str, reason: &str, found: &mut Problems) {
-        let (key, secret) = match self.has_application_credential() {
-            false => ("password", &self.password),
-            true => (
-                "application_credential_secret",
-                &self.application_credential_secret,
-            ),
-        };
-        if secret.is_empty() {
-            let message = format!("must be set: {reason}");
-            found.add(format!("{section}.{key}"), message);
-        }
-    }
-}
-
-impl Config {
-    /// Loads the secrets of `[auth.keystone]` and `[limits.keystone]` that are configured as files.
-    pub(crate) fn read_secrets(&mut self) -> Problems {
-        let mut found = Problems::default();
-        let mut read = |section: &str, name: &str, secret: &mut Secret, file: &Option<PathBuf>| {
-            let key = format!("{section}.keystone.{name}_file");
-            if file.is_some() && !secret.is_empty() {
-                return found.add(key, format!("cannot be set together with {name}"));
-            }
-            match read_secret(&key, file.as_ref()) {
-                Ok(Some(text)) => *secret = Secret::new(text),
-                Ok(None) => {}
-                Err(problem) => found.0.push(problem),
-            }
-        };
-        let (auth, limits) = (&mut self.auth.keystone, &mut self.limits.keystone);
-        read("auth", "password", &mut auth.password, &auth.password_file);
-        read(
-            "auth",
-            "application_credential_secret",
-            &mut auth.application_credential_secret,
-            &auth.application_credential_secret_file,
-        );
-        read(
-            "limits",
-            "password",
-            &mut limits.password,
-            &limits.password_file,
-        );
-        read(
-            "limits",
-            "application_credential_secret",
-            &mut limits.application_credential_secret,
-            &limits.application_credential_secret_file,
-        );
-        found
-    }
-
-    pub(crate) fn warn_keystone(&self, found: &mut Problems) {
-        let keystone = &self.auth.keystone;
-        if keystone.insecure {
-            let message = "anyone between this node and Keystone can make any token appear valid";
-            found.add("auth.keystone.insecure", message);
-        }
-        if !keystone.service_token_roles_required {
-            let message = "any valid token is accepted as a service token";
-            found.add("auth.keystone.service_token_roles_required", message);
-        }
-    }
-
-    pub(crate) fn check_keystone(&self, found: &mut Problems) {
-        let keystone = &self.auth.keystone;
-        keystone.check_connection("auth.keystone", found);
-        let uri = &keystone.www_authenticate_uri;
-        if !uri.is_empty() && !is_url(uri) {
-            found.add("auth.keystone.www_authenticate_uri", NOT_A_URL);
-        }
-        for (key, count) in [
-            ("concurrent_calls", keystone.concurrent_calls),
-            ("queued_validations", keystone.queued_validations),
-            ("cached_tokens", keystone.cached_tokens),
-        ] {
-            found.require_nonzero(&format!("auth.keystone.{key}"), count);
-        }
-        let answer_size = keystone.answer_size as u64;
-        found.require_size("auth.keystone.max_response_size", answer_size, 16 << 10);
-        if self.auth.mode == AuthMode::Keystone {
-            keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
         }
     }
 }

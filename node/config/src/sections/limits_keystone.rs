@@ -5,10 +5,6 @@ use std::path::PathBuf;
 use glimpse_host::values::{self, Secret};
 use serde::{Deserialize, Serialize};
 
-use crate::{AuthMode, Config, KeystoneConfig, Problems};
-
-const SECTION: &str = "limits.keystone";
-
 /// `[limits.keystone]`. Timeouts, retries and `service_type` come from `[auth.keystone]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -86,72 +82,6 @@ impl Default for LimitsKeystoneConfig {
             insecure: false,
             endpoint_id: String::new(),
             region_name: String::new(),
-        }
-    }
-}
-
-impl Config {
-    /// Returns the Keystone settings for reading unified limits: `[auth.keystone]` with the URL, account and TLS keys
-    /// replaced by those of `[limits.keystone]`. Returns `None` if `limits.keystone.auth_url` is empty.
-    pub fn limits_account(&self) -> Option<KeystoneConfig> {
-        let own = self.limits.keystone.clone();
-        let shared = self.auth.keystone.clone();
-        (!own.auth_url.is_empty()).then_some(KeystoneConfig {
-            auth_url: own.auth_url,
-            username: own.username,
-            user_id: own.user_id,
-            password: own.password,
-            project_name: own.project_name,
-            project_id: own.project_id,
-            user_domain_name: own.user_domain_name,
-            user_domain_id: own.user_domain_id,
-            project_domain_name: own.project_domain_name,
-            project_domain_id: own.project_domain_id,
-            application_credential_id: own.application_credential_id,
-            application_credential_name: own.application_credential_name,
-            application_credential_secret: own.application_credential_secret,
-            cafile: own.cafile,
-            certfile: own.certfile,
-            keyfile: own.keyfile,
-            insecure: own.insecure,
-            region_name: match own.region_name.is_empty() {
-                true => shared.region_name,
-                false => own.region_name,
-            },
-            ..shared
-        })
-    }
-
-    pub(crate) fn warn_limits_keystone(&self, found: &mut Problems) {
-        let own = &self.limits.keystone;
-        let is_set = *own != LimitsKeystoneConfig::default();
-        if is_set && !self.limits.unified {
-            let message = "has no effect: limits.unified is off";
-            found.add(SECTION, message);
-        } else if is_set && own.auth_url.is_empty() {
-            let message = "has no effect without auth_url";
-            found.add(SECTION, message);
-        } else if own.insecure {
-            let message =
-                "anyone between this node and Keystone can read the password and change the limits";
-            found.add("limits.keystone.insecure", message);
-        }
-    }
-
-    pub(crate) fn check_unified_limits(&self, found: &mut Problems) {
-        if !self.limits.unified {
-            return;
-        }
-        if let Some(account) = self.limits_account() {
-            account.check_connection(SECTION, found);
-            account.check_secret(SECTION, "limits.keystone.auth_url is set", found);
-        } else if self.auth.mode != AuthMode::Keystone {
-            let message = "needs auth.mode = \"keystone\", or an account in [limits.keystone]";
-            found.add("limits.unified", message);
-        } else if self.auth.keystone.password.is_empty() {
-            let message = "needs auth.keystone.password, or an account in [limits.keystone]: \
-                           an application credential cannot get a system-scoped token";
-            found.add("limits.unified", message);
         }
     }
 }

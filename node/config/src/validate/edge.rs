@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 
 use http::Uri;
 
-use super::is_url;
-use crate::{AuthMode, Config, Problems, peer_tls, upstream_tls_config};
+use crate::{AuthMode, Config, Problems, peer_tls, problems::is_url, upstream_tls_config};
 
 impl Config {
     pub(super) fn check_edge(&self, found: &mut Problems) {

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::is_url;
-use crate::{Config, Problems, cloud::credentials, load_site_cloud};
+use crate::{Config, Problems, cloud::credentials, load_site_cloud, problems::is_url};
 
 impl Config {
     pub(super) fn check_sites(&self, found: &mut Problems) {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use glimpse_store::{rbd, s3, swift};
 
-use crate::{Config, Problems, StoreCache, StoreConfig};
+use crate::{Config, Problems, StoreCache, StoreConfig, problems::is_url};
 
 /// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
 fn check_directories<'a>(
@@ -132,7 +132,7 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut P
     if !proxy.is_empty() {
         if !matches!(kind, "s3" | "swift") {
             refuse("proxy", "is supported only for stores of type s3 and swift");
-        } else if !super::is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
+        } else if !is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
             refuse(
                 "proxy",
                 "must be a URL such as \"http://proxy.example.org:3128\"",

@@ -1,0 +1,197 @@
+//! Builds a [`Config`] from its file, the environment and the files that it names, and then validates it.
+
+use std::path::{Path, PathBuf};
+
+use glimpse_host::values::Secret;
+use glimpse_protocol::properties::Properties;
+
+use crate::{
+    Config, Override, Problem, Problems,
+    database::read_secret,
+    environment,
+    renamed::{self, Spelling},
+    schema,
+};
+
+/// Why the configuration could not be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The file cannot be read.
+    #[error("{}: {cause}", path.display())]
+    Unreadable {
+        /// The path of the configuration file.
+        path: PathBuf,
+        /// The I/O error.
+        cause: std::io::Error,
+    },
+    /// The file is not valid TOML.
+    #[error("{}: {cause}", path.display())]
+    Syntax {
+        /// The path of the configuration file.
+        path: PathBuf,
+        /// The position and description of the error.
+        cause: String,
+    },
+    /// Some keys are unknown or invalid. The list is never empty.
+    #[error("{}", format_problems(.0))]
+    Invalid(Vec<Problem>),
+}
+
+fn format_problems(problems: &[Problem]) -> String {
+    let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
+    lines.join("\n")
+}
+
+impl Config {
+    /// Loads the configuration from `file`, or from the defaults if it is `None`. Applies the `GLIMPSE_…` variables of
+    /// `environment`, reads the secret files and validates the result, reporting as many problems as possible at once.
+    pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
+    where
+        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
+    {
+        let mut table = match file {
+            Some(path) => read(path)?,
+            None => toml::Table::new(),
+        };
+        let known = schema::default_table();
+        let mut problems = Vec::new();
+        let in_file = renamed::normalize(&mut table, "", &mut problems);
+        problems.extend(schema::unknown_keys(&known, &table));
+        let (overrides, invalid) = environment::overlay(&known, &mut table, environment);
+        problems.extend(invalid);
+        if !problems.is_empty() {
+            return Err(ConfigError::Invalid(problems));
+        }
+        let config = Self::from_table(table).map_err(|problems| {
+            let annotate = |problem| with_source(problem, &overrides, &in_file);
+            ConfigError::Invalid(problems.into_iter().map(annotate).collect())
+        })?;
+        Ok(Self {
+            overrides,
+            file: file.map(Path::to_owned),
+            ..config
+        })
+    }
+
+    /// Builds a configuration from a TOML table, with the same validation as for a file.
+    pub fn from_table(mut table: toml::Table) -> Result<Self, Vec<Problem>> {
+        let mut misnamed = Vec::new();
+        renamed::normalize(&mut table, "", &mut misnamed);
+        misnamed.extend(schema::unknown_keys(&schema::default_table(), &table));
+        if !misnamed.is_empty() {
+            return Err(misnamed);
+        }
+        let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
+            .map_err(|error| {
+                let key = error.path().to_string();
+                vec![Problem::new(key, error.into_inner().message())]
+            })?;
+        let Problems(mut problems) = config.read_secrets();
+        problems.extend(config.read_properties().err());
+        config.fill_derived_defaults();
+        problems.extend(config.problems());
+        match problems.is_empty() {
+            true => Ok(config),
+            false => Err(problems),
+        }
+    }
+
+    /// Loads the secrets of `[auth.keystone]` and `[limits.keystone]` that are configured as files.
+    fn read_secrets(&mut self) -> Problems {
+        let mut found = Problems::default();
+        let mut read = |section: &str, name: &str, secret: &mut Secret, file: &Option<PathBuf>| {
+            let key = format!("{section}.keystone.{name}_file");
+            if file.is_some() && !secret.is_empty() {
+                return found.add(key, format!("cannot be set together with {name}"));
+            }
+            match read_secret(&key, file.as_ref()) {
+                Ok(Some(text)) => *secret = Secret::new(text),
+                Ok(None) => {}
+                Err(problem) => found.0.push(problem),
+            }
+        };
+        let (auth, limits) = (&mut self.auth.keystone, &mut self.limits.keystone);
+        read("auth", "password", &mut auth.password, &auth.password_file);
+        read(
+            "auth",
+            "application_credential_secret",
+            &mut auth.application_credential_secret,
+            &auth.application_credential_secret_file,
+        );
+        read(
+            "limits",
+            "password",
+            &mut limits.password,
+            &limits.password_file,
+        );
+        read(
+            "limits",
+            "application_credential_secret",
+            &mut limits.application_credential_secret,
+            &limits.application_credential_secret_file,
+        );
+        found
+    }
+
+    /// Loads the definitions of custom image properties from `image_format.schema_file`, if it is set.
+    fn read_properties(&mut self) -> Result<(), Problem> {
+        if let Some(path) = &self.image_format.schema_file {
+            self.image_format.properties = Properties::read(path)
+                .map_err(|message| Problem::new("image_format.schema_file", message))?;
+        }
+        Ok(())
+    }
+
+    /// Fills in the defaults that depend on other keys.
+    fn fill_derived_defaults(&mut self) {
+        for store in &mut self.stores {
+            let named = !(store.path.as_os_str().is_empty() && store.directories.is_empty());
+            if store.kind == "file" && !named {
+                store.path = self.node.data_dir.join("images");
+            }
+        }
+        if self.import.staging_dir.as_os_str().is_empty() {
+            self.import.staging_dir = self.node.data_dir.join("staging");
+        }
+        if let [only] = self.stores.as_mut_slice() {
+            only.default = true;
+        }
+    }
+}
+
+/// If the problem's key was set by an environment variable or under its old name, says so in the message, so that the
+/// operator does not search the file for the key in vain.
+fn with_source(mut problem: Problem, overrides: &[Override], in_file: &[Spelling]) -> Problem {
+    let sets_key = |set: &&Override| {
+        let below = problem.key.strip_prefix(&set.key);
+        below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
+    };
+    if let Some(Override { variable, .. }) = overrides.iter().find(sets_key) {
+        problem.message.push_str(&format!(" (set by {variable})"));
+    } else if let Some(Spelling { old, .. }) =
+        in_file.iter().find(|it| it.is_old && it.key == problem.key)
+    {
+        problem.message.push_str(&format!(" (set as {old})"));
+    }
+    problem
+}
+
+fn read(path: &Path) -> Result<toml::Table, ConfigError> {
+    let text = glimpse_text::read(path).map_err(|cause| ConfigError::Unreadable {
+        path: path.to_owned(),
+        cause,
+    })?;
+    text.parse::<toml::Table>().map_err(|cause| {
+        // Report the error's position but do not quote the offending line, which may contain a password.
+        let before = cause
+            .span()
+            .and_then(|span| text.get(..span.start))
+            .unwrap_or_default();
+        let line = before.matches('\n').count() + 1;
+        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        ConfigError::Syntax {
+            path: path.to_owned(),
+            cause: format!("line {line}, column {column}: {}", cause.message()),
+        }
+    })
+}

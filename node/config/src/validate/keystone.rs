@@ -1,0 +1,105 @@
+//! Validates the Keystone accounts in `[auth.keystone]` and `[limits.keystone]`, and warns about their insecure or
+//! ignored settings.
+
+use crate::{AuthMode, Config, KeystoneConfig, LimitsKeystoneConfig, Problems, problems::is_url};
+
+const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3\"";
+
+impl Config {
+    pub(crate) fn warn_keystone(&self, found: &mut Problems) {
+        let keystone = &self.auth.keystone;
+        if keystone.insecure {
+            let message = "anyone between this node and Keystone can make any token appear valid";
+            found.add("auth.keystone.insecure", message);
+        }
+        if !keystone.service_token_roles_required {
+            let message = "any valid token is accepted as a service token";
+            found.add("auth.keystone.service_token_roles_required", message);
+        }
+    }
+
+    pub(super) fn check_keystone(&self, found: &mut Problems) {
+        let keystone = &self.auth.keystone;
+        keystone.check_connection("auth.keystone", found);
+        let uri = &keystone.www_authenticate_uri;
+        if !uri.is_empty() && !is_url(uri) {
+            found.add("auth.keystone.www_authenticate_uri", NOT_A_URL);
+        }
+        for (key, count) in [
+            ("concurrent_calls", keystone.concurrent_calls),
+            ("queued_validations", keystone.queued_validations),
+            ("cached_tokens", keystone.cached_tokens),
+        ] {
+            found.require_nonzero(&format!("auth.keystone.{key}"), count);
+        }
+        let answer_size = keystone.answer_size as u64;
+        found.require_size("auth.keystone.max_response_size", answer_size, 16 << 10);
+        if self.auth.mode == AuthMode::Keystone {
+            keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
+        }
+    }
+
+    pub(crate) fn warn_limits_keystone(&self, found: &mut Problems) {
+        let own = &self.limits.keystone;
+        let is_set = *own != LimitsKeystoneConfig::default();
+        if is_set && !self.limits.unified {
+            let message = "has no effect: limits.unified is off";
+            found.add("limits.keystone", message);
+        } else if is_set && own.auth_url.is_empty() {
+            let message = "has no effect without auth_url";
+            found.add("limits.keystone", message);
+        } else if own.insecure {
+            let message =
+                "anyone between this node and Keystone can read the password and change the limits";
+            found.add("limits.keystone.insecure", message);
+        }
+    }
+
+    pub(super) fn check_unified_limits(&self, found: &mut Problems) {
+        if !self.limits.unified {
+            return;
+        }
+        if let Some(account) = self.limits_account() {
+            account.check_connection("limits.keystone", found);
+            account.check_secret("limits.keystone", "limits.keystone.auth_url is set", found);
+        } else if self.auth.mode != AuthMode::Keystone {
+            let message = "needs auth.mode = \"keystone\", or an account in [limits.keystone]";
+            found.add("limits.unified", message);
+        } else if self.auth.keystone.password.is_empty() {
+            let message = "needs auth.keystone.password, or an account in [limits.keystone]: \
+                           an application credential cannot get a system-scoped token";
+            found.add("limits.unified", message);
+        }
+    }
+}
+
+impl KeystoneConfig {
+    /// Checks the URL and the TLS files.
+    fn check_connection(&self, section: &str, found: &mut Problems) {
+        if !is_url(&self.auth_url) {
+            found.add(format!("{section}.auth_url"), NOT_A_URL);
+        }
+        found.require_readable(&format!("{section}.cafile"), self.cafile.as_deref());
+        found.require_readable(&format!("{section}.certfile"), self.certfile.as_deref());
+        found.require_readable(&format!("{section}.keyfile"), self.keyfile.as_deref());
+        if self.certfile.is_some() != self.keyfile.is_some() {
+            let key = format!("{section}.certfile");
+            found.add(key, "must be set together with keyfile");
+        }
+    }
+
+    /// Checks that the account has its password or secret. `reason` says why the account is needed.
+    fn check_secret(&self, section: &str, reason: &str, found: &mut Problems) {
+        let (key, secret) = match self.has_application_credential() {
+            false => ("password", &self.password),
+            true => (
+                "application_credential_secret",
+                &self.application_credential_secret,
+            ),
+        };
+        if secret.is_empty() {
+            let message = format!("must be set: {reason}");
+            found.add(format!("{section}.{key}"), message);
+        }
+    }
+}
