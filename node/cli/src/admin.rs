@@ -121,15 +121,23 @@ impl AdminListener {
         }
     }
 
-    /// Sends one request (method and path) to the listener, and returns the status code and the JSON body. Fails
-    /// without sending if the listener is disabled, or if it belongs to an edge and only a node can answer.
+    /// Sends a request that only a node can answer. Fails without sending if the listener belongs to an edge.
     pub fn call(&self, request: &str, timeout: Duration) -> Result<(u16, Value), String> {
-        let is_for_edge = request.contains("/status") || request.contains("/boot-sets");
-        if self.is_edge && !is_for_edge {
+        if self.is_edge {
             let message =
                 "this is an edge, which has no registry and no workers; see `glimpse edge --help`";
             return Err(message.to_owned());
         }
+        self.call_node_or_edge(request, timeout)
+    }
+
+    /// Sends one request (method and path) to the listener, and returns the status code and the JSON body. Fails
+    /// without sending if the listener is disabled.
+    pub(crate) fn call_node_or_edge(
+        &self,
+        request: &str,
+        timeout: Duration,
+    ) -> Result<(u16, Value), String> {
         let address = self
             .address
             .ok_or("admin.listen is empty, but this command needs the node's admin listener")?;

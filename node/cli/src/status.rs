@@ -47,7 +47,7 @@ fn show(status: Result<Value, CommandError>, output: Output) -> CommandResult {
 
 /// Fetches the node's status and adds a `ready` field to it.
 fn fetch_status(admin: &AdminListener) -> Result<Value, CommandError> {
-    let mut status = match admin.call("GET /status", ADMIN_TIMEOUT)? {
+    let mut status = match admin.call_node_or_edge("GET /status", ADMIN_TIMEOUT)? {
         (200, status) => status,
         (other, _) => return Err(format!("{admin} returned status {other}").into()),
     };

@@ -58,7 +58,7 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
 }
 
 fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, String> {
-    match admin.call(request, 6 * ADMIN_TIMEOUT)? {
+    match admin.call_node_or_edge(request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
         (404, _) => Err(format!("the server at {admin} is not an edge")),
         (other, _) => Err(format!("{admin} returned HTTP {other}")),
