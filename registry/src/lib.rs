@@ -16,6 +16,7 @@
 pub mod audit;
 mod backend;
 mod base;
+mod changed_keys;
 mod changes;
 mod checkpoint;
 pub mod cluster;

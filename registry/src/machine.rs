@@ -28,9 +28,9 @@ use crate::{
     command::{Bounds, Command, CommandId, Envelope},
     encoding::fault,
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload, Version},
-    moving::CLOSED,
     outcome::{CountedThing, Outcome, Rejection, Remembered},
     status::Status,
+    tables::CLOSED,
     task::{Import, Task, TaskId},
 };
 

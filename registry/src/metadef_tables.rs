@@ -1,4 +1,4 @@
-//! Defines the tables that store metadata definitions, and reads and updates them.
+//! Reads and updates the tables that store metadata definitions.
 
 use glimpse_replication::Fault;
 
@@ -7,27 +7,16 @@ use crate::{
     machine::{MetadefChange, MetadefView},
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     state::State,
-    tables::TableSpec,
+    tables::{DEFINITIONS, NAMES, NAMESPACES, RESOURCE_TYPES},
 };
-
-const READING: &str = "reading metadata definitions";
-
-/// Namespace name → namespace id (16 bytes) and a checksum.
-pub(crate) const NAMES: TableSpec = TableSpec::new(10, "metadef_names", READING);
-/// The metadata definition namespaces: namespace id → [`Namespace`].
-pub(crate) const NAMESPACES: TableSpec = TableSpec::new(11, "metadef_namespaces", READING);
-/// Namespace id, kind, name → [`Definition`].
-pub(crate) const DEFINITIONS: TableSpec = TableSpec::new(12, "metadef_definitions", READING);
-/// Resource type name → [`ResourceType`].
-pub(crate) const RESOURCE_TYPES: TableSpec = TableSpec::new(13, "metadef_resource_types", READING);
 
 impl MetadefView for State {
     fn namespace_named(&self, name: &str) -> Result<Option<NamespaceId>, Fault> {
         let Some(value) = self.row(NAMES, name.as_bytes())? else {
             return Ok(None);
         };
-        let id = verify_checksum(READING, &value)?;
-        let id = id.try_into().map_err(fault(READING))?;
+        let id = verify_checksum(NAMES.read_context(), &value)?;
+        let id = id.try_into().map_err(fault(NAMES.read_context()))?;
         Ok(Some(NamespaceId(u128::from_be_bytes(id))))
     }
 

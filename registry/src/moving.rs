@@ -5,31 +5,29 @@
 //! one that reopens it, and reads that must be up to date fail. From then on, even a delayed request on any node can be
 //! served only by the new backend.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
-use glimpse_replication::{Fault, Unavailable};
+use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
+pub use crate::tables::CLOSED;
 use crate::{
     Registry, Result, View,
+    changed_keys::ChangedKeys,
     changes::ALL,
     cluster::{ClusterCommand, LEVEL_CLOSING},
     command::Command,
     encoding::{decode, encode, fault},
     image::ImageId,
     metadef::NamespaceId,
-    metadef_tables::{DEFINITIONS, NAMESPACES, RESOURCE_TYPES},
     mirror::Mark,
     outcome::Rejection,
     query::Direction,
     record::{Key, Record},
     store::Reader,
-    tables::{self, TableSpec},
+    tables::{self, DEFINITIONS, NAMESPACES, RESOURCE_TYPES, TableSpec},
     task::TaskId,
 };
-
-/// Key of the internal record that closes a registry. Its value is a human-readable reason.
-pub const CLOSED: &str = "closed";
 
 /// Key prefix of the internal records that keep the soft-deleted rows of a Glance database, so that a migration back to
 /// a database can restore them. The rest of the key is a [`Key`].
@@ -66,31 +64,6 @@ impl Records {
     }
 }
 
-/// The keys of the records that changed during a migration and that its `Follower` has not returned yet.
-pub(crate) struct ChangedKeys {
-    /// The changed keys, or `None` if tracking failed because too many accumulated or all tables were replaced.
-    pub(crate) keys: Option<BTreeSet<Key>>,
-    max_keys: usize,
-}
-
-impl ChangedKeys {
-    pub(crate) fn record(&mut self, keys: impl Iterator<Item = Key>) {
-        if let Some(all) = &mut self.keys {
-            all.extend(keys);
-        }
-        self.keys.take_if(|all| all.len() > self.max_keys);
-    }
-
-    /// Takes up to `most` keys, and returns whether more remain. The keys of metadata definitions are all taken in
-    /// addition, because a name can move from one namespace to another and both must then be in the same batch.
-    fn take(&mut self, most: usize) -> Option<(BTreeSet<Key>, bool)> {
-        let all = self.keys.as_mut()?;
-        let mut some = all.split_off(&Key::ResourceType(String::new()));
-        some.extend(std::iter::from_fn(|| all.pop_first()).take(most));
-        Some((some, !all.is_empty()))
-    }
-}
-
 /// Tracks which records change on this node, so that a migration can copy them again. Dropping it ends the tracking.
 pub struct Follower(Reader);
 
@@ -119,11 +92,6 @@ impl Drop for Follower {
 }
 
 impl Registry {
-    /// Returns the reason if the registry is closed, according to this node's local state.
-    pub fn closed(&self) -> Option<Arc<str>> {
-        self.reader.closed()
-    }
-
     /// Closes the registry with the given reason, or reopens it if `why` is `None`. Fails if it is already closed for a
     /// different reason. Fails with `NodeTooOld` while any node runs a release that would ignore the closure.
     pub async fn set_closed(&self, why: Option<String>) -> Result<()> {
@@ -148,36 +116,14 @@ impl Registry {
     pub fn follow(&self, most: usize) -> Option<Follower> {
         let (_, is_free) = self.reader.with_changed_keys(|touched| {
             let is_free = touched.is_none();
-            let keys = Some(BTreeSet::new());
-            touched.get_or_insert(ChangedKeys {
-                keys,
-                max_keys: most,
-            });
+            touched.get_or_insert(ChangedKeys::new(most));
             is_free
         });
         is_free.then(|| Follower(self.reader.clone()))
     }
 }
 
-/// Returns the error that callers of a closed registry receive.
-pub(crate) fn closed_error(why: Option<Arc<str>>) -> Unavailable {
-    Unavailable::Away(why.unwrap_or_else(|| Rejection::Closed.to_string().into()))
-}
-
 impl View {
-    /// Returns this view's version, time and counters.
-    pub fn mark(&self) -> Mark {
-        let meta = self.state().meta();
-        Mark {
-            version: meta.applied,
-            stamp: 0,
-            time: meta.counters.time,
-            newest: meta.counters.time,
-            next_row: meta.counters.next_row,
-            last_sequence: meta.counters.last_sequence,
-        }
-    }
-
     /// Returns the number of items of each kind, such as images, members and tasks.
     pub fn counts(&self) -> Result<Vec<(&'static str, u64)>, Fault> {
         let tables = [

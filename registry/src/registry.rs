@@ -26,7 +26,6 @@ use crate::{
     command::{Bounds, Command, CommandId, Envelope},
     home::Home,
     image::{ImageId, Timestamp, Version},
-    moving,
     outcome::{Outcome, Rejection},
     store::Reader,
 };
@@ -89,6 +88,11 @@ impl Registry {
         status
     }
 
+    /// Returns the reason if the registry is closed, according to this node's local state.
+    pub fn closed(&self) -> Option<Arc<str>> {
+        self.reader.closed()
+    }
+
     /// Returns the sync latency statistics of the log's disk. They are empty for a simulated disk.
     pub fn syncs(&self) -> &Syncs {
         &self.syncs
@@ -111,7 +115,7 @@ impl Registry {
         let outcome = self.backend.apply(envelope).await?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(match rejection == Rejection::Closed {
-                true => moving::closed_error(self.closed()).into(),
+                true => closed_error(self.closed()).into(),
                 false => rejection.into(),
             });
         }
@@ -189,6 +193,11 @@ impl Proposer {
     fn now(&self) -> Timestamp {
         Timestamp(micros(self.clock.wall()))
     }
+}
+
+/// Returns the error that callers of a closed registry receive.
+fn closed_error(why: Option<Arc<str>>) -> Unavailable {
+    Unavailable::Away(why.unwrap_or_else(|| Rejection::Closed.to_string().into()))
 }
 
 fn micros(duration: Duration) -> u64 {

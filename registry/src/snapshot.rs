@@ -22,15 +22,13 @@ use crate::{
     cluster::Cluster,
     encoding::{decode, encode, fault},
     image::{Location, PendingDelete, Timestamp},
-    mirror::FLAW,
-    moving::CLOSED,
     query::Direction,
     rescue,
     state::State,
     store::{Remember, Store},
     tables::{
-        ALL, CLUSTER_KEY, DELETES_BY_IMAGE, MARK_KEY, META, META_KEY, Meta, PENDING_DELETES,
-        TABLE_FORMAT, TableSpec, note_key,
+        ALL, CLOSED, CLUSTER_KEY, DELETES_BY_IMAGE, FLAW, MARK_KEY, META, META_KEY, Meta,
+        PENDING_DELETES, TABLE_FORMAT, TableSpec, note_key,
     },
     view::View,
 };

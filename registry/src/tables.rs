@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cluster::Cluster,
     encoding::{decode, fault, verify_checksum},
-    image::{Image, ImageId, Member, Timestamp, Upload},
-    metadef_tables::{DEFINITIONS, NAMES, NAMESPACES, RESOURCE_TYPES},
+    image::{Image, ImageId, Member, PendingDelete, Timestamp, Upload},
     query::Direction,
     state::State,
     task::{Task, TaskId},
@@ -29,11 +28,11 @@ pub(crate) struct TableSpec {
 }
 
 impl TableSpec {
-    pub(crate) const fn new(number: u8, name: &'static str, reading: &'static str) -> Self {
+    const fn new(number: u8, name: &'static str, read_context: &'static str) -> Self {
         Self {
             number,
             name,
-            read_context: reading,
+            read_context,
         }
     }
 
@@ -77,7 +76,7 @@ pub(crate) const RECORDS: TableSpec = TableSpec::new(2, "records", "reading an i
 pub(crate) const MEMBERS: TableSpec = TableSpec::new(3, "members", "reading members");
 /// Image id → [`UploadState`]. If the image is deleted, the entry remains until the upload is aborted.
 pub(crate) const UPLOADS: TableSpec = TableSpec::new(4, "uploads", "reading uploads");
-/// The queue of data to delete from the stores: sequence number → [`crate::image::PendingDelete`].
+/// The queue of data to delete from the stores: sequence number → [`PendingDelete`].
 pub(crate) const PENDING_DELETES: TableSpec =
     TableSpec::new(5, "pending_deletes", "reading the deletion queue");
 /// Image id, sequence number → empty value. Indexes the pending deletes by image.
@@ -98,6 +97,19 @@ pub(crate) const DEDUP_HISTORY: TableSpec = TableSpec::new(
 );
 /// Posting key ([`crate::postings`]) → serialized roaring bitmap of row numbers and a checksum.
 pub(crate) const POSTINGS: TableSpec = TableSpec::new(9, "postings", "reading an index");
+
+const READING_METADEFS: &str = "reading metadata definitions";
+
+/// Namespace name → namespace id (16 bytes) and a checksum.
+pub(crate) const NAMES: TableSpec = TableSpec::new(10, "metadef_names", READING_METADEFS);
+/// The metadata definition namespaces: namespace id → [`crate::metadef::Namespace`].
+pub(crate) const NAMESPACES: TableSpec = TableSpec::new(11, "metadef_namespaces", READING_METADEFS);
+/// Namespace id, kind, name → [`crate::metadef::Definition`].
+pub(crate) const DEFINITIONS: TableSpec =
+    TableSpec::new(12, "metadef_definitions", READING_METADEFS);
+/// Resource type name → [`crate::metadef::ResourceType`].
+pub(crate) const RESOURCE_TYPES: TableSpec =
+    TableSpec::new(13, "metadef_resource_types", READING_METADEFS);
 
 /// The task records: sequence number → [`Task`].
 pub(crate) const TASKS: TableSpec = TableSpec::new(14, "tasks", "reading tasks");
@@ -140,6 +152,12 @@ pub(crate) const MARK_KEY: &[u8] = b"mark";
 
 /// Key of the row that holds the progress of a new mirror's initial load ([`crate::mirror::Halfway`]).
 pub(crate) const HALFWAY_KEY: &[u8] = b"halfway";
+
+/// Key of the internal record that closes a registry. Its value is a human-readable reason.
+pub const CLOSED: &str = "closed";
+
+/// Key prefix of the internal records that describe invalid database rows. The rest of the key identifies the rows.
+pub const FLAW: &str = "flaw/";
 
 /// Returns the key that marks an image row as [`crate::record::ImageRecord::out_of_order`].
 pub(crate) fn out_of_order_key(row: u32) -> Vec<u8> {
@@ -327,6 +345,21 @@ pub(crate) fn deletes_of(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> 
         sequence.ok_or_else(|| fault(DELETES_BY_IMAGE.read_context())("a key is too short"))
     })
     .collect()
+}
+
+pub(crate) fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>, Fault> {
+    state.get(PENDING_DELETES, &sequence.to_be_bytes())
+}
+
+/// Returns true if data of the image is still queued for deletion from `store`.
+pub(crate) fn has_pending_delete(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
+    for sequence in deletes_of(state, id)? {
+        let pending = pending_delete(state, sequence)?;
+        if pending.is_some_and(|pending| pending.location.store == store) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 #[cfg(test)]

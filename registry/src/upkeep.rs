@@ -4,22 +4,14 @@
 //! it applies the command. Writes made since the inconsistency was found are therefore harmless, and nodes that were
 //! already consistent change nothing. No repair changes a record, and every node returns the same outcome.
 
-use std::ops::Bound;
-
-use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Registry, Result, View,
-    cluster::{Duty, LEVEL_MAINTENANCE, LEVEL_PURGE_SOFT_DELETED, LEVEL_REPAIR},
-    command::Command,
-    encoding::{decode, fault},
+    cluster::Duty,
     image::{ImageId, Timestamp},
-    query::Direction,
-    recount, tables,
 };
 
-/// A maintenance operation, carried by [`Command::Upkeep`]. New variants must be appended at the end.
+/// A maintenance operation, carried by [`crate::command::Command::Upkeep`]. New variants must be appended at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpkeepCommand {
     /// Recomputes an owner's usage counters.
@@ -63,85 +55,4 @@ pub enum UpkeepCommand {
         /// The number of bytes to add.
         bytes: u64,
     },
-}
-
-impl Registry {
-    /// Proposes a maintenance command. Fails with `NodeTooOld` while any node does not support it.
-    pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
-        let level = if matches!(command, UpkeepCommand::Purge { .. }) {
-            LEVEL_PURGE_SOFT_DELETED
-        } else if matches!(command, UpkeepCommand::Mend { .. }) {
-            LEVEL_REPAIR
-        } else {
-            LEVEL_MAINTENANCE
-        };
-        self.require_level(level).await?;
-        self.propose(Command::Upkeep(command)).await.map(drop)
-    }
-
-    /// Returns true if this node has an internal key-value record under `key`. Under concurrent writes this is cheaper
-    /// than [`Registry::read_local`].
-    pub fn has_note(&self, key: &str) -> Result<bool> {
-        Ok(self.reader.has_note(key)?)
-    }
-}
-
-impl View {
-    /// Returns up to `limit` ids of deleted images that follow `after`, in id order. Each is paired with whether
-    /// [`UpkeepCommand::Purge`] with `before` would free it.
-    pub fn tombstones(
-        &self,
-        after: Option<ImageId>,
-        limit: usize,
-        before: Timestamp,
-    ) -> Result<Vec<(ImageId, bool)>> {
-        let (state, table) = (self.state(), tables::TOMBSTONES);
-        let after = after.as_ref().map(|id| id.0.as_slice());
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let rows = state.rows(table, (from, Bound::Unbounded), Direction::Ascending)?;
-        rows.take(limit)
-            .map(|entry| {
-                let id = ImageId(
-                    (*entry?.0)
-                        .try_into()
-                        .map_err(fault(table.read_context()))?,
-                );
-                Ok((id, recount::may_purge(state, id, before)?))
-            })
-            .collect()
-    }
-
-    /// Returns when an image was permanently deleted, if its id has not been purged yet.
-    pub fn deleted_at(&self, id: ImageId) -> Result<Option<Timestamp>> {
-        Ok(recount::deleted_at(self.state(), id)?)
-    }
-
-    /// Returns up to `limit` internal key-value records whose keys start with `prefix`. The prefix is stripped from the
-    /// keys.
-    pub fn notes_under(&self, prefix: &str, limit: usize) -> Result<Vec<(String, String)>> {
-        Ok(self
-            .notes(prefix, "")?
-            .take(limit)
-            .collect::<Result<_, _>>()?)
-    }
-
-    /// Iterates over the internal key-value records whose keys start with `prefix`, beginning at the key `prefix` +
-    /// `from`. The prefix is stripped from the returned keys.
-    pub fn notes(
-        &self,
-        prefix: &str,
-        from: &str,
-    ) -> Result<impl Iterator<Item = Result<(String, String), Fault>> + use<'_>> {
-        let (prefix, table) = (tables::note_key(prefix), tables::META);
-        let start = [&*prefix, from.as_bytes()].concat();
-        // UTF-8 never contains 0xff, so this range covers every key with the prefix.
-        let end = [&*prefix, &[0xff]].concat();
-        let span = (Bound::Included(&*start), Bound::Excluded(&*end));
-        let rows = self.state().rows(table, span, Direction::Ascending)?;
-        Ok(rows.map(move |entry| {
-            let (key, note) = entry?;
-            let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
-            Ok((rest.into_owned(), decode(table.read_context(), &note)?))
-        }))
-    }
 }

@@ -12,12 +12,12 @@ use crate::{
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, UploadRow, Visibility},
     machine::MetadefView as _,
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
-    metadef_tables::{NAMESPACES, RESOURCE_TYPES},
     postings::{self, Posting},
     query::{Direction, Scope},
+    recount,
     state::State,
     status::Status,
-    tables::{self, UploadState, Usage},
+    tables::{self, NAMESPACES, RESOURCE_TYPES, UploadState, Usage},
     task::{Task, TaskId},
 };
 
@@ -131,7 +131,7 @@ impl View {
 
     /// Returns true if data of the image is still queued for deletion from `store`.
     pub fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool> {
-        Ok(crate::writer::has_pending_delete(&self.0, id, store)?)
+        Ok(tables::has_pending_delete(&self.0, id, store)?)
     }
 
     /// Returns the image's copies that are still queued for deletion.
@@ -328,6 +328,64 @@ impl View {
     /// Returns the value that [`crate::Registry::put_note`] stored under `key`.
     pub fn note(&self, key: &str) -> Result<Option<String>> {
         Ok(self.0.get(tables::META, &tables::note_key(key))?)
+    }
+
+    /// Returns up to `limit` ids of deleted images that follow `after`, in id order. Each is paired with whether
+    /// [`crate::upkeep::UpkeepCommand::Purge`] with `before` would free it.
+    pub fn tombstones(
+        &self,
+        after: Option<ImageId>,
+        limit: usize,
+        before: Timestamp,
+    ) -> Result<Vec<(ImageId, bool)>> {
+        let (state, table) = (self.state(), tables::TOMBSTONES);
+        let after = after.as_ref().map(|id| id.0.as_slice());
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let rows = state.rows(table, (from, Bound::Unbounded), Direction::Ascending)?;
+        rows.take(limit)
+            .map(|entry| {
+                let id = ImageId(
+                    (*entry?.0)
+                        .try_into()
+                        .map_err(fault(table.read_context()))?,
+                );
+                Ok((id, recount::may_purge(state, id, before)?))
+            })
+            .collect()
+    }
+
+    /// Returns when an image was permanently deleted, if its id has not been purged yet.
+    pub fn deleted_at(&self, id: ImageId) -> Result<Option<Timestamp>> {
+        Ok(recount::deleted_at(self.state(), id)?)
+    }
+
+    /// Returns up to `limit` internal key-value records whose keys start with `prefix`. The prefix is stripped from the
+    /// keys.
+    pub fn notes_under(&self, prefix: &str, limit: usize) -> Result<Vec<(String, String)>> {
+        Ok(self
+            .notes(prefix, "")?
+            .take(limit)
+            .collect::<Result<_, _>>()?)
+    }
+
+    /// Iterates over the internal key-value records whose keys start with `prefix`, beginning at the key `prefix` +
+    /// `from`. The prefix is stripped from the returned keys.
+    pub fn notes(
+        &self,
+        prefix: &str,
+        from: &str,
+    ) -> Result<impl Iterator<Item = Result<(String, String), Fault>> + use<'_>> {
+        let (prefix, table) = (tables::note_key(prefix), tables::META);
+        let start = [&*prefix, from.as_bytes()].concat();
+        // UTF-8 never contains 0xff, so this range covers every key with the prefix.
+        let end = [&*prefix, &[0xff]].concat();
+        let span = (Bound::Included(&*start), Bound::Excluded(&*end));
+        let rows = self.state().rows(table, span, Direction::Ascending)?;
+        Ok(rows.map(move |entry| {
+            let (key, note) = entry?;
+            let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
+            Ok((rest.into_owned(), decode(table.read_context(), &note)?))
+        }))
     }
 
     /// Returns the state machine time: the largest time seen in the log.

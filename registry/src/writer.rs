@@ -10,14 +10,13 @@ use crate::{
     command::CommandId,
     dedup::DedupIndex,
     encoding::{append_checksum, encode},
-    image::{Image, ImageId, Member, PendingDelete, Timestamp},
+    image::{Image, ImageId, Member, Timestamp},
     machine::{Change, MetadefView, StateView},
-    moving::CLOSED,
     outcome::Remembered,
     postings::Posting,
     recount, repair,
     state::State,
-    tables::{self, Counters, UploadState, Usage},
+    tables::{self, CLOSED, Counters, UploadState, Usage},
     task::{Task, TaskId},
 };
 
@@ -91,7 +90,7 @@ pub(crate) fn apply_change(
             state.put(tables::PENDING_DELETES, &key, Some(encode(&pending)?));
         }
         Change::RemovePendingDelete(sequence) => {
-            if let Some(pending) = pending_delete(state, sequence)? {
+            if let Some(pending) = tables::pending_delete(state, sequence)? {
                 let key = tables::delete_key(pending.image_id, sequence);
                 state.put(tables::DELETES_BY_IMAGE, &key, None);
                 state.put(tables::PENDING_DELETES, &sequence.to_be_bytes(), None);
@@ -115,21 +114,6 @@ pub(crate) fn apply_change(
         Change::Remember(id, remembered) => dedup.put(state, index, (id, remembered))?,
     }
     Ok(())
-}
-
-fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>, Fault> {
-    state.get(tables::PENDING_DELETES, &sequence.to_be_bytes())
-}
-
-/// Returns true if data of the image is still queued for deletion from `store`.
-pub(crate) fn has_pending_delete(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
-    for sequence in tables::deletes_of(state, id)? {
-        let pending = pending_delete(state, sequence)?;
-        if pending.is_some_and(|pending| pending.location.store == store) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 fn remove_member(state: &mut State, row: u32, member: &Member) {
@@ -188,7 +172,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool, Fault> {
-        has_pending_delete(self.state, id, store)
+        tables::has_pending_delete(self.state, id, store)
     }
 
     fn task(&self, id: TaskId) -> Result<Option<Task>, Fault> {

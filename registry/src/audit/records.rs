@@ -160,7 +160,7 @@ impl Audit {
                     self.report(&subject, wrong, remedy);
                 }
             }
-        } else if let Some(rows) = key.strip_prefix(&*tables::note_key(crate::mirror::FLAW)) {
+        } else if let Some(rows) = key.strip_prefix(&*tables::note_key(tables::FLAW)) {
             let wrong: String = decode(tables::META.read_context(), value)?;
             let remedy = manual_remedy("correct the row in the database");
             self.report(&String::from_utf8_lossy(rows), wrong, remedy);

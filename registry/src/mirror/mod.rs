@@ -13,6 +13,7 @@ use glimpse_replication::{Fault, LogIndex, StateMachine as _, disk::RealDisk};
 use serde::{Deserialize, Serialize};
 
 pub use self::draft::Draft;
+pub use crate::tables::FLAW;
 use crate::{
     OpenError, View,
     image::Timestamp,
@@ -22,9 +23,6 @@ use crate::{
     store::{Reader, Remember, Store},
     tables::{HALFWAY_KEY, MARK_KEY, META},
 };
-
-/// Key prefix of the internal records that describe invalid database rows. The rest of the key identifies the rows.
-pub const FLAW: &str = "flaw/";
 
 /// Identifies one state of the database. Also holds the time and counters that a node needs, besides the records, to
 /// apply further commands to that state.
@@ -158,6 +156,21 @@ impl Mirror {
     /// Returns the version of the last change that is on disk.
     pub fn durable(&self) -> LogIndex {
         self.0.durable_index()
+    }
+}
+
+impl View {
+    /// Returns this view's version, time and counters.
+    pub fn mark(&self) -> Mark {
+        let meta = self.state().meta();
+        Mark {
+            version: meta.applied,
+            stamp: 0,
+            time: meta.counters.time,
+            newest: meta.counters.time,
+            next_row: meta.counters.next_row,
+            last_sequence: meta.counters.last_sequence,
+        }
     }
 }
 

@@ -9,9 +9,8 @@ use crate::{
     encoding::encode,
     image::{ImageId, Timestamp},
     machine::{Change, MetadefChange},
-    metadef_tables::RESOURCE_TYPES,
     record::{ImageRecord, Key, Record},
-    tables::{self, META, TOMBSTONES, Usage},
+    tables::{self, META, RESOURCE_TYPES, TOMBSTONES, Usage},
 };
 
 impl Draft {

@@ -6,12 +6,11 @@ use std::{sync::Arc, time::Duration};
 use glimpse_replication::LogIndex;
 use tokio::time::Instant;
 
-use super::{Confirmed, Registry};
+use super::{Confirmed, Registry, closed_error};
 use crate::{
     Result,
     encoding::fault,
     image::{Image, ImageId, Timestamp},
-    moving,
     view::View,
 };
 
@@ -23,7 +22,7 @@ impl Registry {
         let requested_at = Instant::now();
         let index = self.backend.read_index().await?;
         if let why @ Some(_) = self.closed() {
-            return Err(moving::closed_error(why).into());
+            return Err(closed_error(why).into());
         }
         let now = Confirmed {
             requested_at,
@@ -77,6 +76,12 @@ impl Registry {
     /// [`Registry::read_local`].
     pub fn image_local(&self, id: ImageId) -> Result<Option<Arc<Image>>> {
         self.reader.image(id)
+    }
+
+    /// Returns true if this node has an internal key-value record under `key`. Under concurrent writes this is cheaper
+    /// than [`Registry::read_local`].
+    pub fn has_note(&self, key: &str) -> Result<bool> {
+        Ok(self.reader.has_note(key)?)
     }
 
     /// Returns the state machine time of the last entry that this node has applied.

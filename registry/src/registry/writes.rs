@@ -6,7 +6,10 @@ use std::{sync::Arc, time::Duration};
 use super::{Registry, micros};
 use crate::{
     Error, Result,
-    cluster::{Cluster, ClusterCommand, Duty, LEVEL_NOTES, Node},
+    cluster::{
+        Cluster, ClusterCommand, Duty, LEVEL_MAINTENANCE, LEVEL_NOTES, LEVEL_PURGE_SOFT_DELETED,
+        LEVEL_REPAIR, Node,
+    },
     command::{Command, ImageData, UploadedData},
     encoding::fault,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
@@ -14,6 +17,7 @@ use crate::{
     outcome::{Outcome, Rejection},
     status::Status,
     task::{NewTask, Step, Task, TaskCommand, TaskId},
+    upkeep::UpkeepCommand,
 };
 
 impl Registry {
@@ -342,6 +346,19 @@ impl Registry {
         let key = key.to_owned();
         self.propose_cluster(ClusterCommand::PutNote { key, note })
             .await
+    }
+
+    /// Proposes a maintenance command. Fails with `NodeTooOld` while any node does not support it.
+    pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
+        let level = if matches!(command, UpkeepCommand::Purge { .. }) {
+            LEVEL_PURGE_SOFT_DELETED
+        } else if matches!(command, UpkeepCommand::Mend { .. }) {
+            LEVEL_REPAIR
+        } else {
+            LEVEL_MAINTENANCE
+        };
+        self.require_level(level).await?;
+        self.propose(Command::Upkeep(command)).await.map(drop)
     }
 
     /// Fails with `NodeTooOld` unless all nodes support this feature level.
