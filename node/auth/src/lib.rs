@@ -5,6 +5,7 @@
 //! [`quotas`] looks up a project's limits in Keystone, and [`signatures`] fetches signing certificates from Barbican.
 
 mod context;
+mod encoding;
 pub mod key_manager;
 pub mod keystone;
 mod none;
@@ -108,11 +109,6 @@ static ANONYMOUS: LazyLock<Arc<Context>> = LazyLock::new(|| {
 /// Returns the request's user token, for calling other services on the user's behalf.
 pub fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
     tokens::user_token(headers).ok().flatten()
-}
-
-/// Percent-encodes text for a URL or a form.
-fn url_encode(text: &str) -> String {
-    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::{
     catalog::{Catalog, Service, parse_response},
     own_token::OwnToken,
 };
-use crate::url_encode;
+use crate::encoding::url_encode;
 
 /// A project's limits by resource name, where -1 means unlimited. A resource with no limit in Keystone is absent.
 pub type Limits = BTreeMap<String, i64>;

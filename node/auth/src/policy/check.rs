@@ -6,7 +6,7 @@ use std::{borrow::Cow, fmt};
 use glimpse_registry::image::Image;
 
 use super::{Target, remote::RemoteChecker, rules::Rules};
-use crate::{Context, url_encode};
+use crate::{Context, encoding::url_encode};
 
 /// A node in the expression tree of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]

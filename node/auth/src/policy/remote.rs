@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::check::{Attribute, EvalContext, image_value};
-use crate::url_encode;
+use crate::encoding::url_encode;
 
 /// How long a policy server is not called after it timed out. Listing images makes one call per image, and would
 /// otherwise wait for the timeout each time.
