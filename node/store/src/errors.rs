@@ -4,6 +4,9 @@ use std::{io, time::Duration};
 
 use rustix::io::Errno;
 
+/// The text that precedes the HTTP status code in an error message. [`StoreError::is_throttled`] searches for it.
+pub(crate) const STATUS_PREFIX: &str = "the server returned ";
+
 /// An error from a store, classified by how the caller reacts. Messages never contain secrets or paths.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
@@ -83,6 +86,15 @@ impl StoreError {
     /// Creates the error for an object whose version tag is no longer the one that [`crate::Stat::parts`] reported.
     pub fn changed() -> Self {
         Self::Damaged("it was modified since it was last checked".to_owned())
+    }
+
+    /// Returns true if the server responded with an HTTP status that asks for fewer requests: 429, 498 or 503.
+    pub(crate) fn is_throttled(&self) -> bool {
+        let Self::Unavailable(text) = self else {
+            return false;
+        };
+        let rest = text.strip_prefix(STATUS_PREFIX).unwrap_or_default();
+        matches!(rest.get(..3), Some("429" | "498" | "503"))
     }
 
     /// Converts an operating system error into a store error.

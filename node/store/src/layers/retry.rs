@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Call, Layer, Open, Operation};
-use crate::{Pieces, Result, StoreError, buffer::BLOCK, remote::http_client::is_throttled};
+use crate::{Pieces, Result, StoreError, buffer::BLOCK};
 
 /// Maximum number of times that the backoff doubles.
 const MAX_DOUBLINGS: u32 = 6;
@@ -63,7 +63,7 @@ impl Retry {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let retry = match is_throttled(&error) {
+            let retry = match error.is_throttled() {
                 true => throttled,
                 false => self,
             };

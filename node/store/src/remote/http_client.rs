@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::Settings;
-use crate::{Result, StoreError, key::encode};
+use crate::{Result, StoreError, errors::STATUS_PREFIX, key::encode};
 
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
@@ -26,9 +26,6 @@ const DOCUMENT_TIMEOUT_FACTOR: u32 = 10;
 
 /// How long an idle connection is kept. It is short enough that we close it before the server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The text that precedes the HTTP status code in the messages of [`error_for_status`]. `is_throttled` searches for it.
-const STATUS_PREFIX: &str = "the server returned ";
 
 /// A request without credentials, which can be sent more than once.
 #[derive(Clone)]
@@ -214,17 +211,6 @@ pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> Stor
         501 => StoreError::Unsupported("the server does not implement the request"),
         _ => StoreError::Unavailable(text),
     }
-}
-
-/// Returns true if [`error_for_status`] made this error from a status that asks for fewer requests: 429, 498 or 503.
-pub(crate) fn is_throttled(error: &StoreError) -> bool {
-    let StoreError::Unavailable(text) = error else {
-        return false;
-    };
-    let status = text
-        .strip_prefix(STATUS_PREFIX)
-        .and_then(|rest| rest.get(..3));
-    matches!(status, Some("429" | "498" | "503"))
 }
 
 /// Converts a failed or interrupted request to a store error. Uses only the root cause, which contains no URL.

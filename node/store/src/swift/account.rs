@@ -6,7 +6,7 @@ use http::StatusCode;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 
-use super::{client::Client, tenants::Project};
+use super::{client::Client, trusts::Project};
 use crate::{
     Result,
     remote::http_client::{self, Request},

@@ -11,6 +11,7 @@ mod segments;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod trusts;
 mod write;
 
 use std::{ops::Range, sync::Arc};

@@ -38,7 +38,7 @@ impl TenantStore {
     /// Returns the project and key of each container whose key is no longer in use.
     pub(super) async fn unused_containers(&self) -> Result<Vec<(String, String)>> {
         let own = &self.account_urls().await?.service_project;
-        let trusting = self.trusts.projects().await;
+        let trusting = self.trusting_projects().await;
         let mut found = self.unused_containers_in(own).await?;
         let Some(owners) = self.owners.get().map(Arc::clone) else {
             return Ok(found);

@@ -6,7 +6,6 @@
 
 mod acl;
 mod confined;
-mod keystone;
 mod list;
 mod trusts;
 
@@ -21,11 +20,10 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 
-pub(super) use self::trusts::Project;
-use self::trusts::Trusts;
 use super::{
     Config, SwiftStore,
     location::{Object, is_project_id},
+    trusts::Trusts,
 };
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
@@ -106,23 +104,6 @@ impl TenantStore {
 
     async fn store_for_project(&self, project: &str) -> Result<SwiftStore> {
         self.store_for_account(project, true).await
-    }
-
-    async fn store_for_account(&self, project: &str, relists: bool) -> Result<SwiftStore> {
-        if !is_project_id(project) {
-            return Err(StoreError::BadLocation);
-        }
-        let url = format!("{}{project}", self.account_urls().await?.prefix);
-        let mut store = self.base_store.clone();
-        Arc::make_mut(&mut store.config).endpoint.clone_from(&url);
-        let (trusts, id) = (Arc::clone(&self.trusts), project.to_owned());
-        store.account.project = Some(Arc::new(Project {
-            trusts,
-            id,
-            url,
-            relists_on_denial: relists,
-        }));
-        Ok(store)
     }
 
     async fn store_for_key(&self, key: &str) -> Result<SwiftStore> {
