@@ -24,7 +24,6 @@ use tokio::sync::{Semaphore, oneshot};
 
 use self::stats::{Counters, add_to_counter};
 pub use self::{
-    audit::Reach,
     source::{Damage, Keep, Permit, Source, Work},
     stats::Stats,
 };
@@ -33,6 +32,7 @@ use crate::{
     errors::Error,
     fill::{Fills, Joined},
     pool::{Mappings, Memory, Pool, Settings, VerifyIntervals},
+    read::{Cause, Found, Turn},
     sync::{Mutex, spawn, spawn_blocking},
 };
 
@@ -73,48 +73,6 @@ pub struct Config {
     pub unpooled_wait: Duration,
 }
 
-/// The verified bytes of a chunk, and how they were obtained.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// The chunk's bytes: either a slice of a mapping, which pins its slot until dropped, or a heap buffer.
-    pub bytes: Bytes,
-    /// Whether the read was a hit, or why it had to wait.
-    pub cause: Cause,
-    /// Whether the chunk is stored in one of the tiers.
-    pub pooled: bool,
-}
-
-/// How urgently the caller needs a chunk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Turn {
-    /// The caller needs the chunk now.
-    Due,
-    /// A prefetch: the chunk is fetched only if a slot is available. Otherwise the call fails with [`Error::NoRoom`]
-    /// without waiting, and the caller asks again when it needs the chunk.
-    Ahead,
-}
-
-/// Why a chunk could not be returned immediately. Variants are ordered from best to worst.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
-    /// The chunk was returned immediately.
-    #[default]
-    Hit,
-    /// The chunk was cached but had to be verified first: after a restart, because its pages had left memory, or
-    /// because its last verification was too old.
-    Check,
-    /// The read waited for another reader that was already fetching or verifying the chunk.
-    Shared,
-    /// The chunk was never cached, or was evicted too long ago to be remembered.
-    Absent,
-    /// The chunk was evicted recently.
-    Evicted,
-    /// The chunk's slot held other data, because an unclean shutdown had left the index out of date.
-    Stale,
-    /// The chunk's slot was corrupt.
-    Damaged,
-}
-
 /// Where a chunk is cached, if at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whereabouts {
@@ -150,6 +108,7 @@ pub struct Cache {
     counters: Counters,
     /// Thread that shrinks the disk tier if it exceeds the configured size.
     shrinker: Option<JoinHandle<()>>,
+    /// Thread that writes the disk tier's index.
     indexer: Option<JoinHandle<()>>,
 }
 
@@ -285,8 +244,9 @@ impl Cache {
     pub fn get_from(self: &Arc<Self>, name: ChunkName) -> Option<(Bytes, Whereabouts)> {
         // Count the read in the disk tier even if memory serves it. Otherwise the disk tier would evict such chunks as
         // unused.
-        let on_disk = self.pool.find(name);
-        let from_disk = on_disk.as_ref().and_then(|slot| self.pool.bytes(slot));
+        let disk = &self.pool.slot_table;
+        let on_disk = disk.find(name);
+        let from_disk = on_disk.as_ref().and_then(|slot| disk.bytes(slot));
         let found = match from_disk {
             Some(bytes) => (bytes, Whereabouts::Disk),
             None => (self.read_from_memory(name, on_disk)?, Whereabouts::Memory),
@@ -340,17 +300,17 @@ impl Cache {
     pub fn count_held(&self, names: &[ChunkName]) -> usize {
         // Look up in batches to keep lock hold times short.
         let missing = names.chunks(LOOKUP_BATCH_SIZE).map(|piece| {
-            let missing = self.pool.missing(piece);
-            self.memory.missing(&missing).len()
+            let missing = self.pool.slot_table.missing(piece);
+            self.memory.slot_table.missing(&missing).len()
         });
         names.len() - missing.sum::<usize>()
     }
 
     /// Returns where a chunk is cached. Like [`Cache::count_held`], this does not count as a read.
     pub fn whereabouts(&self, name: ChunkName) -> Whereabouts {
-        if self.memory.missing(&[name]).is_empty() {
+        if self.memory.slot_table.missing(&[name]).is_empty() {
             Whereabouts::Memory
-        } else if self.pool.missing(&[name]).is_empty() {
+        } else if self.pool.slot_table.missing(&[name]).is_empty() {
             Whereabouts::Disk
         } else if self.pool.was_evicted(name) {
             Whereabouts::Evicted
@@ -363,6 +323,7 @@ impl Cache {
     /// room for unpinned chunks.
     pub fn pin(&self, names: impl IntoIterator<Item = ChunkName>) {
         self.pool
+            .slot_table
             .set_pinned(names.into_iter().map(ChunkName::short_digest).collect());
     }
 
@@ -380,8 +341,8 @@ impl Cache {
 
     /// Returns the digests of all cached chunks. A chunk that is in both tiers appears twice.
     pub fn names(&self) -> Vec<ChunkName> {
-        let mut names = self.memory.names();
-        names.extend(self.pool.names());
+        let mut names = self.memory.slot_table.names();
+        names.extend(self.pool.slot_table.names());
         names
     }
 
@@ -403,19 +364,19 @@ impl Cache {
     /// Silently corrupts a chunk in the memory tier.
     #[cfg(test)]
     pub(crate) fn corrupt_in_memory(&self, name: ChunkName) {
-        self.memory.find(name).unwrap().corrupt();
+        self.memory.slot_table.find(name).unwrap().corrupt();
     }
 
     /// Evicts the pages of a chunk in the disk tier from memory.
     #[cfg(test)]
     pub(crate) fn page_out(&self, name: ChunkName) {
-        self.pool.find(name).unwrap().page_out();
+        self.pool.slot_table.find(name).unwrap().page_out();
     }
 
     /// Silently corrupts a chunk in the disk tier.
     #[cfg(test)]
     pub(crate) fn corrupt_on_disk(&self, name: ChunkName) {
-        self.pool.find(name).unwrap().corrupt();
+        self.pool.slot_table.find(name).unwrap().corrupt();
     }
 
     /// Prepares for a clean shutdown: writes the chunks that are waiting to go to disk, then writes the index durably.
@@ -423,7 +384,7 @@ impl Cache {
     pub fn checkpoint(&self) -> Result<(), Error> {
         let behind: Vec<_> = self.pending_writes.lock().iter().copied().collect();
         for name in behind {
-            if let Some(slot) = self.memory.find(name) {
+            if let Some(slot) = self.memory.slot_table.find(name) {
                 self.write_to_disk(&slot);
             }
         }

@@ -16,9 +16,9 @@ use std::{
     sync::atomic::{AtomicU8, Ordering},
 };
 
-/// Maximum value of an entry's read counter.
+/// Maximum value of a cached chunk's read counter.
 const MAX_USES: u8 = 15;
-/// Reads that an entry needs while in the small queue to be promoted to the main queue.
+/// Reads that a chunk needs while in the small queue to be promoted to the main queue.
 const PROMOTE_USES: u8 = 1;
 /// The small queue's target size is the number of slots divided by this.
 const SMALL_QUEUE_DIVISOR: usize = 50;
@@ -41,7 +41,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) key: u64,
 }
 
-/// Counts the reads of an entry.
+/// Counts the reads of a cached chunk, up to `MAX_USES`.
 #[derive(Default)]
 pub(crate) struct Uses(AtomicU8);
 
@@ -91,12 +91,12 @@ impl Eviction {
     }
 
     /// Inserts a new entry: into the main queue if it is a ghost, otherwise into the small queue.
-    pub(crate) fn insert(&mut self, ticket: QueueEntry, key: u64) {
+    pub(crate) fn insert(&mut self, entry: QueueEntry, key: u64) {
         if self.ghost_keys.remove(&key) {
             // The key stays in the ghost queue until it reaches the front, although it is no longer a ghost.
-            self.main.push_back(ticket);
+            self.main.push_back(entry);
         } else {
-            self.small.push_back(ticket);
+            self.small.push_back(entry);
         }
     }
 
@@ -115,8 +115,8 @@ impl Eviction {
     }
 
     /// Inserts an entry that was cached before a restart into the main queue.
-    pub(crate) fn restore(&mut self, ticket: QueueEntry) {
-        self.main.push_back(ticket);
+    pub(crate) fn restore(&mut self, entry: QueueEntry) {
+        self.main.push_back(entry);
     }
 
     /// Returns the number of entries in the small and main queues, including those whose chunk has been dropped.
@@ -126,8 +126,8 @@ impl Eviction {
 
     /// Drops stale entries, which are those for which `stays` returns false.
     pub(crate) fn remove_stale(&mut self, stays: impl Fn(QueueEntry) -> bool) {
-        self.small.retain(|ticket| stays(*ticket));
-        self.main.retain(|ticket| stays(*ticket));
+        self.small.retain(|entry| stays(*entry));
+        self.main.retain(|entry| stays(*entry));
     }
 
     /// Chooses the entry to evict, or returns `None` if every entry is pinned or being read. `look` returns an entry's
@@ -136,13 +136,14 @@ impl Eviction {
         &mut self,
         look: impl Fn(QueueEntry) -> Option<Candidate<'a>>,
     ) -> Option<QueueEntry> {
-        // These count the entries of each queue that were skipped because they are pinned or being read. A queue has no
-        // victim once its count reaches its length. The loop ends because every step that does not skip an entry
-        // removes one, promotes one or lowers a read count.
-        let (mut pinned_small, mut pinned_main) = (0, 0);
+        // An entry whose chunk is pinned or being read cannot be evicted, so the loop skips it and queues it again.
+        // `skipped_small` and `skipped_main` count the skips in each queue. Once all of a queue's entries have been
+        // skipped, that queue has no victim. The loop ends because every other step removes an entry, promotes one or
+        // lowers a read count.
+        let (mut skipped_small, mut skipped_main) = (0, 0);
         loop {
-            let small_has = pinned_small < self.small.len();
-            let main_has = pinned_main < self.main.len();
+            let small_has = skipped_small < self.small.len();
+            let main_has = skipped_main < self.main.len();
             let from_small = match (small_has, main_has) {
                 (false, false) => return None,
                 (true, true) => self.small.len() >= self.small_target,
@@ -153,33 +154,31 @@ impl Eviction {
             } else {
                 &mut self.main
             };
-            let ticket = queue.pop_front()?;
-            let Some(candidate) = look(ticket) else {
+            let entry = queue.pop_front()?;
+            let Some(candidate) = look(entry) else {
                 continue;
             };
             let uses = candidate.uses.get();
             if from_small && candidate.is_pinned {
                 // Move the pinned chunk to the main queue, so that it leaves the small queue's room to new entries.
-                self.main.push_back(ticket);
-                pinned_main += 1;
+                self.main.push_back(entry);
+                skipped_main += 1;
             } else if candidate.has_readers || candidate.is_pinned {
-                queue.push_back(ticket);
-                let pinned = if from_small {
-                    &mut pinned_small
-                } else {
-                    &mut pinned_main
-                };
-                *pinned += 1;
+                queue.push_back(entry);
+                match from_small {
+                    true => skipped_small += 1,
+                    false => skipped_main += 1,
+                }
             } else if from_small && uses < PROMOTE_USES {
                 self.add_ghost(candidate.key);
-                return Some(ticket);
+                return Some(entry);
             } else if !from_small && uses == 0 {
-                return Some(ticket);
+                return Some(entry);
             } else {
                 let left = if from_small { 0 } else { uses - 1 };
                 candidate.uses.set(left);
-                self.main.push_back(ticket);
-                pinned_main = 0;
+                self.main.push_back(entry);
+                skipped_main = 0;
             }
         }
     }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    cache::{Found, Turn},
     chunk::ChunkName,
     errors::Error,
+    read::{Found, Turn},
     sync::{
         Mutex,
         atomic::{AtomicBool, Ordering},

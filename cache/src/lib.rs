@@ -14,7 +14,7 @@
 //! | `manifests` | durable storage of manifests in files |
 //! | `pool` | mapped slots on disk and in memory: size limits, the index, the only `unsafe` code |
 //! | `eviction`, `replay` | the eviction policy, free of I/O, and trace replay |
-//! | `fill`, `cache` | one fill per missing chunk; the read path |
+//! | `read`, `fill`, `cache` | a read's urgency and result; one fill per missing chunk; the read path |
 //! | `sync` | the shared lock types, which concurrency tests replace |
 
 mod cache;
@@ -27,15 +27,13 @@ mod fill;
 mod manifest;
 mod manifests;
 mod pool;
+mod read;
 mod replay;
 mod sync;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{
-    Cache, Cause, Config, Damage, Found, Keep, Permit, Reach, Source, Stats, Turn, Whereabouts,
-    Work,
-};
+pub use cache::{Cache, Config, Damage, Keep, Permit, Source, Stats, Whereabouts, Work};
 pub use chunk::{
     CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, overlapping_chunks,
     range_in_chunk,
@@ -45,5 +43,6 @@ pub use digest::ManifestBuilder;
 pub use errors::Error;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};
 pub use manifests::Manifests;
-pub use pool::{Mappings, POOL_FORMAT, SEGMENT_SIZE, check_pool};
+pub use pool::{Mappings, POOL_FORMAT, Reach, SEGMENT_SIZE, check_pool};
+pub use read::{Cause, Found, Turn};
 pub use replay::Replay;

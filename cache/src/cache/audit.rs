@@ -2,16 +2,7 @@
 //! slots and sets the pace.
 
 use super::{Cache, Tier, add_to_counter};
-use crate::pool::Pool;
-
-/// Whether an audit reads chunks from disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
-    /// Skip a chunk that has no pages in memory. Such a chunk is verified anyway before it is served.
-    Memory,
-    /// Also verify chunks that have to be read from disk.
-    Disk,
-}
+use crate::pool::{Pool, Reach};
 
 impl Cache {
     /// Returns the number of slot positions across both tiers. To audit the whole cache, call `audit` for every
@@ -19,7 +10,7 @@ impl Cache {
     pub fn places(&self) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let in_memory = u32::try_from(in_memory).unwrap_or(u32::MAX);
-        in_memory.saturating_add(self.pool.slot_number_bound())
+        in_memory.saturating_add(self.pool.slot_table.slot_number_bound())
     }
 
     /// Returns true if any chunk is being fetched or verified for a reader.
@@ -35,10 +26,10 @@ impl Cache {
     pub fn audit(&self, place: u32, reach: Reach) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let (tier, slot) = match u64::from(place).checked_sub(in_memory) {
-            None => (Tier::Memory, self.memory.slot(place)),
+            None => (Tier::Memory, self.memory.slot_table.slot(place)),
             Some(number) => {
                 let number = u32::try_from(number).unwrap_or(u32::MAX);
-                (Tier::Disk, self.pool.slot(number))
+                (Tier::Disk, self.pool.slot_table.slot(number))
             }
         };
         let Some(slot) = slot else { return 0 };

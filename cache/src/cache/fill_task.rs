@@ -6,14 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{
-    Cache, Cause, Damage, Found, Permit, Source, Tier, Work, stats::add_to_counter, tiers::Filled,
-};
+use super::{Cache, Damage, Permit, Source, Tier, Work, stats::add_to_counter, tiers::Filled};
 use crate::{
     chunk::ChunkName,
     errors::Error,
     fill::Fill,
     pool::{Pool, Slot},
+    read::{Cause, Found},
     sync::{spawn_blocking, timeout},
 };
 
@@ -21,7 +20,8 @@ use crate::{
 const MAX_SOURCE_READS: u32 = 3;
 
 impl Cache {
-    /// Runs a fill to completion. The caller that started it may have been cancelled.
+    /// Verifies or fetches a chunk and sends the outcome to the readers that wait for `fill`. This runs in its own
+    /// task, so it continues if the reader that started it is cancelled.
     pub(super) async fn run_fill<S: Source>(
         self: Arc<Self>,
         fill: Fill,
@@ -35,8 +35,8 @@ impl Cache {
         };
         for tier in [Tier::Memory, Tier::Disk] {
             let slot = match tier {
-                Tier::Memory => self.memory.find(name),
-                Tier::Disk => self.pool.find(name),
+                Tier::Memory => self.memory.slot_table.find(name),
+                Tier::Disk => self.pool.slot_table.find(name),
             };
             let Some(slot) = slot else { continue };
             let Some(permit) = self.acquire_permit(&fill, &*source, Work::Check).await else {

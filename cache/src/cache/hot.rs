@@ -23,8 +23,8 @@ impl Cache {
         name: ChunkName,
         on_disk: Option<Arc<Slot>>,
     ) -> Option<Bytes> {
-        let slot = self.memory.find(name)?;
-        let bytes = self.memory.bytes(&slot)?;
+        let slot = self.memory.slot_table.find(name)?;
+        let bytes = self.memory.slot_table.bytes(&slot)?;
         if let Some(on_disk) = on_disk.filter(|_| self.hot_on_disk)
             && slot.count_read(HOT_READ_THRESHOLD)
         {
@@ -52,7 +52,9 @@ impl Cache {
             cache.pool.remove(&on_disk);
             match cache.pool.store(slot.name(), slice::from_ref(&bytes)) {
                 // The chunk was dropped from the cache during the write, so remove the new disk copy too.
-                Ok(Some(on_disk)) if !cache.memory.is_current(&slot) => cache.pool.remove(&on_disk),
+                Ok(Some(on_disk)) if !cache.memory.slot_table.is_current(&slot) => {
+                    cache.pool.remove(&on_disk)
+                }
                 Ok(Some(on_disk)) => {
                     on_disk.set_reads(HOT_READ_THRESHOLD);
                     cache.memory.forget(slot.name());

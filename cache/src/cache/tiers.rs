@@ -51,7 +51,7 @@ impl Cache {
         if let Some((slot, bytes)) = self.memory.store(name, &pieces) {
             let for_disk = match keep {
                 Keep::Both => true,
-                Keep::Again => !self.pool.insert_ghost_if_new(name),
+                Keep::Again => !self.pool.slot_table.insert_ghost_if_new(name),
                 Keep::Memory => false,
             };
             if for_disk {
@@ -68,7 +68,7 @@ impl Cache {
         }
         match self.pool.store(name, &pieces) {
             Ok(Some(slot)) => {
-                if let Some(bytes) = self.pool.bytes(&slot) {
+                if let Some(bytes) = self.pool.slot_table.bytes(&slot) {
                     return Ok(Filled {
                         bytes,
                         pooled: true,
@@ -95,7 +95,7 @@ impl Cache {
     pub(super) fn write_to_disk(&self, slot: &Arc<Slot>) {
         match self.pool.store_copy(slot) {
             // The chunk was dropped from the cache during the write, so remove the new disk copy too.
-            Ok(Some(copy)) if !self.memory.is_current(slot) => self.pool.remove(&copy),
+            Ok(Some(copy)) if !self.memory.slot_table.is_current(slot) => self.pool.remove(&copy),
             Ok(Some(_)) => {}
             Ok(None) => add_to_counter(&self.counters.unwritten, 1),
             Err(error) => {

@@ -10,16 +10,13 @@ use super::{
     index::SlotContents,
     map::open_memory,
     slot::{Slot, VerifyIntervals},
-    slot_table::SlotTable,
+    slot_table::{Reach, SlotTable},
 };
-use crate::{
-    Reach,
-    chunk::{ChunkName, chunk_index},
-};
+use crate::chunk::{ChunkName, chunk_index};
 
 /// The memory tier of one cache.
 pub(crate) struct Memory {
-    slot_table: SlotTable,
+    pub(crate) slot_table: SlotTable,
     slots: u32,
 }
 
@@ -40,11 +37,6 @@ impl Memory {
         Self { slot_table, slots }
     }
 
-    /// Returns the slot that holds the chunk. Counts as a read for eviction.
-    pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
-        self.slot_table.find(name)
-    }
-
     /// Stores a copy of a verified chunk, and returns its slot and a slice that pins the slot. Returns `None` if every
     /// slot is pinned, there are no slots, or the write fails.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> Option<(Arc<Slot>, Bytes)> {
@@ -63,11 +55,6 @@ impl Memory {
         Some((slot, bytes))
     }
 
-    /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
-    pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        self.slot_table.bytes(slot)
-    }
-
     /// Verifies a slot against its digest and returns its bytes if they are intact. Drops a corrupt chunk. Blocks.
     pub(crate) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         let bytes = self.slot_table.verify(slot);
@@ -75,11 +62,6 @@ impl Memory {
             self.slot_table.remove(slot);
         }
         bytes
-    }
-
-    /// Returns the slot with this number if it holds a chunk. Does not count as a read.
-    pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
-        self.slot_table.slot(number)
     }
 
     /// Verifies a slot for an audit and returns whether it is intact, or `None` if it was skipped. Drops a corrupt
@@ -92,24 +74,9 @@ impl Memory {
         })
     }
 
-    /// Returns true if `slot` is still the current slot of its chunk.
-    pub(crate) fn is_current(&self, slot: &Arc<Slot>) -> bool {
-        self.slot_table.is_current(slot)
-    }
-
     /// Drops a chunk and returns its length, if it was cached. Current readers can continue to read it.
     pub(crate) fn forget(&self, name: ChunkName) -> Option<u32> {
         self.slot_table.forget(name).map(|(_, len)| len)
-    }
-
-    /// Returns the digests in `names` that are not in the memory tier.
-    pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
-        self.slot_table.missing(names)
-    }
-
-    /// Returns the digests of all chunks in the memory tier.
-    pub(crate) fn names(&self) -> Vec<ChunkName> {
-        self.slot_table.names()
     }
 
     /// Returns the number of occupied slots and the total number of slots.

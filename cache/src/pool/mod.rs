@@ -17,7 +17,6 @@ mod slot_table;
 mod tests;
 
 use std::{
-    collections::HashSet,
     io,
     panic::resume_unwind,
     path::PathBuf,
@@ -41,13 +40,13 @@ use self::{
 pub use self::{
     layout::{POOL_FORMAT, SEGMENT_SIZE, check_pool},
     mappings::Mappings,
+    slot_table::Reach,
 };
 pub(crate) use self::{
     memory::Memory,
     slot::{Slot, VerifyIntervals},
 };
 use crate::{
-    Reach,
     chunk::ChunkName,
     errors::{Error, is_transient},
     sync::Mutex,
@@ -66,7 +65,7 @@ pub(crate) struct Pool {
     disk: Option<Disk>,
     /// The mappings of the pool's segments.
     mappings: Mappings,
-    slot_table: SlotTable,
+    pub(crate) slot_table: SlotTable,
     growth: Mutex<Growth>,
     /// The segments and chunks that still lie beyond the size limit after the limit was lowered.
     surplus: Mutex<Surplus>,
@@ -176,12 +175,6 @@ impl Pool {
         disk.is_some_and(|disk| disk.layout.shared().sendfile)
     }
 
-    /// Returns the slot recorded as holding the chunk, which may not have been verified yet. Counts as a read for
-    /// eviction.
-    pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
-        self.slot_table.find(name)
-    }
-
     /// Stores a verified chunk in a slot. Returns `Ok(None)` if every slot is pinned or still being sent from. Blocks.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> io::Result<Option<Arc<Slot>>> {
         let contents = SlotContents::from_pieces(name, pieces);
@@ -231,11 +224,6 @@ impl Pool {
         }
     }
 
-    /// Returns the chunk as a slice of the mapping that pins the slot, or `None` if it must be verified first.
-    pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        self.slot_table.bytes(slot)
-    }
-
     /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Drops a corrupt
     /// chunk. Blocks.
     pub(crate) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
@@ -244,16 +232,6 @@ impl Pool {
             self.remove(slot);
         }
         bytes
-    }
-
-    /// Returns the slot with this number if it holds a chunk. Does not count as a read.
-    pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
-        self.slot_table.slot(number)
-    }
-
-    /// Returns the exclusive upper bound of the slot numbers used so far.
-    pub(crate) fn slot_number_bound(&self) -> u32 {
-        self.slot_table.slot_number_bound()
     }
 
     /// Verifies a slot for an audit and returns whether it is intact, or `None` if `reach` excludes it. Drops a corrupt
@@ -280,25 +258,10 @@ impl Pool {
         Some(len)
     }
 
-    /// Returns the digests in `names` that are not in the pool, keeping duplicates. Neither this nor [`Pool::names`]
-    /// affects eviction order.
-    pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
-        self.slot_table.missing(names)
-    }
-
-    /// Returns the digests of all chunks in the pool.
-    pub(crate) fn names(&self) -> Vec<ChunkName> {
-        self.slot_table.names()
-    }
-
-    /// Replaces the set of pinned chunks. See [`SlotTable::set_pinned`].
-    pub(crate) fn set_pinned(&self, pinned: HashSet<u64>) {
-        self.slot_table.set_pinned(pinned);
-    }
-
     /// Returns what the index should record for a slot.
     fn slot_contents(&self, number: u32) -> Option<SlotContents> {
-        // Also look among the slots beyond the size limit, or rewriting an index row would erase those that share it.
+        // An index row covers several slots and is rewritten as a whole. Include the chunks beyond the size limit that
+        // are still waiting to be moved, or the rewrite would erase them from the index.
         let excess = || self.surplus.lock().slot_contents(number);
         self.slot_table.slot_contents(number).or_else(excess)
     }
@@ -331,16 +294,6 @@ impl Pool {
         (self.slot_table.used(), slots.into())
     }
 
-    /// Returns the number of slots that are quarantined because their contents became corrupt.
-    pub(crate) fn quarantined_count(&self) -> u64 {
-        self.slot_table.quarantined_count()
-    }
-
-    /// Returns the number of evictions so far.
-    pub(crate) fn evictions(&self) -> u64 {
-        self.slot_table.evictions()
-    }
-
     /// Returns how often a slot was skipped because the kernel was still sending from it.
     pub(crate) fn busy_slots(&self) -> u64 {
         self.busy_slots.load(Ordering::Relaxed)
@@ -364,11 +317,6 @@ impl Pool {
         let disk = self.disk.as_ref();
         let was_clean = disk.is_some_and(|disk| disk.index.was_clean());
         !was_clean && !slot.has_checksum()
-    }
-
-    /// Records an uncached chunk as recently seen (a "ghost"). Returns true if it was not recorded before.
-    pub(crate) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
-        self.slot_table.insert_ghost_if_new(name)
     }
 
     /// Returns true if the chunk was recently evicted from the disk tier, or was recently fetched but not written

@@ -1,7 +1,7 @@
 //! The slot table used by both tiers. It maps digests to slots and drives eviction, regardless of what backs the slots.
 //!
-//! A slot is free, being filled, or holding a chunk, and only its single [`SlotHandle`] can write to it. When the slot is
-//! not being filled, that handle is either in the free list or in a [`Slot`] shared by all readers of the chunk. The
+//! A slot is free, being filled, or holding a chunk, and only its single [`SlotHandle`] can write to it. When the slot
+//! is not being filled, that handle is either in the free list or in a [`Slot`] shared by all readers of the chunk. The
 //! last owner to drop the slot, whether the table or a reader, returns the handle to the free list.
 
 use std::{
@@ -21,14 +21,23 @@ use super::{
     slot::{FreeList, Slot, VerifyIntervals},
 };
 use crate::{
-    Reach,
     chunk::ChunkName,
     eviction::{Candidate, Eviction, QueueEntry},
     sync::RwLock,
 };
 
-/// The slot table of one tier.
-pub(super) struct SlotTable {
+/// Whether an audit reads chunks from disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// Skip a chunk that has no pages in memory. Such a chunk is verified anyway before it is served.
+    Memory,
+    /// Also verify chunks that have to be read from disk.
+    Disk,
+}
+
+/// The slot table of one tier. Methods that add or drop chunks are private to `pool`, because the disk tier must record
+/// each such change in its index.
+pub(crate) struct SlotTable {
     free: Arc<FreeList>,
     state: RwLock<State>,
     evictions: AtomicU64,
@@ -94,7 +103,7 @@ impl SlotTable {
 
     /// Returns the slot recorded as holding the chunk, which may not have been verified yet. Counts as a read for
     /// eviction.
-    pub(super) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
+    pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
         let slot = {
             let state = self.state.read();
             let number = *state.by_name.get(&name)?;
@@ -105,7 +114,7 @@ impl SlotTable {
     }
 
     /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
-    pub(super) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
+    pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         slot.is_servable(&self.intervals).then(|| slot.pin())
     }
 
@@ -120,12 +129,12 @@ impl SlotTable {
     }
 
     /// Returns the slot with this number if it holds a chunk. Does not affect eviction order.
-    pub(super) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
+    pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
         self.state.read().slot_at(number).cloned()
     }
 
     /// Returns the exclusive upper bound of the slot numbers used so far.
-    pub(super) fn slot_number_bound(&self) -> u32 {
+    pub(crate) fn slot_number_bound(&self) -> u32 {
         u32::try_from(self.state.read().by_number.len()).unwrap_or(u32::MAX)
     }
 
@@ -192,7 +201,7 @@ impl SlotTable {
     }
 
     /// Returns true if `slot` is still the current slot of its chunk.
-    pub(super) fn is_current(&self, slot: &Arc<Slot>) -> bool {
+    pub(crate) fn is_current(&self, slot: &Arc<Slot>) -> bool {
         self.state.read().number_of(slot).is_some()
     }
 
@@ -232,7 +241,7 @@ impl SlotTable {
 
     /// Replaces the set of pinned chunks, which are never evicted. The chunks are given by their short digests
     /// ([`ChunkName::short_digest`]).
-    pub(super) fn set_pinned(&self, pinned: HashSet<u64>) {
+    pub(crate) fn set_pinned(&self, pinned: HashSet<u64>) {
         self.state.write().pinned = pinned;
     }
 
@@ -262,7 +271,8 @@ impl SlotTable {
         self.free.lock().extend(handles.into_iter().rev());
     }
 
-    /// Puts a slot that the caller could not write back on the free list, where it is tried last.
+    /// Frees a slot that was taken with [`SlotTable::take_free`] but could not be written. All other free slots are
+    /// handed out before it, so that the next fill does not run into the same problem.
     pub(super) fn return_unused(&self, handle: SlotHandle) {
         self.free.lock().push_front(handle);
     }
@@ -286,20 +296,20 @@ impl SlotTable {
             .collect()
     }
 
-    /// Returns the digests in `names` that are not in this tier, keeping duplicates.
-    pub(super) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
+    /// Returns the digests in `names` that are not in this tier, keeping duplicates. Does not affect eviction order.
+    pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
         let state = self.state.read();
         let is_missing = |name: &ChunkName| !state.by_name.contains_key(name);
         names.iter().copied().filter(is_missing).collect()
     }
 
     /// Returns the digests of all chunks in this tier.
-    pub(super) fn names(&self) -> Vec<ChunkName> {
+    pub(crate) fn names(&self) -> Vec<ChunkName> {
         self.state.read().by_name.keys().copied().collect()
     }
 
     /// Records the chunk as recently evicted (a "ghost"). Returns true if it was not recorded before.
-    pub(super) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
+    pub(crate) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
         let mut state = self.state.write();
         state.eviction.insert_ghost_if_new(name.short_digest())
     }
@@ -315,12 +325,12 @@ impl SlotTable {
     }
 
     /// Returns the number of slots that are quarantined because their contents became corrupt.
-    pub(super) fn quarantined_count(&self) -> u64 {
+    pub(crate) fn quarantined_count(&self) -> u64 {
         self.free.quarantined_count() as u64
     }
 
     /// Returns the number of evictions so far.
-    pub(super) fn evictions(&self) -> u64 {
+    pub(crate) fn evictions(&self) -> u64 {
         self.evictions.load(Ordering::Relaxed)
     }
 
@@ -357,7 +367,8 @@ fn eviction_candidate(by_number: &[Option<Arc<Slot>>], entry: QueueEntry) -> Opt
     let slot = by_number.get(entry.slot as usize)?.as_ref()?;
     (slot.generation() == entry.generation).then(|| Candidate {
         uses: slot.uses(),
-        // The count cannot rise meanwhile, because a new reader needs the table's lock, which the caller holds.
+        // The slot cannot gain a first reader after this check, because that needs the table's lock, which the caller
+        // holds.
         has_readers: Arc::strong_count(slot) > 1,
         is_pinned: false,
         key: slot.contents().name.short_digest(),
@@ -390,8 +401,8 @@ impl State {
             generation,
         };
         self.eviction.insert(entry, contents.name.short_digest());
-        // Chunks that were dropped rather than evicted leave stale entries in the eviction queues, so purge them at
-        // times.
+        // Chunks that were dropped rather than evicted leave stale entries in the eviction queues, so purge them once
+        // the queues have more than two entries per slot.
         if self.eviction.len() > 2 * self.by_number.len() {
             let is_current = |entry| eviction_candidate(&self.by_number, entry).is_some();
             self.eviction.remove_stale(is_current);

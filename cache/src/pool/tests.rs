@@ -117,21 +117,28 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
 
     let pool = open(dir.path(), 4 << 20);
     assert_eq!(pool.usage(), (4, 4));
-    let slot = pool.find(chunk(2).0).unwrap();
-    assert!(Arc::ptr_eq(&slot, &pool.find(chunk(2).0).unwrap()));
-    assert!(pool.bytes(&slot).is_none(), "served unverified");
+    let slot = pool.slot_table.find(chunk(2).0).unwrap();
+    assert!(Arc::ptr_eq(
+        &slot,
+        &pool.slot_table.find(chunk(2).0).unwrap()
+    ));
+    assert!(pool.slot_table.bytes(&slot).is_none(), "served unverified");
     let bytes = pool.verify(&slot).unwrap();
     drop(slot);
     // This evicts a chunk to make room, and then finds that the new chunk is already cached.
     store(&pool, 3);
-    assert_eq!((pool.usage(), pool.evictions()), ((3, 4), 1));
-    pool.remove(&pool.find(chunk(3).0).unwrap());
+    assert_eq!((pool.usage(), pool.slot_table.evictions()), ((3, 4), 1));
+    pool.remove(&pool.slot_table.find(chunk(3).0).unwrap());
     assert_eq!(pool.usage(), (2, 4));
     (10..13).for_each(|number| store(&pool, number));
-    assert_eq!((pool.usage(), pool.evictions()), ((4, 4), 2));
-    assert!([0, 3, 10].iter().all(|n| pool.find(chunk(*n).0).is_none()));
+    assert_eq!((pool.usage(), pool.slot_table.evictions()), ((4, 4), 2));
+    assert!(
+        [0, 3, 10]
+            .iter()
+            .all(|n| pool.slot_table.find(chunk(*n).0).is_none())
+    );
     assert_eq!(bytes, chunk(2).1);
-    assert!(pool.find(chunk(2).0).is_some());
+    assert!(pool.slot_table.find(chunk(2).0).is_some());
 }
 
 #[test]
@@ -151,7 +158,7 @@ fn a_disk_without_room_for_a_segment_stops_growth_and_no_more() {
         assert!(pool.store(name, &[data]).unwrap().is_some());
     }
     assert_eq!(pool.usage(), (layout::SEGMENT_SLOTS.into(), slots.into()));
-    assert_eq!(pool.evictions(), 11);
+    assert_eq!(pool.slot_table.evictions(), 11);
 }
 
 #[test]
@@ -169,9 +176,9 @@ fn a_piece_too_long_for_a_slot_is_refused_and_the_slot_kept() {
             .store(ChunkName::of([&data]), std::slice::from_ref(&data))
             .unwrap()
             .unwrap();
-        assert!(pool.bytes(&slot).unwrap() == data);
+        assert!(pool.slot_table.bytes(&slot).unwrap() == data);
     }
-    assert_eq!((pool.usage(), pool.evictions()), ((4, 4), 0));
+    assert_eq!((pool.usage(), pool.slot_table.evictions()), ((4, 4), 0));
 }
 
 #[test]
@@ -185,7 +192,7 @@ fn chunks_that_come_and_are_forgotten_leave_no_tickets_behind() {
         pool.remove(&slot);
         assert!(pool.slot_table.queue_len() <= 9);
     }
-    assert_eq!((pool.usage(), pool.evictions()), ((0, 4), 0));
+    assert_eq!((pool.usage(), pool.slot_table.evictions()), ((0, 4), 0));
 }
 
 #[test]
@@ -197,7 +204,7 @@ fn a_removed_chunk_stays_with_its_readers_and_then_frees_its_slot() {
         pool.store(ChunkName::of([&data]), &[data]).unwrap()
     };
     let slot = store(1).unwrap();
-    let reader = pool.bytes(&slot).unwrap().slice(2..5);
+    let reader = pool.slot_table.bytes(&slot).unwrap().slice(2..5);
     pool.remove(&slot);
     pool.remove(&slot);
     drop(slot);
@@ -208,7 +215,7 @@ fn a_removed_chunk_stays_with_its_readers_and_then_frees_its_slot() {
     assert_eq!(reader, [1; 3][..]);
     drop(reader);
     assert!(store(9).is_some());
-    assert_eq!((pool.usage(), pool.evictions()), ((4, 4), 0));
+    assert_eq!((pool.usage(), pool.slot_table.evictions()), ((4, 4), 0));
 }
 
 #[test]
@@ -221,17 +228,17 @@ fn pages_that_left_memory_are_verified_before_they_are_served_again() {
         .store(name, std::slice::from_ref(&data))
         .unwrap()
         .unwrap();
-    assert!(pool.bytes(&slot).unwrap() == data);
+    assert!(pool.slot_table.bytes(&slot).unwrap() == data);
     let out = || {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while pool.bytes(&slot).is_some() {
+        while pool.slot_table.bytes(&slot).is_some() {
             assert!(Instant::now() < deadline, "the pages never left memory");
             slot.page_out();
         }
     };
     out();
     assert!(pool.verify(&slot).unwrap() == data);
-    assert!(pool.bytes(&slot).unwrap() == data);
+    assert!(pool.slot_table.bytes(&slot).unwrap() == data);
     out();
     // This write brings only the one page back into memory.
     let segment = fs::OpenOptions::new()
@@ -239,9 +246,12 @@ fn pages_that_left_memory_are_verified_before_they_are_served_again() {
         .open(disk(&pool).layout.segment_path(0));
     let at = u64::from(slot.number()) << 20;
     std::os::unix::fs::FileExt::write_all_at(&segment.unwrap(), &[8], at).unwrap();
-    assert!(pool.bytes(&slot).is_none());
+    assert!(pool.slot_table.bytes(&slot).is_none());
     assert!(pool.verify(&slot).is_none());
-    assert!(pool.bytes(&slot).is_none(), "served although it is damaged");
+    assert!(
+        pool.slot_table.bytes(&slot).is_none(),
+        "served although it is damaged"
+    );
 }
 
 #[test]
@@ -277,7 +287,7 @@ fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
     write(7);
     assert_eq!(pool.audit(&slot, Reach::Memory), Some(true));
     assert!(slot.residency() != Residency::All, "it came into memory");
-    assert!(pool.bytes(&slot).is_none(), "served unverified");
+    assert!(pool.slot_table.bytes(&slot).is_none(), "served unverified");
     out();
     write(8);
     assert_eq!(pool.audit(&slot, Reach::Memory), Some(false));
@@ -352,11 +362,15 @@ fn what_lies_behind_a_segment_that_is_not_whole_is_found_after_a_start() {
         assert!(pool.store(name, &[data]).unwrap().is_some());
         name
     });
-    assert_eq!((pool.usage().0, pool.evictions()), (2, 0));
+    assert_eq!((pool.usage().0, pool.slot_table.evictions()), (2, 0));
     pool.checkpoint().unwrap();
     drop(pool);
     let pool = open(u64::MAX);
-    assert!(names.iter().all(|name| pool.find(*name).is_some()));
+    assert!(
+        names
+            .iter()
+            .all(|name| pool.slot_table.find(*name).is_some())
+    );
 }
 
 #[test]
@@ -413,7 +427,7 @@ fn a_pool_is_made_smaller_though_its_index_cannot_be_written() {
     pool.shrink();
     let segment = fs::metadata(disk(&pool).layout.segment_path(0)).unwrap();
     assert_eq!(segment.len(), 4 << 20);
-    assert!(pool.missing(upper).is_empty());
+    assert!(pool.slot_table.missing(upper).is_empty());
 }
 
 /// Makes the kernel hold part of a chunk until the pipe is dropped, as it would for a stalled client.
@@ -434,7 +448,7 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
     let store = |byte: u8| {
         let data = data(byte);
         let stored = pool.store(ChunkName::of([&data]), &[data]).unwrap();
-        stored.map(|slot| pool.bytes(&slot).unwrap())
+        stored.map(|slot| pool.slot_table.bytes(&slot).unwrap())
     };
     let mut sent: Vec<_> = (0..4)
         .map(|byte| hold_in_pipe(pool.mappings(), &store(byte).unwrap()))
@@ -560,7 +574,7 @@ fn a_slot_whose_bytes_did_not_stay_what_they_were_is_set_aside_within_a_bound() 
     };
     let mut seen: Vec<u32> = (1..4).map(spoiled).collect();
     seen.dedup();
-    assert_eq!((seen.len(), pool.quarantined_count()), (3, 2));
+    assert_eq!((seen.len(), pool.slot_table.quarantined_count()), (3, 2));
     // All other slots are usable, and the oldest quarantined slot is free again.
     let mut kept = Vec::new();
     for number in 0..126_u32 {

@@ -9,8 +9,8 @@ use shuttle::{
 
 use super::*;
 use crate::{
-    cache::{Cause, Found},
     fill::{Fill, Fills, Joined},
+    read::{Cause, Found},
     sync::Mutex,
 };
 

@@ -15,8 +15,8 @@ fn memory() -> Arc<Memory> {
 /// Reads a chunk as a reader would, storing it on a miss. Returns `None` if no slot is available.
 fn read(memory: &Memory, number: u8) -> Option<Bytes> {
     let (name, data) = short(number);
-    let held = memory.find(name).and_then(|slot| {
-        let bytes = memory.bytes(&slot);
+    let held = memory.slot_table.find(name).and_then(|slot| {
+        let bytes = memory.slot_table.bytes(&slot);
         bytes.or_else(|| memory.verify(&slot))
     });
     held.or_else(|| Some(memory.store(name, &[data])?.1))
@@ -24,11 +24,14 @@ fn read(memory: &Memory, number: u8) -> Option<Bytes> {
 
 /// Asserts that no slot was leaked: each is occupied or free, and exactly the configured number can be held at once.
 fn none_is_lost(memory: &Memory) {
-    let names = memory.names();
+    let names = memory.slot_table.names();
     for number in (50..50 + SLOTS).skip(names.len()) {
         assert!(read(memory, number).is_some());
     }
-    assert!(memory.missing(&names).is_empty(), "a slot was not free");
+    assert!(
+        memory.slot_table.missing(&names).is_empty(),
+        "a slot was not free"
+    );
     let held: Vec<_> = (100..=100 + SLOTS).map(|n| read(memory, n)).collect();
     let had = held.iter().flatten().count();
     assert_eq!(had, SLOTS.into(), "slots that can be used");
@@ -50,7 +53,7 @@ fn a_slot_is_not_filled_anew_while_its_bytes_are_read_and_none_is_lost() {
                     match any(4) {
                         0 => drop(memory.forget(short(number).0)),
                         1 => {
-                            let slot = memory.slot(number.into());
+                            let slot = memory.slot_table.slot(number.into());
                             let good = slot.and_then(|slot| memory.audit(&slot));
                             assert_ne!(good, Some(false));
                         }
@@ -76,13 +79,13 @@ fn a_damaged_slot_is_dropped_once_whoever_finds_it_and_is_not_lost() {
     explore(|| {
         let memory = memory();
         drop(read(&memory, 0));
-        let slot = memory.find(short(0).0).unwrap();
+        let slot = memory.slot_table.find(short(0).0).unwrap();
         slot.corrupt();
         drop(slot);
         let finders = (0..3).map(|finder| {
             let memory = Arc::clone(&memory);
             thread::spawn(move || {
-                let Some(slot) = memory.find(short(0).0) else {
+                let Some(slot) = memory.slot_table.find(short(0).0) else {
                     return;
                 };
                 match finder {
