@@ -17,7 +17,7 @@ mod listener;
 mod members;
 pub mod membership_controller;
 pub mod messages;
-pub(crate) mod owners;
+mod owners;
 mod peer_client;
 mod plan;
 mod raft_sender;
@@ -54,8 +54,7 @@ use self::{
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
 pub use joining::join;
 pub use listener::Listener;
-pub use members::MembersError;
-pub use members::founder;
+pub use members::{MembersError, founder};
 pub use messages::MessageReader;
 pub use peer_client::{Peer, RequestPurpose};
 

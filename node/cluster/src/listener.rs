@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Concurrent connections allowed per member, in addition to those for HTTP requests: three in use, plus three that the
-/// member has abandoned.
+/// member has given up on but that are still open on this node.
 const MAX_CONNECTIONS_PER_MEMBER: usize = 6;
 /// Additional concurrent connections allowed for callers that are not members.
 const MAX_NON_MEMBER_CONNECTIONS: usize = 16;

@@ -179,8 +179,8 @@ fn find_by_id(members: &mut [Member], raft_id: u64) -> Option<&mut Member> {
 }
 
 fn find_by_name<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
-    let mut named = members.iter_mut().filter(|member| member.name == name);
-    named.next().ok_or_else(|| MembersError::Unnamed {
+    let named = members.iter_mut().find(|member| member.name == name);
+    named.ok_or_else(|| MembersError::Unnamed {
         name: name.to_owned(),
     })
 }

@@ -187,8 +187,8 @@ impl Cluster {
         let path = request.uri().path();
         let id = path.trim_start_matches("/snapshots/").to_owned();
         let receiver = &self.snapshot_receiver;
-        // Wait for any transfer in progress to end. It will soon: either its connection is lost and it times out, or it
-        // comes from a former leader and is aborted.
+        // Wait for any earlier transfer to end. The wait is short, because that transfer has either lost its connection
+        // and times out, or comes from a former leader and is aborted.
         let mut current = receiver.partial.lock().await;
         let received = current.as_ref().filter(|partial| partial.id == id);
         let received = received.map_or(0, |partial| partial.bytes);

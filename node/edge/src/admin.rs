@@ -13,10 +13,7 @@ use http::{StatusCode, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Edge,
-    data::{DataPlane, boots},
-};
+use crate::{Edge, data::boots};
 
 struct Admin {
     edge: Arc<Edge>,
@@ -43,32 +40,26 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     blocking(move || {
-        let DataPlane {
-            metrics,
-            config,
-            upstream,
-            ..
-        } = &*admin.edge.plane;
-        metrics.observe_cache(&admin.edge.cache);
-        metrics.observe_process(&admin.edge.overload);
+        let edge = &admin.edge;
+        let (metrics, upstream) = (&edge.metrics, &edge.upstream);
+        metrics.observe_cache(&edge.cache);
+        metrics.observe_process(&edge.overload);
         metrics
             .node_ready
             .set(admin.not_ready_reason().is_none().into());
         metrics
             .download_transfers
-            .set(admin.edge.downloads.running() as i64);
-        let peers = admin.edge.site.iter().flat_map(|site| site.others());
+            .set(edge.downloads.running() as i64);
+        let peers = edge.site.iter().flat_map(|site| site.others());
         metrics
             .edge_peers
             .set(peers.filter(|(_, is_up)| *is_up).count() as i64);
         metrics.edge_offline.set(upstream.is_offline().into());
-        metrics
-            .edge_rights
-            .set(admin.edge.authorizations.count() as i64);
+        metrics.edge_rights.set(edge.authorizations.count() as i64);
         let bound = if upstream.is_offline() {
-            admin.edge.grace()
+            edge.grace()
         } else {
-            config.edge.right_ttl
+            edge.config.edge.right_ttl
         };
         metrics
             .edge_right_bound
@@ -106,9 +97,7 @@ impl Admin {
     }
 
     fn status(&self) -> Value {
-        let DataPlane {
-            metrics, upstream, ..
-        } = &*self.edge.plane;
+        let (metrics, upstream) = (&self.edge.metrics, &self.edge.upstream);
         let addresses = upstream
             .endpoints
             .iter()

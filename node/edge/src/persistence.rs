@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! edge/UPSTREAM      the upstream from which the other files were learned
-//! edge/RIGHTS        salted hashes of callers, what they may download, and the records
-//! edge/DOCUMENTS     versions and schemas
-//! edge/images/{id}   the digests of its chunks, and its boot set
+//! edge/RIGHTS        salted hashes of callers, what they may download, and the image records
+//! edge/DOCUMENTS     the API version list and the JSON schemas
+//! edge/images/{id}   one image's chunk digests and boot set
 //! ```
 //!
 //! A lost or corrupt file only costs extra requests to the upstream.

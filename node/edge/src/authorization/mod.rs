@@ -57,7 +57,8 @@ pub(crate) struct Authorizer {
     /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
     pub(crate) offline: Option<OfflineAuthorizer>,
     /// Merges concurrent identical authorization requests to the upstream. Index 0 is for clients without a cached
-    /// authorization and index 1 for those with one, so that invented tokens cannot use up the latter's request limit.
+    /// authorization and index 1 for those with one. Each has its own limit on concurrent requests, so that a flood of
+    /// invented tokens cannot keep known clients from renewing their authorizations.
     flights: [SingleFlight<Result<Authorization, EdgeError>>; 2],
 }
 

@@ -100,7 +100,7 @@ async fn request_authorization(
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
     };
-    // The upstream supports ranges after all, so stop using full downloads because it once ignored a range.
+    // The edge fell back to full downloads when the upstream ignored a range. It supports ranges now, so switch back.
     if download.has_ranges && image.fetch_method() == FetchMethod::Whole {
         image.set_fetch_method(FetchMethod::Ranges);
     }

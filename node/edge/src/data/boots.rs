@@ -1,5 +1,5 @@
 //! Learns and prefetches boot sets, which are the chunks that a machine reads while it boots from an image. The edge
-//! records what a client reads after it has read the first byte, merges that into the image's set  ([`BootSet`]),
+//! records what a client reads after it has read the first byte, merges that into the image's set ([`BootSet`]),
 //! and shares the set through a Glimpse upstream. When the next boot starts, the set is fetched ahead of the client's
 //! reads, and it stays pinned in the cache.
 //!

@@ -296,8 +296,8 @@ impl Reader {
     ) -> Result<Bytes, EdgeError> {
         if let Some(site) = self.plane.site.as_ref().filter(|_| tries_peers) {
             let requested = &self.image.requested_from_peers;
-            // Note the request so that a more urgent reader can repeat it. That is unnecessary with a link permit: this
-            // edge then owns the chunk, so the request does not wait in another edge's queue.
+            // Record the request's priority, so that a more urgent reader can ask the other edge again. A caller with a
+            // link permit need not: this edge then owns the chunk, so the request waits in no other edge's queue.
             if permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
                 requested.lock().insert(index, self.priority);
             }

@@ -139,7 +139,7 @@ impl DownloadVerifier {
     /// Completes the verification after the last chunk, and returns its result.
     pub(crate) async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         match self {
-            // This restarts the verification if the shared task failed because of another client's token.
+            // If the shared task failed because it used another client's token, verify again with this client's.
             Self::Shared { _running } => reader.verify().await,
             Self::Inline(hasher) => hasher.finish(reader).await,
         }
