@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
+    json::count,
     output::{CommandError, CommandResult},
     progress,
     worker::{cell, findings},
@@ -87,7 +88,7 @@ fn format_section(name: &str, result: &Value) -> String {
         let error = escape_inline(&cell(&result["error"]));
         return format!("{name}: NOT CHECKED: {error}\n");
     };
-    let found = result["found"].as_u64().unwrap_or_default();
+    let found = count(&result["found"]);
     let kind = match result["well"] == true {
         true if found == 0 => return format!("{name}: OK\n"),
         true => "warning",

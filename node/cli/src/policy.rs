@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::{
     arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
-    output::{CommandError, CommandResult, Output, print, print_json},
+    output::{CommandError, CommandResult, Output},
 };
 
 /// The subcommands of `glimpse policy`.
@@ -168,9 +168,6 @@ fn check(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
         problems,
         warnings,
     };
-    if output == Output::Json {
-        return print_json(&report, code);
-    }
     let mut text = String::new();
     for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
         for line in lines {
@@ -180,7 +177,7 @@ fn check(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
     if report.ok {
         text.push_str("ok\n");
     }
-    print(&text, code)
+    output.print(&report, code, || text)
 }
 
 fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> CommandResult {
@@ -198,8 +195,7 @@ fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> Com
         owner: args.project.as_deref(),
         ..Target::default()
     };
-    let is_admin = rules.allows("context_is_admin", &context, &own, None);
-    context.is_admin = is_admin;
+    context.is_admin = rules.allows("context_is_admin", &context, &own, None);
     let target = Target {
         owner: args.image_owner.as_deref().or(args.project.as_deref()),
         visibility: Some(&args.visibility),
@@ -216,21 +212,17 @@ fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> Com
         return Err(CommandError::Usage(message));
     };
     let allowed = checks.holds == Some(true);
-    let code = if allowed { 0 } else { 1 };
-    if output == Output::Json {
-        let explanation = ExplainOutput {
-            rule: name,
-            allowed,
-            from: &rule.place,
-            checks,
-        };
-        return Ok(print_json(&explanation, code));
-    }
     let verdict = match checks.holds {
         Some(true) => "allowed",
         Some(false) => "refused",
         None => "undecided (the remote policy server is not queried)",
     };
     let text = format!("{verdict}, by {}\n{checks}", escape_inline(&rule.place));
-    Ok(print(&text, code))
+    let explanation = ExplainOutput {
+        rule: name,
+        allowed,
+        from: &rule.place,
+        checks,
+    };
+    Ok(output.print(&explanation, u8::from(!allowed), || text))
 }

@@ -1,6 +1,6 @@
 //! The configuration: one TOML file in which every key has a default and can be overridden by an environment variable.
 //!
-//! The defaults of these structs are the single source of truth. Serialized as a TOML table, they define which keys
+//! The sections' defaults are the single source of truth. Serialized as a TOML table, they define which keys
 //! exist (any other key is rejected by name), how environment variables are parsed, and what `ops/glimpse.example.toml`
 //! must contain.
 //!
@@ -13,7 +13,7 @@ pub mod database;
 mod environment;
 mod live;
 mod load;
-pub(crate) mod network;
+mod network;
 pub mod peer_tls;
 mod problems;
 mod renamed;

@@ -14,7 +14,6 @@ pub(super) fn text(value: &str) -> Result<Value, String> {
     Ok(value.into())
 }
 
-/// Converts an integer.
 pub(super) fn integer(value: &str) -> Result<Value, String> {
     number(value).map(Value::from)
 }
@@ -23,13 +22,11 @@ fn number(value: &str) -> Result<i64, String> {
     types::integer(value).ok_or_else(|| "its value must be an integer".to_owned())
 }
 
-/// Converts a boolean.
 pub(super) fn boolean(value: &str) -> Result<Value, String> {
     let truth = types::boolean(value).map(Value::from);
     truth.ok_or_else(|| "its value must be true or false".to_owned())
 }
 
-/// Converts a boolean and negates it.
 pub(super) fn negated_boolean(value: &str) -> Result<Value, String> {
     Ok((boolean(value)?.as_bool() != Some(true)).into())
 }

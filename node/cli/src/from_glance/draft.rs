@@ -269,15 +269,13 @@ fn store_key(key: &str) -> Option<(usize, &str)> {
     Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
 }
 
-/// Writes each entry of a table as `key = value`.
+/// Formats each entry of a TOML table as `key = value`.
 fn assignments(table: &Table) -> Vec<String> {
-    let entries = table.iter();
-    entries
-        .map(|(key, value)| format!("{key} = {}", inline(value)))
-        .collect()
+    let assignment = |(key, value): (&String, &Value)| format!("{key} = {}", inline(value));
+    table.iter().map(assignment).collect()
 }
 
-/// Writes a value on one line, with every string in double quotes.
+/// Formats a TOML value on one line, with every string in double quotes.
 fn inline(value: &Value) -> String {
     match value {
         Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),

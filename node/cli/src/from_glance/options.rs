@@ -73,7 +73,6 @@ impl Options {
         };
     }
 
-    /// Unsets an option.
     pub(super) fn remove(&mut self, group: &str, name: &str) {
         if let Some(names) = self.groups.get_mut(&normalize_group(group)) {
             names.remove(name);

@@ -93,8 +93,7 @@ impl Download {
     fn check_target(&self) -> Result<(), CommandError> {
         let path = self.file.display();
         match std::fs::metadata(&self.file) {
-            // Refuse, because the final rename of the partial file would replace a device node instead of writing to
-            // it.
+            // Renaming the partial file to this path would replace a device node instead of writing to the device.
             Ok(metadata) if !metadata.is_file() => Err(CommandError::Usage(format!(
                 "{path}: the path exists and is not a regular file"
             ))),

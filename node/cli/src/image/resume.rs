@@ -116,7 +116,7 @@ impl<'a> Resumable<'a> {
         Ok(Some(at))
     }
 
-    /// Creates the upload with an empty request.
+    /// Creates the upload with an empty request, and returns its offset, which is 0.
     async fn begin(&self, store: Option<&str>) -> Result<u64, TransferError> {
         let file = format!("{}/file", self.path);
         let begun = self.client.call(Method::PUT, &file, |request| {

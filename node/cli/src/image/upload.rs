@@ -116,8 +116,8 @@ impl Upload {
         let store = self.store.as_deref();
         if let Some(size) = source.size {
             if marker.is_some() && image["status"] == "active" {
-                // An earlier run sent all the data but was killed before verifying it. Only hash the file for that
-                // check.
+                // An earlier run sent all the data but was killed before verifying it. Send nothing, and only hash the
+                // file so that the caller can verify the image.
                 let hashed = source.hash_to(size, hashes, bar).await;
                 return hashed.map_err(TransferError::Refused);
             }

@@ -1,7 +1,7 @@
 //! `glimpse replicate`: the arguments and the connection setup. The subcommands are implemented in `run.rs`.
 
 mod filter;
-pub mod run;
+mod run;
 
 use std::{
     io::{IsTerminal as _, Write as _, stderr},

@@ -134,9 +134,8 @@ async fn sync_sites(
 }
 
 async fn selected_images(source: &Endpoint, scope: &CommonArgs) -> Result<Vec<Record>, String> {
-    let mut images = Vec::from_iter(list_site(source, "source", scope).await?.into_values());
-    images.retain(|image| scope.filter.matches(image));
-    Ok(images)
+    let images = list_site(source, "source", scope).await?.into_values();
+    Ok(images.filter(|image| scope.filter.matches(image)).collect())
 }
 
 async fn list_site(
@@ -150,7 +149,7 @@ async fn list_site(
         .await
 }
 
-/// Runs the subcommand on the images concurrently, oldest first. If `--members` is given and the source is a site
+/// Runs `sync` on the images concurrently, oldest first. If `--members` is given and the source is a site
 /// rather than a dump, each image's members are fetched from it first.
 async fn process_images(
     mut images: Vec<Record>,

@@ -77,8 +77,8 @@ impl RegistryAuditorConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdaterConfig {
-    /// Delay between the end of one pass and the start of the next. With 0, passes run only through `glimpse worker
-    /// run`.
+    /// Delay between the end of one pass over the images and the start of the next. With 0, passes run only through
+    /// `glimpse worker run`.
     #[serde(with = "values::duration_or_zero")]
     pub interval: Duration,
     /// An image's data is read only if its record has been unchanged for this long.

@@ -14,6 +14,8 @@ const MAX_EXPLAINED_DOWNLOADS: usize = 1_000_000;
 
 /// The maximum of `workers.store_auditor.max_findings`.
 const MAX_FINDINGS: usize = 1024;
+
+/// The space that one finding of the store auditor is assumed to take in a registry command.
 const FINDING_BYTES: usize = 256;
 
 impl Config {

@@ -26,7 +26,6 @@ impl Config {
             return;
         }
         let plain = tls.is_empty();
-        let problem = |address: &str| address_problem(address, plain);
         match cluster.listen.parse::<SocketAddr>() {
             Ok(listen) if listen.port() != 0 => {
                 if listen.ip().is_unspecified() && cluster.advertise.is_empty() {
@@ -43,7 +42,7 @@ impl Config {
             ),
         }
         if !cluster.advertise.is_empty()
-            && let Some(message) = problem(&cluster.advertise)
+            && let Some(message) = address_problem(&cluster.advertise, plain)
         {
             found.add("cluster.advertise", message);
         }
@@ -57,13 +56,12 @@ impl Config {
                 {
                     "gives this node an address that differs from cluster.advertise or cluster.listen"
                 }
-                Some((_, address)) => match problem(address) {
+                Some((_, address)) => match address_problem(address, plain) {
                     Some(problem) => problem,
                     None => continue,
                 },
             };
-            let message = format!("{entry:?} {problem}");
-            found.add("cluster.bootstrap", message);
+            found.add("cluster.bootstrap", format!("{entry:?} {problem}"));
         }
         let own = self.node.name.as_str();
         if !names.is_empty() && !names.contains(own) {

@@ -45,8 +45,7 @@ impl Config {
                 known if METHODS.contains(&known) => continue,
                 _ => "is not an import method",
             };
-            let text = format!("{method:?} {wrong}");
-            found.add("import.methods", text);
+            found.add("import.methods", format!("{method:?} {wrong}"));
         }
     }
 

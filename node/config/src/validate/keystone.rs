@@ -43,11 +43,9 @@ impl Config {
         let own = &self.limits.keystone;
         let is_set = *own != LimitsKeystoneConfig::default();
         if is_set && !self.limits.unified {
-            let message = "has no effect: limits.unified is off";
-            found.add("limits.keystone", message);
+            found.add("limits.keystone", "has no effect: limits.unified is off");
         } else if is_set && own.auth_url.is_empty() {
-            let message = "has no effect without auth_url";
-            found.add("limits.keystone", message);
+            found.add("limits.keystone", "has no effect without auth_url");
         } else if own.insecure {
             let message =
                 "anyone between this node and Keystone can read the password and change the limits";

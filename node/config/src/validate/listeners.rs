@@ -34,9 +34,7 @@ impl Config {
                 found.require_ok("api.tls", glimpse_host::tls::check(cert, key))
             }
             (Some(_), None) => found.add("api.tls.key", "must be set together with api.tls.cert"),
-            (None, Some(_)) => {
-                found.add("api.tls.cert", "must be set together with api.tls.key");
-            }
+            (None, Some(_)) => found.add("api.tls.cert", "must be set together with api.tls.key"),
             (None, None) => {}
         }
         if !self.admin.listen.is_empty() {
