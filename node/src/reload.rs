@@ -48,7 +48,6 @@ pub enum ReloadError {
 /// # Errors
 /// See [`ReloadError`]. The configuration is unchanged on error.
 pub fn reload(app: &App) -> Result<Reloaded, ReloadError> {
-    // Allow only one reload at a time.
     let _reloading = app.reloading.lock();
     let done = try_reload(app);
     app.metrics.config_stale.set(done.is_err().into());

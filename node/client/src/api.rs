@@ -15,7 +15,8 @@ use crate::{
     login::{Keystone, Login},
     transfer::TransferError,
     transport::{
-        BufferedResponse, HttpTransport, StallPolicy, format_request_error, read_response,
+        BufferedResponse, HttpTransport, RESPONSE_TIMEOUT, StallPolicy, format_request_error,
+        read_response,
     },
 };
 
@@ -125,7 +126,7 @@ impl Client {
         path: &str,
         with: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<BufferedResponse, String> {
-        let with = |request| with(HttpTransport::with_response_timeout(request));
+        let with = |request: RequestBuilder| with(request.timeout(RESPONSE_TIMEOUT));
         read_response(self.open(method, path, with).await?).await
     }
 

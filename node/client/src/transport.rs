@@ -8,10 +8,9 @@ use glimpse_http::outbound;
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 
-/// Timeout for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a whole response that is not image data.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a response body that is read into memory.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -63,13 +62,8 @@ impl HttpTransport {
 
     /// Sends a request that expects a small response, and reads the response.
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<BufferedResponse, String> {
-        let response = Self::with_response_timeout(request).send().await;
+        let response = request.timeout(RESPONSE_TIMEOUT).send().await;
         read_response(response.map_err(format_request_error)?).await
-    }
-
-    /// Sets the overall timeout on a request that expects a small response.
-    pub(crate) fn with_response_timeout(request: RequestBuilder) -> RequestBuilder {
-        request.timeout(RESPONSE_TIMEOUT)
     }
 }
 

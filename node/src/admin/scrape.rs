@@ -1,9 +1,6 @@
 //! Copies the counters of a node's components into the metrics when `/metrics` is requested.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use glimpse_auth::tokens::TokenValidator;
 use glimpse_data::stores::named::Stores;
@@ -25,7 +22,7 @@ impl MetricsSource for App {
         let (data, syncs) = (&self.data.counters, self.registry.syncs());
         let now = self.registry.clock();
         let unsaved = self.data.cached.unsaved_since().unwrap_or(now);
-        let seconds = now.0.saturating_sub(unsaved.0) / 1_000_000;
+        let seconds = now.since(unsaved).as_secs();
         metrics.cache_unsaved_reads_age.set(seconds.cast_signed());
         for (counter, value) in [
             (&metrics.cache_from_nodes, data.bytes_from_nodes.get()),
@@ -58,9 +55,7 @@ impl MetricsSource for App {
             .pending_deletes(0, MAX_PENDING)
             .map_or(0, |pending| pending.len() as u64);
         let open = view.open_tasks().unwrap_or_default();
-        let oldest = open.first().map_or(Duration::ZERO, |task| {
-            Duration::from_micros(now.0.saturating_sub(task.created_at.0))
-        });
+        let oldest = open.first().map_or(now, |task| task.created_at);
         drop(view);
         let kinds = [TaskKind::Import, TaskKind::LocationImport];
         let running: usize = kinds.map(|kind| self.data.jobs.running(kind)).iter().sum();
@@ -75,7 +70,7 @@ impl MetricsSource for App {
             (&metrics.upload_open, self.staging.parts.count() as u64),
             (&metrics.download_transfers, downloads as u64),
             (&metrics.task_running, running as u64),
-            (&metrics.task_oldest, oldest.as_secs()),
+            (&metrics.task_oldest, now.since(oldest).as_secs()),
             (&metrics.registry_term, status.term),
             (&metrics.registry_leader, u64::from(status.leads)),
             (&metrics.registry_committed, status.committed),

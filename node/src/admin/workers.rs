@@ -29,13 +29,13 @@ use serde_json::{Value, json};
 use super::{Admin, unavailable};
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
-    status_response(&admin, admin.workers.iter())
+    status_response(&admin, &admin.workers)
 }
 
 pub(super) async fn show(State(admin): State<Arc<Admin>>, Path(name): Path<String>) -> Response {
-    match workers_named(&admin, &name).next() {
-        Some(_) => status_response(&admin, workers_named(&admin, &name)),
-        None => unknown_worker(&admin),
+    match workers_named(&admin, &name).as_slice() {
+        [] => unknown_worker(&admin),
+        workers => status_response(&admin, workers),
     }
 }
 
@@ -48,7 +48,8 @@ pub(super) async fn run_command(
         let message = "workers can be controlled only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
-    let Some(worker) = workers_named(&admin, &name).next() else {
+    let workers = workers_named(&admin, &name);
+    let Some(worker) = workers.first() else {
         return unknown_worker(&admin);
     };
     let registry = &admin.app.registry;
@@ -58,11 +59,11 @@ pub(super) async fn run_command(
             return conflict("the worker is paused: resume it first");
         }
         "run" => {
-            workers_named(&admin, &name).for_each(|worker| worker.hurry());
+            workers.iter().for_each(|worker| worker.hurry());
             Ok(())
         }
         "confirm" if name == Reaper::NAME && admin.app.data.worker_state.confirm_orphans() => {
-            workers_named(&admin, &name).for_each(|worker| worker.hurry());
+            workers.iter().for_each(|worker| worker.hurry());
             Ok(())
         }
         "confirm" => {
@@ -96,7 +97,7 @@ pub(super) async fn run_command(
     match done {
         Ok(()) => {
             tracing::info!(worker = name, order, "a worker received a command");
-            status_response(&admin, workers_named(&admin, &name))
+            status_response(&admin, &workers)
         }
         Err(Error::Rejected(Rejection::NodeTooOld)) => {
             conflict("this command is available only after all nodes of the cluster are upgraded")
@@ -172,14 +173,9 @@ fn is_local_address(client: IpAddr, listen: &str) -> bool {
 }
 
 /// Returns the workers with this name. There are several if the worker runs once per store.
-fn workers_named<'a>(
-    admin: &'a Admin,
-    name: &'a str,
-) -> impl Iterator<Item = &'a Arc<WorkerControl>> {
-    admin
-        .workers
-        .iter()
-        .filter(move |worker| worker.name == name)
+fn workers_named(admin: &Admin, name: &str) -> Vec<Arc<WorkerControl>> {
+    let named = admin.workers.iter().filter(|worker| worker.name == name);
+    named.cloned().collect()
 }
 
 fn unknown_worker(admin: &Admin) -> Response {
@@ -192,12 +188,9 @@ fn unknown_worker(admin: &Admin) -> Response {
     error_response(StatusCode::NOT_FOUND, why)
 }
 
-fn status_response<'a>(
-    admin: &Admin,
-    workers: impl Iterator<Item = &'a Arc<WorkerControl>>,
-) -> Response {
+fn status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
-    let entries = workers.map(|worker| {
+    let entries = workers.iter().map(|worker| {
         let (status, set) = (worker.status(), notes::settings(registry, worker.name));
         let pace = worker.pace.with(&set);
         let mut entry = json!(status);

@@ -11,10 +11,9 @@ use glimpse_cli::{
 use glimpse_cluster::{
     AdminRequest, ClusterStatus, join, request_drain_backlog, request_local_status,
 };
-use glimpse_config::Config;
 use glimpse_host::data_dir::DataDir;
 use indicatif::HumanBytes;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::backup::{self, SnapshotCommand};
 
@@ -178,6 +177,8 @@ async fn change(
     Ok(common.output().print(&report, 0, String::new))
 }
 
+/// Starts or cancels the drain of a node, and prints how much data the node still holds. If `waits` is set, polls until
+/// none is left and prints each change. With `-o json`, these lines go to standard error.
 async fn drain(common: &ConfigAndOutput, node: &str, cancel: bool, waits: bool) -> CommandResult {
     if cancel {
         let request = AdminRequest::Drain(node.to_owned(), false);
@@ -185,22 +186,11 @@ async fn drain(common: &ConfigAndOutput, node: &str, cancel: bool, waits: bool) 
     }
     let (config, output) = (common.config.load()?, common.output());
     request_local_status(&config, AdminRequest::Drain(node.to_owned(), true)).await?;
-    let report = follow_drain(&config, node, waits, output).await?;
-    Ok(output.print(&report, 0, String::new))
-}
 
-/// Prints how much data a draining node still holds, and returns the report for `-o json`. If `waits` is set, polls
-/// until none is left and prints each change. With `-o json`, these lines go to standard error.
-async fn follow_drain(
-    config: &Config,
-    node: &str,
-    waits: bool,
-    output: Output,
-) -> Result<Value, String> {
     let mut last_line = String::new();
     loop {
         let started = Instant::now();
-        let left = request_drain_backlog(config, node).await?;
+        let left = request_drain_backlog(&config, node).await?;
         let line = match (left.images, &left.obstacle) {
             (0, _) => format!("{node} holds no copies: it can be removed\n"),
             (images, None) => format!("{node} holds {images} images, {}\n", HumanBytes(left.bytes)),
@@ -222,7 +212,8 @@ async fn follow_drain(
             } else {
                 "draining"
             };
-            return Ok(json!({"node": node, "result": result, "left": left}));
+            let report = json!({"node": node, "result": result, "left": left});
+            return Ok(output.print(&report, 0, String::new));
         }
         // Each query scans all records, so poll less often when queries are slow.
         tokio::time::sleep(config.workers.replicator.poll + started.elapsed() * 10).await;

@@ -75,10 +75,12 @@ impl Node {
             record_error(&mut result, "the workers", late);
         }
         let registry = self.app.registry.status();
-        if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
-            // Skip releasing the workers' leases: there is no other node to take them, or the registry cannot be
-            // written.
-        } else if let Err(late) = timeout(half, glimpse_workers::release_leases(&self.app)).await {
+        // Release the workers' leases only if another node could take them and the registry can be written.
+        let is_writable = registry.leader != 0 && registry.away.is_none();
+        if !self.app.config.is_alone()
+            && is_writable
+            && let Err(late) = timeout(half, glimpse_workers::release_leases(&self.app)).await
+        {
             tracing::debug!(%late, "cannot release this node's singleton leases; they will expire");
         }
         drop(leaderless);

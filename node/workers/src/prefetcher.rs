@@ -54,7 +54,7 @@ pub struct Prefetcher {
     services: Arc<Services>,
     job: Option<PrefetchJob>,
     /// The number of failed attempts for each image that is being retried.
-    attempts: Vec<(ImageId, u32)>,
+    attempts: HashMap<ImageId, u32>,
     next_pinning: Instant,
     /// When to run the queries in `workers.prefetcher.pinned_sets`, which select images to keep in the cache.
     schedule: PassSchedule,
@@ -100,7 +100,7 @@ impl Prefetcher {
             fetched: 0,
             would_pin: None,
             job: None,
-            attempts: Vec::new(),
+            attempts: HashMap::new(),
             next_pinning: Instant::now(),
         }
     }
@@ -237,16 +237,15 @@ impl Prefetcher {
         failed: PrefetchError,
     ) -> Result<Progress, StepError> {
         let cached = &self.services.data.cached;
-        let at = self.attempts.iter().position(|(image, _)| *image == id);
-        let tried = 1 + at.map_or(0, |at| self.attempts.swap_remove(at).1);
+        let tried = 1 + self.attempts.remove(&id).unwrap_or(0);
         match failed {
             PrefetchError::Transient(cause)
                 if tried < self.services.config.cache.prefetch_attempts =>
             {
                 // Drop the attempt counts of images that have left the queue, so that `attempts` stays small.
                 let waiting = cached.queue();
-                self.attempts.retain(|(image, _)| waiting.contains(image));
-                self.attempts.push((id, tried));
+                self.attempts.retain(|image, _| waiting.contains(image));
+                self.attempts.insert(id, tried);
                 cached.requeue(id);
                 Err(StepError::Prefetch { image: id, cause })
             }
@@ -281,7 +280,6 @@ impl Prefetcher {
 enum PrefetchError {
     /// A transient failure; a retry may succeed.
     Transient(String),
-    /// A permanent failure.
     Permanent(String),
 }
 

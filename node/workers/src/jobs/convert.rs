@@ -32,7 +32,6 @@ const ULIMIT_BLOCK_BYTES: u64 = 512;
 
 /// The output of a conversion. Dropping it deletes the file.
 pub(super) struct Converted {
-    /// Path of the output file.
     pub(super) file: PathBuf,
     /// Size of the output file in bytes.
     pub(super) size: u64,

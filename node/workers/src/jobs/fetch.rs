@@ -35,17 +35,10 @@ use super::{
 pub(super) struct ExpectedData {
     /// Expected size in bytes.
     pub(super) size: Option<u64>,
-    /// The hash that the data must match.
-    pub(super) hash: Option<ExpectedHash>,
+    /// The hash that the data must match: its algorithm, and the digest in hexadecimal.
+    pub(super) hash: Option<(Algorithm, String)>,
     /// Changes to apply to the image once the data is staged.
     pub(super) change: ImageChange,
-}
-
-/// An expected hash of the data.
-pub(super) struct ExpectedHash {
-    pub(super) algorithm: Algorithm,
-    /// The digest in hexadecimal.
-    pub(super) value: String,
 }
 
 /// Checks that incoming data, counted once per target store, fits in the owner's remaining quota. Nothing is reserved
@@ -183,7 +176,7 @@ impl ImportJob {
         if !matches!(failure, JobFailure::Failed(_)) || !fetch.can_restart() {
             return Err(failure);
         }
-        self.transferred.job_bytes.store(0, Ordering::Relaxed);
+        self.job_bytes.store(0, Ordering::Relaxed);
         self.await_response(fetch.restart()).await
     }
 
@@ -249,11 +242,11 @@ impl ImportJob {
             idle_timeout: config.outbound.timeout,
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
-            algorithm: expected.hash.as_ref().map(|hash| hash.algorithm),
+            algorithm: expected.hash.as_ref().map(|(algorithm, _)| *algorithm),
             signature: None,
         };
         let check_hash = |received: &Received| match &expected.hash {
-            Some(hash) if !hash.value.eq_ignore_ascii_case(&received.digests.hash) => Err(
+            Some((_, digest)) if !digest.eq_ignore_ascii_case(&received.digests.hash) => Err(
                 TransferError::Fault("the data does not match the expected hash".to_owned()),
             ),
             Some(_) | None => Ok(()),
@@ -271,7 +264,7 @@ impl ImportJob {
             let next = next.inspect_err(|error| self.log_fetch_error(error));
             let next = next.map_err(|error| error.to_string())?;
             Ok::<_, String>(next.map(|bytes| {
-                self.transferred.add(bytes.len());
+                self.count_bytes(bytes.len());
                 (bytes, fetch)
             }))
         });

@@ -126,7 +126,7 @@ impl ImportJob {
                 Some(_) | None => Ok(()),
             }
         };
-        let data = data.inspect_ok(|bytes| self.transferred.add(bytes.len()));
+        let data = data.inspect_ok(|bytes| self.count_bytes(bytes.len()));
         self.put(spec, data, &PreReservedQuota, is_expected).await
     }
 }

@@ -79,7 +79,6 @@ enum JobFailure {
     OwnershipLost,
 }
 
-/// Returns a [`JobFailure::Failed`] with this message.
 fn failed(message: impl ToString) -> JobFailure {
     JobFailure::Failed(message.to_string())
 }
@@ -128,20 +127,6 @@ impl From<TransferError> for JobFailure {
     }
 }
 
-/// Counts the bytes transferred, both for one job and for all jobs.
-struct TransferCounter {
-    job_bytes: Arc<AtomicU64>,
-    total_bytes: Counter,
-}
-
-impl TransferCounter {
-    fn add(&self, bytes: usize) {
-        let bytes = bytes as u64;
-        self.job_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.total_bytes.inc_by(bytes);
-    }
-}
-
 /// One import task from the registry, while this process executes it.
 pub(crate) struct ImportJob {
     services: Arc<Services>,
@@ -151,7 +136,10 @@ pub(crate) struct ImportJob {
     transfers_data: bool,
     /// Cancelled when the job should stop.
     lost: CancellationToken,
-    transferred: TransferCounter,
+    /// The bytes that this job has transferred, for its progress message.
+    job_bytes: AtomicU64,
+    /// The metric of the bytes that all jobs have transferred.
+    total_bytes: Counter,
 }
 
 impl ImportJob {
@@ -176,10 +164,8 @@ impl ImportJob {
             image: task.image,
             transfers_data: transfers_data(task.made.kind),
             lost,
-            transferred: TransferCounter {
-                job_bytes: Arc::default(),
-                total_bytes: services.metrics.task_bytes.clone(),
-            },
+            job_bytes: AtomicU64::new(0),
+            total_bytes: services.metrics.task_bytes.clone(),
         })
     }
 
@@ -249,11 +235,16 @@ impl ImportJob {
         }
     }
 
+    fn count_bytes(&self, bytes: usize) {
+        self.job_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.total_bytes.inc_by(bytes as u64);
+    }
+
     fn progress(&self) -> String {
         if !self.transfers_data {
             return "Reading the data at the location".to_owned();
         }
-        let bytes = self.transferred.job_bytes.load(Ordering::Relaxed);
+        let bytes = self.job_bytes.load(Ordering::Relaxed);
         format!("Copied {} MiB", bytes >> 20)
     }
 

@@ -26,7 +26,6 @@ use super::{
     work::staged_key,
 };
 
-/// The output of a plugin.
 #[derive(Default)]
 struct PluginOutput {
     /// The new data, if the plugin replaced it.
@@ -261,7 +260,6 @@ impl ImportJob {
         put.await.map_err(staging_failure)
     }
 
-    /// Returns the path of the staged file.
     fn path(&self, staged: &Staged) -> PathBuf {
         let name = staging::file_name(&staged.location.url);
         self.services.staging.root.join(name)

@@ -20,7 +20,6 @@ use super::{ImportJob, JobFailure, failed};
 
 /// The destination, limits and checks for writing one object to a store or to staging.
 pub(super) struct WriteSpec<'a> {
-    /// The destination store.
     pub(super) to: &'a NamedStore,
     /// The object's key, which only this task may use.
     pub(super) key: &'a str,

@@ -10,11 +10,7 @@ use glimpse_registry::task::{Staged, Task};
 use http::HeaderValue;
 use serde_json::{Map, Value};
 
-use super::{
-    ImportJob, JobFailure, failed,
-    fetch::{ExpectedData, ExpectedHash},
-    remote_image,
-};
+use super::{ImportJob, JobFailure, failed, fetch::ExpectedData, remote_image};
 
 impl ImportJob {
     /// Downloads the remote image into staging, and records it together with the metadata taken from the remote record.
@@ -86,13 +82,10 @@ impl ImportJob {
 
 /// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
 /// checksum.
-fn hash(record: &Map<String, Value>) -> Option<ExpectedHash> {
+fn hash(record: &Map<String, Value>) -> Option<(Algorithm, String)> {
     let text = |key| record.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);
     let hash = named.zip(text("os_hash_value"));
     let hash = hash.or_else(|| text("checksum").map(|md5| (Algorithm::Md5, md5)));
-    hash.map(|(algorithm, value)| ExpectedHash {
-        algorithm,
-        value: value.to_owned(),
-    })
+    hash.map(|(algorithm, value)| (algorithm, value.to_owned()))
 }

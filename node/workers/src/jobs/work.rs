@@ -126,7 +126,7 @@ impl ImportJob {
     /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
     async fn distribute(&self, mut task: Task, origin: &DataOrigin) -> Result<Task, JobFailure> {
         // Reset the byte count, so that the task's progress message does not include the download into staging.
-        self.transferred.job_bytes.store(0, Ordering::Relaxed);
+        self.job_bytes.store(0, Ordering::Relaxed);
         let concurrency = match origin {
             DataOrigin::Image(_) => 1,
             DataOrigin::Staged(..) => self.services.config.import.max_parallel_stores,

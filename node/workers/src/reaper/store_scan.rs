@@ -53,7 +53,45 @@ impl StoreItem {
         if !is_object && is_planted("parts are discarded whatever their upload") {
             return Ok(ObjectClass::Leftover);
         }
-        object(view, is_object.then_some(roster), store, self.key())
+        let Ok(id) = self.key().parse::<ImageId>() else {
+            return Ok(ObjectClass::Unknown);
+        };
+        let uploading = || {
+            let before = ImageId((u128::from_be_bytes(id.0).wrapping_sub(1)).to_be_bytes());
+            let after = (id.0 != [0; 16]).then_some(before);
+            view.uploads(after, 1)
+                .map(|rows| rows.first().is_some_and(|row| row.image_id == id))
+        };
+        Ok(match view.image(id)? {
+            // A running import may have written objects that the image does not list yet.
+            Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => {
+                ObjectClass::Uploading
+            }
+            Some(image) if image.is_in(store) => {
+                let mut here = image.copies().filter(|copy| copy.store == store);
+                let is_others = is_object
+                    && here.all(|copy| copy.holder().is_some() && !roster.is_me(copy.holder()))
+                    && roster.is_per_node_store(store);
+                match is_others && !image.is_deleted() {
+                    true => ObjectClass::Stray,
+                    false => ObjectClass::ImageHasData,
+                }
+            }
+            // The image has data only in other stores. Keep the object: this store may have been renamed or moved, and
+            // the object may be the only copy, recorded under the old name.
+            Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
+                true => ObjectClass::ImageHasData,
+                false => ObjectClass::Unrecorded,
+            },
+            _ if uploading()? => ObjectClass::Uploading,
+            // Another service on the same database is uploading the data.
+            Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
+            Some(_) => ObjectClass::Leftover,
+            // The object is already in the deletion queue, so do not also treat it as an orphan.
+            None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,
+            None if view.id_taken(id)? => ObjectClass::Leftover,
+            None => ObjectClass::Unknown,
+        })
     }
 }
 
@@ -299,56 +337,6 @@ impl StoreScan {
         findings.extend(self.suspects.keys().take(Report::MOST_FINDINGS).map(orphan));
         findings
     }
-}
-
-/// Classifies the object under `key` according to the registry. If `roster`, the list of cluster members, is `None`,
-/// the result is never `ObjectClass::Stray`.
-fn object(
-    view: &View,
-    roster: Option<&Roster>,
-    store: &str,
-    key: &str,
-) -> Result<ObjectClass, Error> {
-    let Ok(id) = key.parse::<ImageId>() else {
-        return Ok(ObjectClass::Unknown);
-    };
-    let uploading = || {
-        let before = ImageId((u128::from_be_bytes(id.0).wrapping_sub(1)).to_be_bytes());
-        let after = (id.0 != [0; 16]).then_some(before);
-        view.uploads(after, 1)
-            .map(|rows| rows.first().is_some_and(|row| row.image_id == id))
-    };
-    Ok(match view.image(id)? {
-        // A running import may have written objects that the image does not list yet.
-        Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => {
-            ObjectClass::Uploading
-        }
-        Some(image) if image.is_in(store) => {
-            let is_others = |roster: &Roster| {
-                let mut here = image.copies().filter(|copy| copy.store == store);
-                here.all(|copy| copy.holder().is_some() && !roster.is_me(copy.holder()))
-                    && roster.is_per_node_store(store)
-            };
-            match roster.is_some_and(is_others) && !image.is_deleted() {
-                true => ObjectClass::Stray,
-                false => ObjectClass::ImageHasData,
-            }
-        }
-        // The image has data only in other stores. Keep the object: this store may have been renamed or moved, and the
-        // object may be the only copy, recorded under the old name.
-        Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
-            true => ObjectClass::ImageHasData,
-            false => ObjectClass::Unrecorded,
-        },
-        _ if uploading()? => ObjectClass::Uploading,
-        // Another service on the same database is uploading the data.
-        Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
-        Some(_) => ObjectClass::Leftover,
-        // The object is already in the deletion queue, so do not also treat it as an orphan.
-        None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,
-        None if view.id_taken(id)? => ObjectClass::Leftover,
-        None => ObjectClass::Unknown,
-    })
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep};
 use self::{
     decide::SyncAction,
     image_sync::ImageSync,
-    survey::{PendingAction, subject, survey},
+    survey::{subject, survey},
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
@@ -133,7 +133,7 @@ impl SiteReplicator {
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
         let findings = all.iter().filter(|_| is_dry_run);
-        let findings = findings.filter_map(|owed: &PendingAction| owed.finding(&self.site.name));
+        let findings = findings.filter_map(|owed| owed.finding(&self.site.name));
         self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
         (self.next_survey, self.is_in_pass) = (now + config.interval, true);
         self.report.next_pass = Some(self.services.registry.clock().plus(config.interval));
