@@ -12,8 +12,8 @@ pub(crate) struct NoPauseGuard {
 impl NoPauseGuard {
     /// Creates a guard for the worker step that this task is running. It has no effect in other tasks.
     pub(crate) fn new() -> Self {
-        let _of = GUARDS.try_with(Arc::clone).ok();
-        Self { _counter: _of }
+        let _counter = GUARDS.try_with(Arc::clone).ok();
+        Self { _counter }
     }
 }
 

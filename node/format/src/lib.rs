@@ -324,20 +324,16 @@ impl Inspector {
         }
         let declared = &*self.rules.disk_format;
         let refuse = |what: &str| {
-            let text = format!(
+            FormatError(format!(
                 "Image disk_format {declared} does not match stream data {what} ({MATCH_SETTING})"
-            );
-            Some(FormatError(text))
+            ))
         };
         match &*self.detections {
             // Nothing is detected yet, which happens only before the end of the stream. Reject if the declared format
             // has been ruled out.
             [] => {
                 let inspectable = declared != RAW && INSPECTABLE.contains(&declared);
-                match inspectable && !self.is_undecided(declared) {
-                    true => refuse("of another format"),
-                    false => None,
-                }
+                (inspectable && !self.is_undecided(declared)).then(|| refuse("of another format"))
             }
             [(found, _)] => {
                 let accepted = *found == declared
@@ -345,15 +341,11 @@ impl Inspector {
                     || *found == RAW && !INSPECTABLE.contains(&declared)
                     || *found == "gpt" && BOOT_FILES.contains(&declared)
                     || declared == "iso" && self.may_become_bootable_iso();
-                match accepted {
-                    true => None,
-                    false => refuse(found),
-                }
+                (!accepted).then(|| refuse(found))
             }
-            _ if self.is_bootable_iso() => match matches!(declared, RAW | "iso") {
-                true => None,
-                false => refuse("iso"),
-            },
+            _ if self.is_bootable_iso() => {
+                (!matches!(declared, RAW | "iso")).then(|| refuse("iso"))
+            }
             several => {
                 let names: Vec<_> = several.iter().map(|(name, _)| *name).collect();
                 Some(FormatError(format!(

@@ -29,7 +29,6 @@ mod lock;
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
-    io,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
@@ -39,7 +38,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
     error::path_error,
-    files::{make_folder, read, remove, sync_folder, write},
+    files::{if_exists, make_folder, read, remove, sync_folder, write},
     identity::{formats, read_identity},
     lock::lock,
 };
@@ -335,11 +334,8 @@ fn has_registry(root: &Path) -> Result<bool, DataDirError> {
         return Ok(true);
     }
     let manifests = root.join("manifests");
-    match fs::read_dir(&manifests) {
-        Ok(mut entries) => Ok(entries.next().is_some()),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(cause) => Err(path_error(&manifests)(cause)),
-    }
+    let entries = if_exists(&manifests, fs::read_dir(&manifests))?;
+    Ok(entries.is_some_and(|mut entries| entries.next().is_some()))
 }
 
 fn check_registry_present(root: &Path) -> Result<(), DataDirError> {
@@ -355,11 +351,9 @@ fn check_registry_present(root: &Path) -> Result<(), DataDirError> {
 fn check_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
-    match fs::metadata(&path).map(|found| found.uid()) {
-        Ok(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
-        Ok(_) => Ok(()),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(cause) => Err(path_error(&path)(cause)),
+    match if_exists(&path, fs::metadata(&path))?.map(|found| found.uid()) {
+        Some(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -380,12 +374,7 @@ fn creates_files_as(root: &Path, owner: u32) -> bool {
 /// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
 /// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
 fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
-    let entries = match fs::read_dir(root) {
-        Ok(entries) => entries,
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(cause) => return Err(path_error(root)(cause)),
-    };
-    for entry in entries {
+    for entry in if_exists(root, fs::read_dir(root))?.into_iter().flatten() {
         let entry = entry.map_err(path_error(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_empty_folder = FOLDERS.contains(&name.as_str())

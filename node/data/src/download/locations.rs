@@ -8,7 +8,6 @@ use std::{borrow::Cow, sync::Arc};
 use glimpse_cache::Keep;
 use glimpse_registry::image::{Image, ImageId, Location, Version};
 use glimpse_store::Store;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::stores::{
     Health,
@@ -167,11 +166,6 @@ impl Locations {
     /// Waits for a permit to read one chunk from the first location's store.
     pub async fn acquire_permit(&self) -> Option<read_limiter::ReadPermit> {
         Some(self.local_limiter()?.take(&self.reader).await)
-    }
-
-    /// Returns a permit to prefetch a chunk that no client has asked for yet, or `None` if the store has none free.
-    pub(crate) fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.local_limiter()?.room_ahead()
     }
 
     /// Returns true if no store configured on this node has the data.

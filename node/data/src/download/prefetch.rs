@@ -22,8 +22,9 @@ impl SequentialStream {
             if let ChunkRef::Data(name) = known.manifest.chunk(index)
                 && !plane.cache.has_or_gets(name)
             {
-                // No prefetch permit is free, so stop here. A later call fetches the remaining chunks.
-                let Some(permit) = locations.try_prefetch_permit() else {
+                let limiter = locations.local_limiter();
+                // If no prefetch permit is free, stop here. A later call fetches the remaining chunks.
+                let Some(permit) = limiter.and_then(|limiter| limiter.room_ahead()) else {
                     return;
                 };
                 let offset = chunk_offset(index);

@@ -75,15 +75,9 @@ impl BloomFilter {
 /// hash, so its parts are used directly.
 fn bits(name: ChunkName, bytes: usize) -> impl Iterator<Item = (usize, u8)> {
     let bits = (bytes as u64 * 8).max(1);
-    let part = |at: usize| {
-        name.0[at * 8..]
-            .first_chunk()
-            .copied()
-            .map(u64::from_le_bytes)
-    };
-    let parts: [Option<u64>; HASH_COUNT] = std::array::from_fn(part);
-    parts.into_iter().flatten().map(move |part| {
-        let bit = (part % bits) as usize;
+    (0..HASH_COUNT).map(move |at| {
+        let (parts, _) = name.0.as_chunks::<8>();
+        let bit = (u64::from_le_bytes(parts[at]) % bits) as usize;
         (bit / 8, 1 << (bit % 8))
     })
 }

@@ -66,19 +66,15 @@ pub async fn finish(
         },
         broken: error.into(),
     })?;
-    let kept = kept.and_then(|kept| match written == size {
-        true => Ok(kept),
-        false => Err(TransferError::Fault(format!(
-            "the store wrote {written} of {size} bytes"
-        ))),
-    });
-    let (name, manifest) = match kept {
-        Ok(kept) => kept,
-        Err(broken) => {
-            let left = CommitLeftover::Object(url);
-            return Err(CommitFailure { broken, left });
-        }
+    let failure = |broken| CommitFailure {
+        broken,
+        left: CommitLeftover::Object(url.clone()),
     };
+    let (name, manifest) = kept.map_err(failure)?;
+    if written != size {
+        let text = format!("the store wrote {written} of {size} bytes");
+        return Err(failure(TransferError::Fault(text)));
+    }
     let data = UploadedData {
         size,
         // Empty data has a null virtual size, as in Glance.

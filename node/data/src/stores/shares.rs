@@ -39,10 +39,8 @@ impl Shares {
             Ok(MetadataFile::One(share)) => vec![share],
             Ok(MetadataFile::Several(shares)) => shares,
             Err(_) => {
-                return Err(
-                    "must be a JSON object with string values, or a list of such objects"
-                        .to_owned(),
-                );
+                let problem = "must be a JSON object with string values, or a list of such objects";
+                return Err(problem.to_owned());
             }
         };
         let lacks = |share: &Metadata| REQUIRED_KEYS.iter().any(|key| !share.contains_key(*key));

@@ -132,11 +132,9 @@ pub async fn condemn_and_abort(
             Err(error) => return Err(error.into()),
         }
     }
-    if until.is_some_and(|until| Instant::now() >= until) {
-        return Ok(false);
-    }
     match until {
         None => remove.await?,
+        Some(until) if Instant::now() >= until => return Ok(false),
         Some(until) => match tokio::time::timeout_at(until, remove).await {
             Ok(removed) => removed?,
             Err(_) => return Ok(false),

@@ -35,7 +35,7 @@ const RESERVE_AHEAD_DIVISOR: u64 = 16;
 pub(super) struct UploadLease {
     plane: Arc<DataPlane>,
     /// How long the lease lasts after each renewal.
-    duration: Duration,
+    pub(super) duration: Duration,
     pub(super) id: ImageId,
     pub(super) upload: UploadId,
     pub(super) quota: Option<u64>,
@@ -69,15 +69,6 @@ impl UploadLease {
             lost: CancellationToken::new(),
             duration: plane.config.limits.upload_lease,
             plane: Arc::clone(plane),
-        }
-    }
-
-    /// Sets the lease duration, and the token that is cancelled if the lease is lost.
-    pub(super) fn with_duration(self, duration: Duration, lost: CancellationToken) -> Self {
-        Self {
-            duration,
-            lost,
-            ..self
         }
     }
 

@@ -33,7 +33,7 @@ use super::{
     dead_upload::{CleanupError, DeadUpload, clean_up_upload},
     drain,
     lease::UploadLease,
-    task::UploadTask,
+    task::{RunningUploadGuard, UploadTask},
 };
 use crate::{
     plane::DataPlane,
@@ -295,10 +295,11 @@ impl AppendTask {
         if let Some(refused) = self.rejection(&state) {
             return refused;
         }
-        let live = RunningUploadGuard::new(plane, part);
+        let lost = CancellationToken::new();
+        let _running = RunningUploadGuard::new(plane, part.image, part.upload, lost.clone());
         state.length = state.length.or(self.request.length);
         state.needs_hashes |= self.request.is_delta;
-        let (image, lease) = match self.lease(live.lost.clone()).await {
+        let (image, lease) = match self.lease(lost).await {
             Ok(Some(found)) => found,
             Ok(None) => return AppendOutcome::Gone,
             Err(error) => return self.outcome_for_error(&mut state, error).await,
@@ -370,9 +371,10 @@ impl AppendTask {
         };
         let allowed = self.plane.allowed(image.attributes.owner.as_deref()).await;
         let allowed = allowed.map_err(UploadError::Quota)?;
-        let lease = UploadLease::new(&self.plane, &image, row.id, row.reserved)
-            .with_duration(self.plane.config.limits.resumable_max_age, lost)
-            .with_owner_limits(&image, allowed.bytes, None);
+        let mut lease = UploadLease::new(&self.plane, &image, row.id, row.reserved);
+        lease.duration = self.plane.config.limits.resumable_max_age;
+        lease.quota = allowed.bytes;
+        lease.lost = lost;
         lease.renew().await?;
         Ok(Some((image, lease)))
     }
@@ -546,31 +548,5 @@ async fn wait_for_contender(wanted: &mut watch::Receiver<usize>) {
     // The upload owns the sender, so the channel should never close.
     if wanted.wait_for(|wanted| *wanted > 0).await.is_err() {
         std::future::pending::<()>().await;
-    }
-}
-
-/// A guard that registers an upload as running in this process until it is dropped.
-struct RunningUploadGuard<'a> {
-    plane: &'a DataPlane,
-    upload: UploadId,
-    lost: CancellationToken,
-}
-
-impl<'a> RunningUploadGuard<'a> {
-    fn new(plane: &'a DataPlane, part: &ResumableUpload) -> Self {
-        let lost = CancellationToken::new();
-        let live = (part.image, lost.clone());
-        plane.data.running_uploads.lock().insert(part.upload, live);
-        Self {
-            plane,
-            upload: part.upload,
-            lost,
-        }
-    }
-}
-
-impl Drop for RunningUploadGuard<'_> {
-    fn drop(&mut self) {
-        self.plane.data.running_uploads.lock().remove(&self.upload);
     }
 }

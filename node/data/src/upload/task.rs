@@ -13,12 +13,13 @@ use glimpse_http::slots::Slot;
 use glimpse_registry::{
     Error as RegistryError,
     command::UploadedData,
-    image::{Image, UploadId},
+    image::{Image, ImageId, UploadId},
     outcome::Rejection,
     task::STAGING,
 };
 use glimpse_store::StoreError;
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     UploadError, UploadJob,
@@ -40,6 +41,7 @@ pub(super) type ResultSender = oneshot::Sender<Result<(), UploadError>>;
 
 /// The state of one upload task.
 pub(super) struct UploadTask {
+    _running: RunningUploadGuard,
     pub(super) plane: Arc<DataPlane>,
     pub(super) job: UploadJob,
     pub(super) lease: Arc<UploadLease>,
@@ -53,9 +55,8 @@ impl UploadTask {
         let begun = job.image.upload.as_ref().filter(|_| job.in_parts);
         let upload = begun.map_or_else(|| UploadId(rand::random()), |upload| upload.id);
         let lease = UploadLease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
-        let live = (lease.id, lease.lost.clone());
-        plane.data.running_uploads.lock().insert(upload, live);
         Self {
+            _running: RunningUploadGuard::new(&plane, lease.id, upload, lease.lost.clone()),
             plane,
             job,
             lease: Arc::new(lease),
@@ -307,10 +308,29 @@ impl UploadTask {
     }
 }
 
-impl Drop for UploadTask {
+/// Lists an upload in `DataState::running_uploads` until the guard is dropped.
+pub(super) struct RunningUploadGuard {
+    plane: Arc<DataPlane>,
+    upload: UploadId,
+}
+
+impl RunningUploadGuard {
+    pub(super) fn new(
+        plane: &Arc<DataPlane>,
+        image: ImageId,
+        upload: UploadId,
+        lost: CancellationToken,
+    ) -> Self {
+        let running = &plane.data.running_uploads;
+        running.lock().insert(upload, (image, lost));
+        let plane = Arc::clone(plane);
+        Self { plane, upload }
+    }
+}
+
+impl Drop for RunningUploadGuard {
     fn drop(&mut self) {
-        let running = &self.plane.data.running_uploads;
-        running.lock().remove(&self.lease.upload);
+        self.plane.data.running_uploads.lock().remove(&self.upload);
     }
 }
 

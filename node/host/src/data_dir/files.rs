@@ -15,17 +15,28 @@ use super::{
     error::{DataDirError, damaged, path_error},
 };
 
-/// The open flag that prevents writing through a symbolic link, which could point anywhere.
-pub(super) const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
+/// Returns options that create a file for writing which only its owner can access. They refuse a symbolic link, which
+/// could point anywhere.
+pub(super) fn write_options() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).mode(0o600);
+    options.custom_flags(OFlags::NOFOLLOW.bits() as i32);
+    options
+}
+
+/// Converts the result of an operation on `path`, so that a missing file is `None` and other errors name the path.
+pub(super) fn if_exists<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, DataDirError> {
+    match result {
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(path_error(path)),
+    }
+}
 
 /// Reads a text file, or returns `None` if it is missing. Invalid UTF-8 is replaced instead of causing an I/O error, so
 /// that the caller's checks report the file as damaged.
 pub(super) fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(path_error(path)(cause)),
-    }
+    let bytes = if_exists(path, fs::read(path))?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
@@ -54,25 +65,16 @@ pub(super) fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(
 
 /// Durably removes a file from the data directory, if it exists.
 pub(super) fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
-    match fs::remove_file(root.join(name)) {
-        Ok(()) => sync_folder(root),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(cause) => Err(path_error(&root.join(name))(cause)),
-    }
+    let path = root.join(name);
+    if_exists(&path, fs::remove_file(&path))?.map_or(Ok(()), |()| sync_folder(root))
 }
 
 /// Replaces the content of a file in the data directory, atomically and durably.
 pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
     let new = root.join(format!("{name}.new"));
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .custom_flags(NO_FOLLOW)
-        .open(&new)
-        .map_err(path_error(&new))?;
+    let opened = write_options().truncate(true).open(&new);
+    let mut file = opened.map_err(path_error(&new))?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(path_error(&new))?;

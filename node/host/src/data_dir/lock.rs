@@ -1,9 +1,8 @@
 //! The `LOCK` file, which gives one process exclusive access to a data directory.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::File,
     io::{self, Read as _, Seek as _, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
@@ -11,21 +10,14 @@ use rustix::fs::FlockOperation;
 
 use super::{
     error::{DataDirError, path_error},
-    files::NO_FOLLOW,
+    files::write_options,
 };
 
 /// Takes the lock without waiting, and writes this process's ID to the file. Closing the file releases the lock.
 pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
     let path = root.join("LOCK");
-    let mut file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .custom_flags(NO_FOLLOW)
-        .open(&path)
-        .map_err(path_error(&path))?;
+    let opened = write_options().read(true).truncate(false).open(&path);
+    let mut file = opened.map_err(path_error(&path))?;
     if !file.metadata().map_err(path_error(&path))?.is_file() {
         return Err(path_error(&path)(io::Error::other("not a regular file")));
     }
