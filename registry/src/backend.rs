@@ -49,13 +49,13 @@ struct Unflushed {
 }
 
 impl<B> PacedBackend<B> {
-    /// Wraps `backend`. `file` is a second handle to the backend's file. Pauses are skipped while `hurry` is set.
-    pub(crate) fn new(backend: B, file: File, hurry: Arc<AtomicBool>) -> Self {
+    /// Wraps `backend`. `file` is a second handle to the backend's file. Pauses are skipped while `is_urgent` is set.
+    pub(crate) fn new(backend: B, file: File, is_urgent: Arc<AtomicBool>) -> Self {
         Self {
             backend,
             file,
             unflushed: Mutex::default(),
-            is_urgent: hurry,
+            is_urgent,
         }
     }
 

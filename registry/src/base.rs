@@ -54,7 +54,7 @@ impl Base {
     }
 
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
-        let found = self.table(table)?.get(key);
+        let found = self.tables[table.number()].get(key);
         let found = found.map_err(fault(table.read_context()))?;
         Ok(found.map(Value::Checkpointed))
     }
@@ -66,7 +66,7 @@ impl Base {
         span: KeyRange<'_>,
         direction: Direction,
     ) -> Result<Layer<'static, Value>, Fault> {
-        let found = self.table(table)?.range::<&[u8]>(span);
+        let found = self.tables[table.number()].range::<&[u8]>(span);
         let found = found.map_err(fault(table.read_context()))?;
         let entries: Box<dyn Iterator<Item = _>> = match direction {
             Direction::Ascending => Box::new(found),
@@ -80,7 +80,7 @@ impl Base {
 
     /// Returns the number of rows in a table.
     pub(crate) fn count(&self, table: TableSpec) -> Result<u64, Fault> {
-        self.table(table)?
+        self.tables[table.number()]
             .len()
             .map_err(fault(table.read_context()))
     }
@@ -120,10 +120,5 @@ impl Base {
             self.cache.insert_record(self.applied(), &image);
         }
         Ok(Some(image))
-    }
-
-    fn table(&self, table: TableSpec) -> Result<&Table, Fault> {
-        let found = self.tables.get(table.number());
-        found.ok_or_else(|| fault(table.read_context())("there is no such table"))
     }
 }

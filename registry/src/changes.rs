@@ -54,9 +54,7 @@ impl Changes {
 
     /// Inserts or replaces a row, or deletes it if `value` is `None`.
     pub(crate) fn put(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
-        let Some(rows) = self.rows.get_mut(table.number()) else {
-            return;
-        };
+        let rows = &mut self.rows[table.number()];
         self.bytes += value.as_ref().map_or(0, Vec::len);
         match rows.insert(Key::from_slice(key), value.map(Bytes::from)) {
             Some(before) => self.bytes -= before.map_or(0, |before| before.len()),
@@ -66,8 +64,7 @@ impl Changes {
 
     /// Returns the change to a row: `None` if it is unchanged, `Some(None)` if it was deleted.
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Option<Option<&Bytes>> {
-        let row = self.rows.get(table.number())?.get(key)?;
-        Some(row.as_ref())
+        self.rows[table.number()].get(key).map(Option::as_ref)
     }
 
     /// Iterates over the changed rows in a key range of a table.
@@ -76,9 +73,7 @@ impl Changes {
         table: TableSpec,
         span: KeyRange<'_>,
     ) -> impl DoubleEndedIterator<Item = (&'s Key, &'s Option<Bytes>)> + use<'s> {
-        let rows = self.rows.get(table.number());
-        let rows = rows.map(|rows| rows.range::<_, [u8]>(span));
-        rows.into_iter().flatten()
+        self.rows[table.number()].range::<_, [u8]>(span)
     }
 
     /// Adds an image row to the index bitmap of `posting`, or removes it if `is_in` is false. A row that is added must
@@ -162,13 +157,10 @@ impl Changes {
             let set = |rows| RoaringBitmap::from_sorted_iter(rows).unwrap_or_default();
             let changed = set(changed);
             for (bit, rows) in (0..).zip(ones) {
-                let into = set(rows);
-                let out = &changed - &into;
+                let added = set(rows);
+                let removed = &changed - &added;
                 let key = Posting::bit(kind, bit).chunk_key(chunk);
-                let moves = BitmapDelta::Many(Arc::new(AddedAndRemoved {
-                    added: into,
-                    removed: out,
-                }));
+                let moves = BitmapDelta::Many(Arc::new(AddedAndRemoved { added, removed }));
                 all.deltas.insert(key, moves);
             }
         }

@@ -222,7 +222,8 @@ impl Registry {
     /// Removes completed deletes from the queue, as [`Registry::data_reaped`] does, but fails with `DutyHeld` if this
     /// process no longer holds the lease `duty`.
     pub async fn data_reaped_on_duty(&self, duty: &str, sequences: Vec<u64>) -> Result<()> {
-        // The lease check protects copies that are being rebuilt. Below this feature level none are, so skip it.
+        // The lease check protects copies that are being rebuilt. A cluster below this feature level rebuilds none,
+        // so it needs no check.
         if self.read_local().cluster()?.features < LEVEL_MAINTENANCE {
             return self.data_reaped(sequences).await;
         }

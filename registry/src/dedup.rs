@@ -1,8 +1,8 @@
 //! Deduplicates commands. The outcomes of recently applied commands are kept, so that a repeated command gets a
 //! response without being applied again.
 //!
-//! The commands of [`ENTRIES_PER_GROUP`] consecutive log entries share one table row, because a row per command would cost as much
-//! as all the rest of a small change. Whole groups are evicted, oldest first. The newest group, and a map from each
+//! The commands of [`ENTRIES_PER_GROUP`] consecutive log entries share one table row, because a row per command would
+//! double the cost of a small change. Whole groups are evicted, oldest first. The newest group, and a map from each
 //! command to its group, are kept in memory.
 
 use std::{collections::HashMap, ops::Bound};

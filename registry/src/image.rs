@@ -249,7 +249,7 @@ pub struct Image {
 impl Image {
     /// Returns a copy of the image with different attributes.
     pub(crate) fn with_attributes(&self, attributes: Attributes) -> Self {
-        // Fields are copied one by one, because cloning the old attributes would cost more than all the rest.
+        // Fields are copied one by one, to avoid cloning the old attributes, the most expensive field.
         Self {
             id: self.id,
             row: self.row,

@@ -140,6 +140,7 @@ impl SlotKey for ImageId {
 
 type Slot<K, V> = Mutex<Option<(K, V)>>;
 
+/// A direct-mapped cache. It always has at least one slot.
 struct Slots<K, V>(Box<[Slot<K, V>]>);
 
 impl<K: SlotKey, V: Clone> Slots<K, V> {
@@ -149,25 +150,20 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
 
     /// Returns the cached value if `holds` returns true. As in [`Slots::put`], `holds` is called under the slot's lock.
     fn get(&self, key: &K, holds: impl Fn() -> bool) -> Option<V> {
-        let slot = self.slot(key)?.lock();
+        let slot = self.slot(key).lock();
         let (held, value) = slot.as_ref()?;
         (held == key && holds()).then(|| value.clone())
     }
 
     fn put(&self, key: K, value: V, holds: impl Fn() -> bool) {
-        let Some(slot) = self.slot(&key) else {
-            return;
-        };
-        let mut slot = slot.lock();
+        let mut slot = self.slot(&key).lock();
         if holds() {
             *slot = Some((key, value));
         }
     }
 
     fn invalidate(&self, key: &K) {
-        if let Some(slot) = self.slot(key) {
-            *slot.lock() = None;
-        }
+        *self.slot(key).lock() = None;
     }
 
     fn clear(&self) {
@@ -176,7 +172,7 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
         }
     }
 
-    fn slot(&self, key: &K) -> Option<&Slot<K, V>> {
-        self.0.get(key.slot_hash() % self.0.len().max(1))
+    fn slot(&self, key: &K) -> &Slot<K, V> {
+        &self.0[key.slot_hash() % self.0.len()]
     }
 }

@@ -109,7 +109,8 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
     Ok(left_out)
 }
 
-/// Frees the ids of the lost images, so that the operator can create them again and the reaper leaves their objects alone.
+/// Frees the ids of the lost images, so that the operator can create them again and the reaper leaves their objects
+/// alone.
 pub(crate) fn release_ids(store: &mut Store, left_out: &RescueLosses) {
     let mut state = store.reader().view().state().clone();
     for id in &left_out.images {

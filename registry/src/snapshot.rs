@@ -309,7 +309,7 @@ pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) ->
 
 /// Empties the queue of pending deletes and returns them. After a restore they must not be carried out: the old cluster
 /// kept running after the snapshot was taken, so these locations may hold new data by now.
-pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
+fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
     let open = |table| checkpoint::open(transaction, table, IMPORT);
     open(DELETES_BY_IMAGE)?
         .retain(|_, _| false)
@@ -387,8 +387,14 @@ pub fn restore(
     }
     std::fs::create_dir_all(dir).map_err(failed)?;
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
-    let begun = store.restore_as_new_cluster(from);
-    let (index, deletes) = begun.map_err(OpenError::tables)?;
+    let mut deletes = Vec::new();
+    let replaced = store.replace(|transaction| {
+        import(transaction, None, from)?;
+        deletes = take_deletes(transaction)?;
+        detach_from_backend(transaction, false)
+    });
+    replaced.map_err(OpenError::tables)?;
+    let index = store.durable_index();
     for page in store.reader().view().pages(IMAGES_PER_BATCH) {
         for image in page.map_err(OpenError::tables)? {
             image.locations.iter().for_each(&mut *seen);

@@ -32,7 +32,7 @@ use crate::{
     checkpoint,
     dedup::DedupIndex,
     encoding::{decode_envelope, encode, fault},
-    image::{Image, ImageId, PendingDelete, Timestamp},
+    image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::{Change, decide},
     outcome::Outcome,
@@ -136,8 +136,8 @@ impl Reader {
         self.0.damage.get().cloned()
     }
 
-    /// Returns the current view, and the result of calling `look` on the keys of the records that changed during a
-    /// migration. No command is applied between the two.
+    /// Takes a view and calls `look` on the keys of the records that changed during a migration. No command is applied
+    /// in between, so the view includes every change that those keys stand for.
     pub(crate) fn with_changed_keys<T>(
         &self,
         look: impl FnOnce(&mut Option<ChangedKeys>) -> T,
@@ -255,12 +255,12 @@ impl Store {
         Ok(store)
     }
 
-    /// Opens or creates the tables on any storage backend. If `waits` is true, checkpoints run synchronously.
+    /// Opens or creates the tables on any storage backend. If `is_synchronous`, checkpoints use no thread.
     pub(crate) fn open_with(
         backend: impl StorageBackend,
         memory_bytes: usize,
         remember: Remember,
-        waits: bool,
+        is_synchronous: bool,
     ) -> Result<Self, OpenError> {
         // redb's cache gets half of the budget. The rest is for changes, including those that arrive during a
         // checkpoint.
@@ -299,7 +299,7 @@ impl Store {
                 database,
             }),
             checkpoint_thread: Ok(None),
-            is_synchronous: waits,
+            is_synchronous,
             is_urgent: Arc::default(),
             checkpoint_threshold: memory_bytes / 8 * 3,
             path: None,
@@ -328,21 +328,6 @@ impl Store {
     #[cfg(test)]
     pub(crate) fn damage(&mut self, change: impl FnOnce(&mut State)) {
         change(&mut self.shared.current.write());
-    }
-
-    /// Loads a snapshot of a former cluster. Returns its applied index and the pending deletes, which are dropped from
-    /// the queue.
-    pub(crate) fn restore_as_new_cluster(
-        &mut self,
-        from: &mut dyn io::Read,
-    ) -> Result<(LogIndex, Vec<PendingDelete>), Fault> {
-        let mut deletes = Vec::new();
-        self.replace(|transaction| {
-            snapshot::import(transaction, None, from)?;
-            deletes = snapshot::take_deletes(transaction)?;
-            snapshot::detach_from_backend(transaction, false)
-        })?;
-        Ok((self.durable_index(), deletes))
     }
 
     /// Replaces all tables atomically and durably.

@@ -1,8 +1,8 @@
 //! Detects pages of the tables that change on disk while the node runs.
 //!
-//! redb verifies its checksums when the tables are opened, but not when it reads a page again later. It would answer from a
-//! damaged key, and give the page a new checksum at the next write. This backend remembers a CRC-32 of every page that it
-//! has read or written, and fails a read that does not match.
+//! redb verifies its checksums when the tables are opened, but not when it reads a page again later. It would use a
+//! damaged key for lookups, and hide the damage under a new checksum at the next write. This backend remembers a CRC-32
+//! of every page that it has read or written, and fails a read that does not match.
 
 use std::{
     io,

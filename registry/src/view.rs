@@ -138,9 +138,7 @@ impl View {
     pub fn leaving(&self, id: ImageId) -> Result<Vec<Location>> {
         let mut copies = Vec::new();
         for sequence in tables::deletes_of(&self.0, id)? {
-            let pending: Option<PendingDelete> = self
-                .0
-                .get(tables::PENDING_DELETES, &sequence.to_be_bytes())?;
+            let pending = tables::pending_delete(&self.0, sequence)?;
             copies.extend(pending.map(|pending| pending.location));
         }
         Ok(copies)
@@ -344,11 +342,8 @@ impl View {
         let rows = state.rows(table, (from, Bound::Unbounded), Direction::Ascending)?;
         rows.take(limit)
             .map(|entry| {
-                let id = ImageId(
-                    (*entry?.0)
-                        .try_into()
-                        .map_err(fault(table.read_context()))?,
-                );
+                let (key, _) = entry?;
+                let id = ImageId((*key).try_into().map_err(fault(table.read_context()))?);
                 Ok((id, recount::may_purge(state, id, before)?))
             })
             .collect()

@@ -139,7 +139,7 @@ const STAGES: [(&str, Stage); 19] = [
     ("usage", Stage::NextOwners),
 ];
 
-/// Returns the position of the first stage of the named part.
+/// Returns the position in `STAGES` of the first stage with this name.
 fn first_stage_of(part: &str) -> Option<usize> {
     STAGES.iter().position(|(name, _)| *name == part)
 }
@@ -149,7 +149,7 @@ pub struct Audit {
     state: State,
     terms: Terms,
     stage: usize,
-    /// The last key checked in the current stage.
+    /// The last table key that the current stage has checked.
     after: Option<Key>,
     indexes: Indexes,
     owners: Owners,

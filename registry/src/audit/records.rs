@@ -58,8 +58,8 @@ impl Audit {
             self.report_damage(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
-        // A service that shares the database, such as Glance, writes no upload record, so a missing one is no error
-        // there.
+        // A service that shares the database, such as Glance, writes no upload record. In a mirror, an image
+        // that is receiving data may therefore lack one.
         let may_be_others = image.status.transfers() && self.state.mark()?.is_some();
         if let Some(why) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_others) {
             let wrong = format!("it is {} {why}", image.status.as_str());

@@ -464,7 +464,9 @@ fn add_data(image: &mut Image, data: &UploadedData) {
 const SAVED_DISK_FORMAT: &str = "before/disk_format";
 const SAVED_CONTAINER_FORMAT: &str = "before/container_format";
 const SAVED_PROPERTY_PREFIX: &str = "before/property/";
+/// Key prefix for a property that was null before the import.
 const NULL: &str = "before/null/";
+/// Key prefix for a property that did not exist before the import.
 const ABSENT: &str = "before/absent/";
 
 /// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`, so that a
