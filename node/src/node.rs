@@ -63,7 +63,8 @@ impl Node {
         Self::start_unless(config, std::future::pending()).await
     }
 
-    /// Like [`Node::start`], but fails with [`StartError::Stopped`] if `stop` resolves while the node waits for a quorum.
+    /// Builds the components and starts serving. Fails with [`StartError::Stopped`] if `stop` resolves while the node
+    /// waits for a quorum.
     async fn start_unless(
         config: Config,
         stop: impl Future<Output = ()>,

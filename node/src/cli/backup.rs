@@ -166,7 +166,8 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
     }
     let path = answer["path"].as_str();
     let made = Path::new(path.ok_or("the node did not return the snapshot's path")?);
-    // Check the path in the response. Otherwise any process on the admin address could have us move an arbitrary file.
+    // Check the path in the response. Otherwise any process on the admin address could make this command move an
+    // arbitrary file.
     let is_made = made.file_name().is_some_and(|name| name == backup::MADE)
         && made.with_file_name("FORMAT").is_file();
     if !is_made {

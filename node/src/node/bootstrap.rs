@@ -23,7 +23,7 @@ use super::StartError;
 /// How often the node checks whether the founding members have agreed on a cluster ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until a quorum of the first members has agreed on the id of the cluster, and returns it.
+/// Waits until a quorum of the founding members has agreed on the cluster ID, and returns it.
 pub(super) async fn cluster_id(
     cluster: &Arc<Cluster>,
     registry: &Registry,

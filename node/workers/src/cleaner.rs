@@ -1,7 +1,7 @@
 //! Cleans and prunes this node's cache on a schedule.
 //!
-//! Each pass does what `POST /v2/cache/clean` does, and evicts the images that have not been read for
-//! `workers.cleaner.max_idle`. The cache enforces its size limit without this worker.
+//! At each scheduled time, the cleaner does what `POST /v2/cache/clean` does, and evicts the images that have not been
+//! read for `workers.cleaner.max_idle`. The cache enforces its size limit without this worker.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
 pub struct Cleaner {
     services: Arc<Services>,
     schedule: PassSchedule,
-    /// The cleaner's counters and, if the last pass was a dry run, the images that it would have evicted.
+    /// The cleaner's counters and, if the last cleaning was a dry run, the images that it would have evicted.
     totals: Report,
 }
 

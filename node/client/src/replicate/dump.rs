@@ -1,7 +1,7 @@
 //! Stores images in a directory: `ID.json` holds the record and members, and `ID.data` holds the data.
 //!
 //! Data is written to `ID.part` and renamed once it is verified. The record is written last, so an image is complete
-//! exactly when its record exists. The next run resumes from the end of a partial file.
+//! exactly when its record exists. The next dump into the directory resumes from the end of a partial file.
 
 use std::{
     collections::BTreeSet,

@@ -165,7 +165,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns true if the site serves chunk manifests. To find out, requests that of the site's image `id`.
+    /// Returns true if the site serves chunk manifests. To find out, requests the manifest of its image `id`.
     pub(super) async fn supports_manifests(&self, id: ImageId) -> Result<bool, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;

@@ -1,4 +1,4 @@
-//! Counts the image data moved by all transfers of a run, and limits their combined rate.
+//! Counts the image data moved by all transfers of a replication run, and limits their combined rate.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -8,15 +8,15 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// How far transfers may fall behind the rate limit and still catch up in a burst. Timers fire late, so without this a
-/// transfer that sleeps before each small piece would stay below the allowed rate.
+/// How far transfers may fall behind the rate limit and still catch up in a burst. Timers fire late, so without this
+/// allowance a transfer that sleeps before each small piece would stay below the allowed rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// A byte counter and rate limiter that all transfers of a run share.
+/// A byte counter and rate limiter that all transfers of a replication run share.
 pub struct Meter {
     /// Rate limit in bytes per second, or 0 for no limit.
     pub rate: u64,
-    /// The earliest time by which the rate limit allows all bytes requested so far to have been transferred.
+    /// When a transfer at exactly the rate limit would finish all the bytes requested so far.
     next_allowed: Mutex<Instant>,
     transferred: AtomicU64,
 }

@@ -2,7 +2,7 @@
 //! replicate` and the `site-replicator` worker.
 //!
 //! No state is kept about a copy in progress. The remaining work is derived from what the target has (`plan.rs`), so a
-//! run can be interrupted at any point.
+//! copy can be interrupted at any point.
 
 mod catalog;
 pub mod copier;

@@ -73,7 +73,7 @@ pub(crate) fn plan_steps(
     let mut meanwhile = attributes.clone();
     if lacks_data && is_withheld {
         // The copy of a deactivated image is active between the upload and its deactivation, which can be a long time
-        // if the run is interrupted. Keep it private meanwhile, so that other projects cannot download it.
+        // if replication is interrupted. Keep it private meanwhile, so that other projects cannot download it.
         meanwhile.insert("visibility".to_owned(), "private".into());
     }
     if lacks_data && options.unchecked_signatures {

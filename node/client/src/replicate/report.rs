@@ -40,7 +40,7 @@ impl Outcome {
     }
 }
 
-/// The report entry for one image.
+/// What a replication run did about one image, as shown to the operator.
 #[derive(Debug, Clone, Serialize)]
 pub struct ImageReport {
     /// The image's ID.

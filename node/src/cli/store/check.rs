@@ -18,7 +18,7 @@ use super::{opened_store::OpenedStore, probe::ProbeObject, step::Step};
 /// The size of the small test object, and of the last part of the large one, in bytes.
 const SMALL_OBJECT_BYTES: usize = 1000;
 
-/// The result of one step.
+/// The result of one operation that was tested on a store.
 #[derive(Serialize)]
 struct StepOutcome {
     step: &'static str,

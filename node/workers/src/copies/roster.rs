@@ -1,9 +1,9 @@
 //! The workers' view of the cluster: which nodes are up, which are draining, which have their own disks, and therefore
 //! which node is responsible for an image.
 //!
-//! Each node periodically writes a heartbeat to the registry (`HeartbeatWorker`). Another node counts as absent if it has
-//! written none while this node wrote `HEARTBEATS_PER_TIMEOUT` of its own. No clocks are compared, and a partitioned node never
-//! considers the others absent.
+//! Each node periodically writes a heartbeat to the registry (`HeartbeatWorker`). Another node counts as down if it has
+//! written none while this node wrote `HEARTBEATS_PER_TIMEOUT` of its own. No clocks are compared, and a partitioned
+//! node never considers the others down.
 
 use std::{
     cmp::Reverse,
@@ -155,7 +155,8 @@ impl Roster {
         holder.is_none() && !copy.is_exact() && copy.defect().is_none()
     }
 
-    /// Returns true if this node is the one chosen to do the work on this image that any node could do.
+    /// Returns true if this node is responsible for the image. It then does the work that any node could do, such as
+    /// auditing a copy in a shared store.
     pub(crate) fn owns(&self, image: ImageId) -> bool {
         let present = self.members.iter().filter(|member| !member.is_down);
         let share = [share_of(image)];

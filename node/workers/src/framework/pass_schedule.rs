@@ -1,4 +1,5 @@
-//! Schedules a worker's passes by a cron expression or an operator's request.
+//! Schedules a worker's passes by a cron expression or an operator's request. A pass is one round through everything
+//! that the worker looks after.
 
 use std::time::Duration;
 

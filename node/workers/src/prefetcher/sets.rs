@@ -25,7 +25,8 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
         let pins = cached.pins();
         for id in &members {
             if wanted.contains(id) && pins.contains(id) && !cached.enqueue(*id) {
-                // The image could not be queued. Unpin it, so that the next pass treats it as new and tries again.
+                // The image could not be queued. Unpin it, so that the next check of the pinned sets treats it as new
+                // and tries again.
                 cached.pin(*id, false);
             }
         }

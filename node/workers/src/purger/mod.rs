@@ -82,7 +82,7 @@ pub struct Purger {
 }
 
 impl Purger {
-    /// Creates a purger whose first pass is due immediately.
+    /// Creates a purger whose first pass over the IDs of deleted images is due immediately.
     pub fn from_services(services: Arc<Services>) -> Self {
         Self {
             config: services.config.workers.purger.clone(),

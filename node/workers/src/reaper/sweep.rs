@@ -101,7 +101,7 @@ impl Collector {
         }
     }
 
-    /// Tries once to remove each confirmed orphan. This may take several steps.
+    /// Tries once to remove each confirmed orphan. The reaper may need several steps to get through all of them.
     async fn remove_orphans(
         &mut self,
         named: &NamedStore,

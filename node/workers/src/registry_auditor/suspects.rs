@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::{Finding, Report};
 
-/// The stage that an inconsistency has reached.
+/// How far an inconsistency in the registry has got in being confirmed and repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SuspectStage {
     /// One audit has found the inconsistency, and a second audit will soon check it again.

@@ -150,8 +150,9 @@ impl JobExecution {
             Err(StoreError::Denied(_)) => Vec::new(),
             listed => listed?,
         };
-        // Make sure that the image exists elsewhere before discarding these. Swift segments without their manifest, or
-        // an RBD image without its snapshot, look like unfinished uploads but may be all that is left of the image.
+        // Make sure that the image exists elsewhere before discarding its unfinished uploads. Swift segments without
+        // their manifest, or an RBD image without its snapshot, look like unfinished uploads but may be all that is
+        // left of the image.
         if !attempts.is_empty() && defective.is_some() {
             self.ensure_safe_copy().await?;
         }

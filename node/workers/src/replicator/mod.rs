@@ -204,7 +204,7 @@ impl Replicator {
         }
     }
 
-    /// Queues an item unless it is already queued or waiting. Returns true if it was added.
+    /// Queues an (image, store) pair unless it is already queued or waiting. Returns true if it was added.
     fn enqueue(&mut self, item: WorkItem) -> bool {
         let is_new =
             !self.waiting.contains_key(&item) && self.queue.iter().all(|(one, _)| *one != item);
@@ -214,7 +214,7 @@ impl Replicator {
         is_new
     }
 
-    /// Decides again what an item needs, based on the current record, and starts the job.
+    /// Decides again what an image needs in a store, based on the image's current record, and starts the job.
     async fn begin(&mut self, item: WorkItem, since: Timestamp) -> Result<(), Error> {
         let view = self.storage.registry.read().await?;
         self.rescan_if_changed(&view)?;
@@ -269,7 +269,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// Runs one step of the job, and returns the number of bytes it transferred.
+    /// Runs one step of a replication job, and returns the number of bytes it transferred.
     async fn advance(&mut self, mut running: RunningJob) -> u64 {
         let begun = Instant::now();
         let Some((bytes, outcome)) = self.under_lease(&mut running).await else {

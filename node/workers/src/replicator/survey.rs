@@ -122,7 +122,7 @@ pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static st
     ))
 }
 
-/// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
+/// Returns findings for nodes that are down or draining, nodes that a placement rule names but that are not members,
 /// and images that are lost or have too few copies.
 pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let storage = StorageContext::from_services(services);

@@ -19,10 +19,10 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct AuditLedger {
-    /// The pass in progress, if any.
+    /// The audit pass over all images that is in progress, if any.
     pub(super) pass: Option<AuditPass>,
     pub(super) last_pass: Option<AuditPass>,
-    /// The number of completed passes.
+    /// The number of completed audit passes over all images.
     pub(super) passes: u64,
     /// The number of defects confirmed so far.
     found: u64,

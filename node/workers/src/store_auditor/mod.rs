@@ -4,7 +4,8 @@
 //! One auditor reads every byte. The other runs far more often and checks only sizes. A defect confirmed by two checks
 //! is marked in the record, for the replicator and the image's owner. The auditors never modify a store.
 //!
-//! Each node audits the copies in its own directories, and its share of the rest.
+//! Each node audits the copies in its own directories, and the copies in shared stores of the images that it is
+//! responsible for.
 
 mod decide;
 mod ledger;
@@ -126,7 +127,7 @@ impl<const READS: bool> Auditor<READS> {
         }
     }
 
-    /// Returns true if the pass should wait for an unavailable store to recover.
+    /// Returns true if the audit of all images should wait for an unavailable store to recover.
     fn waits_for(&self, store: &str) -> bool {
         let since = self.down_stores.get(store);
         since.is_some_and(|since| since.elapsed() < self.config.outage_patience)
@@ -174,7 +175,7 @@ impl<const READS: bool> Auditor<READS> {
         Some(CopyVerifier::new(Arc::clone(image), copy, store))
     }
 
-    /// Selects the next copies to check, alternating between rechecks and the regular pass.
+    /// Selects the next copies to check, alternating between rechecks of known defects and the pass over all images.
     fn select_copies(&mut self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         let now = self.storage.registry.clock();
@@ -261,7 +262,7 @@ impl<const READS: bool> Auditor<READS> {
         waiting.count() >= self.config.max_findings
     }
 
-    /// Advances the pass to the next image that has copies for this node to audit, or ends the pass.
+    /// Advances the pass over all images to the next image that has copies for this node to audit, or ends the pass.
     fn advance_pass(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
         let Some(mut pass) = self.ledger.pass.clone().filter(|_| !self.is_full()) else {
             return Ok(());

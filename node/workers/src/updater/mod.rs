@@ -100,7 +100,8 @@ impl Updater {
         })
     }
 
-    /// Returns when the next pass is due: one interval after the last pass, or else after the oldest image was created.
+    /// Returns when the next pass over all images is due: one interval after the last pass, or else after the oldest
+    /// image was created.
     fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
         // Ignore a last pass far in the future. It was saved while the clock was wrong, and would delay the next.
         let (registry, interval) = (&self.services.registry, self.config.interval);
