@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Config, Finding,
-    compare::{MAX_FINDINGS, RowScan},
+    compare::{MAX_FINDINGS, RowScan, orphans},
     connection::Connection,
     error::{Error, Result},
     glance::{RecordChange, cache},
@@ -148,30 +148,6 @@ impl CheckSnapshot {
             inconsistencies: flaws,
         })
     }
-}
-
-/// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
-/// enforced.
-pub(crate) async fn orphans(db: &mut Connection, share: &IdRange) -> Result<Vec<Finding>> {
-    let mut findings = Vec::new();
-    let children = GLANCE_TABLES
-        .iter()
-        .filter(|it| it.inbox_subject == Some((IMAGE, Some("image_id"))));
-    for table in children.map(|table| table.name) {
-        for part in share.split() {
-            let sql = format!(
-                "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL AND {} LIMIT {}",
-                part.sql_condition("image_id"),
-                MAX_FINDINGS - findings.len(),
-            );
-            let rows = db.query(&sql, &[]).await?.into_iter();
-            findings.extend(rows.map(|mut row| Finding {
-                subject: format!("{table}, id {}", row.text_or_empty()),
-                wrong: format!("its image {:?} has no row", row.text_or_empty()),
-            }));
-        }
-    }
-    Ok(findings)
 }
 
 /// Returns the row count of each table, preceded by the current version of the records under the name `changes`.

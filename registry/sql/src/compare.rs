@@ -21,7 +21,6 @@ use glimpse_replication::Fault;
 use crate::{
     Config,
     background::BackgroundWork,
-    check::orphans,
     connection::Connection,
     error::Result,
     glance::{
@@ -32,8 +31,8 @@ use crate::{
     id_range::IdRange,
     id_scan::{IdScan, ScanOrder, without_rows},
     ledger,
-    migrate::{check_head, check_key, connect, schema_object_names, verify_glance},
-    schema::{IMAGE, METADEFS, TASK},
+    migrate::{check_head, check_key, connect, verify_glance},
+    schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
     soft_deleted::{self, ScanPosition, SoftDeletedTracker},
 };
 
@@ -154,7 +153,7 @@ async fn load(db: &mut Connection, config: &Config, subjects: Subjects) -> Resul
 /// tables.
 async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     let mut db = connect(config).await?;
-    let tables = schema_object_names(&mut db, "table").await?;
+    let tables = db.schema_object_names("table").await?;
     verify_glance(&mut db, &tables).await?;
     db.begin_snapshot().await?;
     let is_migrated = tables.contains("glimpse_head");
@@ -207,6 +206,30 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     let mut findings = orphans(&mut db, &IdRange::ALL).await?;
     findings.extend(recorded_inconsistencies(&mirror.view())?);
     db.close().await;
+    Ok(findings)
+}
+
+/// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
+/// enforced.
+pub(crate) async fn orphans(db: &mut Connection, share: &IdRange) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    let children = GLANCE_TABLES
+        .iter()
+        .filter(|it| it.inbox_subject == Some((IMAGE, Some("image_id"))));
+    for table in children.map(|table| table.name) {
+        for part in share.split() {
+            let sql = format!(
+                "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL AND {} LIMIT {}",
+                part.sql_condition("image_id"),
+                MAX_FINDINGS - findings.len(),
+            );
+            let rows = db.query(&sql, &[]).await?.into_iter();
+            findings.extend(rows.map(|mut row| Finding {
+                subject: format!("{table}, id {}", row.text_or_empty()),
+                wrong: format!("its image {:?} has no row", row.text_or_empty()),
+            }));
+        }
+    }
     Ok(findings)
 }
 

@@ -1,7 +1,7 @@
 //! A single database connection that is opened on demand and dropped whenever its state is uncertain. Every statement
 //! has a timeout.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use glimpse_registry::image::Timestamp;
 use sqlx::{
@@ -349,6 +349,17 @@ impl Connection {
     /// Returns true if a query yields any row.
     pub(crate) async fn has_row(&mut self, sql: &str, values: &[Cell]) -> Result<bool> {
         Ok(!self.query(sql, values).await?.is_empty())
+    }
+
+    /// Returns the names of all tables or all triggers. `kind` is `table` or `trigger`.
+    pub(crate) async fn schema_object_names(&mut self, kind: &str) -> Result<BTreeSet<String>> {
+        let sql = match self.dialect() {
+            Dialect::Sqlite => format!("SELECT name FROM sqlite_master WHERE type = '{kind}'"),
+            Dialect::MySql => format!(
+                "SELECT {kind}_name FROM information_schema.{kind}s WHERE {kind}_schema = DATABASE()"
+            ),
+        };
+        Ok(self.query_texts(&sql, &[]).await?.into_iter().collect())
     }
 
     /// Runs `<head> VALUES (...), (...) <tail>`, split into as few statements as the size limits allow.

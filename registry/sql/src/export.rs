@@ -29,9 +29,7 @@ use crate::{
     id_range::IdRange,
     import::IMPORTED_BY,
     ledger,
-    migrate::{
-        connect, key_fingerprint, migrate, retry_on_conflict, schema_object_names, verify_glance,
-    },
+    migrate::{connect, key_fingerprint, migrate, retry_on_conflict, verify_glance},
     put::{Put, note},
     session::Session,
     soft_deleted,
@@ -80,7 +78,7 @@ impl Export {
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
         retry_on_conflict(&mut db, config, fence::probe).await?;
-        let tables = schema_object_names(&mut db, "table").await?;
+        let tables = db.schema_object_names("table").await?;
         let head = ledger::head_if_any(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {

@@ -14,7 +14,7 @@ const FENCE_MESSAGE: &str = "The image registry has moved: see glimpse registry 
 /// Creates the fence trigger unless it exists. On MySQL, nodes' sessions are exempt from it. SQLite cannot exempt a
 /// session, so nodes drop the trigger inside their own transactions.
 pub(crate) async fn create_fence(db: &mut Connection) -> Result<()> {
-    let triggers = crate::migrate::schema_object_names(db, "trigger").await?;
+    let triggers = db.schema_object_names("trigger").await?;
     if triggers.contains("glimpse_fence") {
         return Ok(());
     }

@@ -94,17 +94,9 @@ pub(crate) async fn head_if_any(
     }
 }
 
-/// What a read needs to know about the database to decide whether the mirror is current. One statement fetches all of
-/// it.
-pub(crate) struct HeadStatus {
-    /// The version of the database's last commit, and its stamp: a random number that tells equal versions apart.
-    pub(crate) at: (u64, i64),
-    /// Whether `glimpse_inbox` lists changes by other writers that no node has applied yet.
-    pub(crate) has_pending_inbox: bool,
-    pub(crate) is_read_only: bool,
-}
-
-pub(crate) async fn head_status(db: &mut Connection) -> Result<HeadStatus> {
+/// Returns the version of the database's last commit and its stamp, a random number that tells equal versions apart.
+/// Returns `None` if `glimpse_inbox` lists changes by other writers that no node has applied yet.
+pub(crate) async fn poll_head(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
     let sql = match db.dialect() {
         Dialect::Sqlite => {
             "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1"
@@ -113,12 +105,22 @@ pub(crate) async fn head_status(db: &mut Connection) -> Result<HeadStatus> {
             "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox), CAST(@@read_only AS CHAR) FROM glimpse_head WHERE id = 1"
         }
     };
-    let mut row = query_head(db, sql).await?;
-    Ok(HeadStatus {
-        at: (row.number(), row.number()),
-        has_pending_inbox: row.flag(),
-        is_read_only: row.text().is_some_and(|it| it != "0" && it != "OFF"),
-    })
+    let parse = |mut row: Row| {
+        let commit: (u64, i64) = (row.number(), row.number());
+        let has_pending_inbox = row.flag();
+        let is_read_only = row.text().is_some_and(|it| it != "0" && it != "OFF");
+        ((!has_pending_inbox).then_some(commit), is_read_only)
+    };
+    db.connect().await?;
+    let (commit, is_read_only) = parse(query_head(db, sql).await?);
+    if !is_read_only || is_replica {
+        return Ok(commit);
+    }
+    // A demoted primary keeps its connections but gets no more writes. Reconnecting reaches the new primary.
+    db.disconnect();
+    db.connect().await?;
+    let (commit, _) = parse(query_head(db, sql).await?);
+    Ok(commit)
 }
 
 /// Returns true if the commit `mark` is in the history.

@@ -51,7 +51,7 @@ pub async fn identify(config: &Config) -> Result<String> {
 /// Verifies that the database has Glance's schema, with or without Glimpse's tables.
 pub async fn require_glance(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
-    let tables = schema_object_names(&mut db, "table").await?;
+    let tables = db.schema_object_names("table").await?;
     let verified =
         retry_on_conflict(&mut db, config, async |db| verify_glance(db, &tables).await).await;
     db.close().await;
@@ -104,7 +104,7 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
 }
 
 pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head> {
-    let tables = schema_object_names(db, "table").await?;
+    let tables = db.schema_object_names("table").await?;
     if !tables.contains("images") {
         return Err(needs_migration("the database has no images table"));
     }
@@ -194,20 +194,6 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
     Ok(())
 }
 
-/// Returns the names of all tables or all triggers. `kind` is `table` or `trigger`.
-pub(crate) async fn schema_object_names(
-    db: &mut Connection,
-    kind: &str,
-) -> Result<BTreeSet<String>> {
-    let sql = match db.dialect() {
-        Dialect::Sqlite => format!("SELECT name FROM sqlite_master WHERE type = '{kind}'"),
-        Dialect::MySql => format!(
-            "SELECT {kind}_name FROM information_schema.{kind}s WHERE {kind}_schema = DATABASE()"
-        ),
-    };
-    Ok(db.query_texts(&sql, &[]).await?.into_iter().collect())
-}
-
 /// Returns the name and the `CREATE TRIGGER` statement of every trigger on Glance's tables.
 fn all_triggers(dialect: Dialect) -> Vec<(String, String)> {
     let tables = GLANCE_TABLES.iter();
@@ -215,7 +201,7 @@ fn all_triggers(dialect: Dialect) -> Vec<(String, String)> {
 }
 
 async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> {
-    let existing = schema_object_names(db, "trigger").await?;
+    let existing = db.schema_object_names("trigger").await?;
     let all = all_triggers(db.dialect()).into_iter();
     Ok(all.filter(|(name, _)| !existing.contains(name)).collect())
 }
@@ -247,7 +233,7 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
 }
 
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
-    let (tables, dialect) = (schema_object_names(db, "table").await?, db.dialect());
+    let (tables, dialect) = (db.schema_object_names("table").await?, db.dialect());
     let head = ledger::head_if_any(db, &tables).await?;
     // A migration creates Glimpse's tables before Glance's. If Glance's schema is incomplete, the head row therefore
     // shows that this function began it and may complete it. One that another tool left behind is rejected.

@@ -13,9 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{
-    Config, backend::Shared, connection::Connection, error::Result, ledger, writes::SessionRequest,
-};
+use crate::{Config, backend::Shared, connection::Connection, ledger, writes::SessionRequest};
 
 /// A read that is waiting for confirmation that the mirror is up to date.
 pub(crate) struct PendingRead {
@@ -52,7 +50,7 @@ pub(crate) async fn run(
             });
         }
         let before = *mark.lock();
-        let found = poll_head(&mut db, config.replica.is_some()).await;
+        let found = ledger::poll_head(&mut db, config.replica.is_some()).await;
         // Read the mirror's position again, because a write by this node may have finished during the query.
         let now = *mark.lock();
         let has = |at: &(u64, i64)| {
@@ -79,17 +77,4 @@ pub(crate) async fn run(
                 .for_each(|read| read.respond(Err(Unavailable::Overloaded)));
         }
     }
-}
-
-/// Returns the version and stamp of the database's last commit, or `None` if changes by other writers await applying.
-pub(crate) async fn poll_head(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
-    db.connect().await?;
-    let mut found = ledger::head_status(db).await?;
-    // A demoted primary keeps its connections but gets no more writes. Reconnecting reaches the new primary.
-    if found.is_read_only && !is_replica {
-        db.disconnect();
-        db.connect().await?;
-        found = ledger::head_status(db).await?;
-    }
-    Ok((!found.has_pending_inbox).then_some(found.at))
 }

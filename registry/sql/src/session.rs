@@ -24,7 +24,6 @@ use crate::{
     error::{Error, Result},
     glance::{LoadedRows, RecordChange, Subjects},
     ledger::{self, Head, InboxEntry, RecordCursor},
-    reads,
 };
 
 /// Maximum number of times that a batch of commands is evaluated. It is evaluated again when the rows that it affects
@@ -106,7 +105,7 @@ impl Session {
     /// the inbox has entries.
     pub(crate) async fn refresh(&mut self, until: Option<Instant>) -> Result<()> {
         // Reconnect if this connection leads to a demoted primary.
-        reads::poll_head(&mut self.db, false).await?;
+        ledger::poll_head(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
         let is_touched = !ledger::inbox(&mut self.db, 1).await?.is_empty();

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    connection::Connection, error::Result, migrate::schema_object_names, schema::CACHE_TABLES,
-    times, value::cells,
+    connection::Connection, error::Result, schema::CACHE_TABLES, target::Dialect, times,
+    value::cells,
 };
 
 /// Key prefix of the internal key-value records for Glance's cache rows. The rest of the key is `<image id> <URL of the
@@ -23,7 +23,7 @@ type CacheRow = (String, String, i64, i64, Option<String>);
 
 /// Whether the database has Glance's cache tables. Glance added them in 2024.1.
 pub(crate) async fn has_tables(db: &mut Connection) -> Result<bool> {
-    let tables = schema_object_names(db, "table").await?;
+    let tables = db.schema_object_names("table").await?;
     Ok(CACHE_TABLES.iter().all(|name| tables.contains(*name)))
 }
 
@@ -36,7 +36,7 @@ pub(crate) async fn load(db: &mut Connection) -> Result<CacheNotes> {
     let mut notes = CacheNotes::new();
     for mut row in db.query(sql, &[]).await? {
         let key = format!("{} {}", row.text_or_empty(), row.text_or_empty());
-        let mut time = || times::format_time(row.time().unwrap_or_default(), crate::Dialect::MySql);
+        let mut time = || times::format_time(row.time().unwrap_or_default(), Dialect::MySql);
         let entry: CacheRow = (time(), time(), row.number(), row.number(), row.text());
         notes.insert(key, serde_json::json!(entry).to_string());
     }
