@@ -106,7 +106,7 @@ pub(crate) async fn create_image(
     let (config, project) = (&app.config, context.project_id.as_deref());
     let new = new_image::parse(members, project, &config.image_format, &config.limits)?;
     may_create(app, context, &new)?;
-    protection::check_create(&app.policy, context, new.attributes.properties.keys())?;
+    protection::check_create(&app.policy, context, &new.attributes)?;
     let id = new
         .id
         .unwrap_or_else(|| ImageId::from_random(rand::random()));

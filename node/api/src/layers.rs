@@ -158,7 +158,8 @@ async fn handle_request(
             _ => Err(ApiError::method_not_allowed("GET")),
         };
     }
-    let offer = OfferedVersions::from_config(&api.app.config);
+    let cache_api = api.app.config.cache.api;
+    let offer = OfferedVersions { cache_api };
     let negotiated = versions::negotiate(&path, request.headers(), offer);
     let resource = match &negotiated {
         Negotiated::Resource(rest) => Resource::find(rest),

@@ -63,10 +63,7 @@ pub struct MemoryReservation {
 }
 
 impl MemoryReservation {
-    /// Resizes the reservation to `bytes`. On failure it is unchanged.
-    ///
-    /// # Errors
-    /// 503 if the budget is exhausted.
+    /// Resizes the reservation to `bytes`. If the budget is exhausted, fails with 503 and keeps the old size.
     pub(crate) fn resize(&mut self, bytes: usize) -> ApiResult<()> {
         let wanted = if bytes <= MAX_UNCOUNTED_BYTES {
             0

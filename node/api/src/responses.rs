@@ -41,18 +41,15 @@ pub(crate) fn typed(media_type: &'static str, body: impl Into<Body>) -> Response
     with_header(Response::new(body.into()), header::CONTENT_TYPE, media_type)
 }
 
-/// Builds a 204 response.
 pub(crate) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// Replaces the status of a response.
 pub(crate) fn with_status(mut response: Response, status: StatusCode) -> Response {
     *response.status_mut() = status;
     response
 }
 
-/// Sets a header of a response.
 pub(crate) fn with_header(
     mut response: Response,
     name: HeaderName,

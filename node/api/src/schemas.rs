@@ -88,8 +88,25 @@ fn field(kind: &str, description: &str) -> Value {
     json!({"type": kind, "description": description})
 }
 
+fn nullable(kind: &str, description: &str) -> Value {
+    json!({"type": ["null", kind], "description": description})
+}
+
+fn nullable_text(max_length: u32, description: &str) -> Value {
+    json!({"type": ["null", "string"], "description": description, "maxLength": max_length})
+}
+
+fn one_of(values: &[&str], description: &str) -> Value {
+    json!({"type": "string", "description": description, "enum": values})
+}
+
+fn read_only(mut field: Value) -> Value {
+    field["readOnly"] = true.into();
+    field
+}
+
 fn read_only_text(description: &str) -> Value {
-    json!({"type": "string", "readOnly": true, "description": description})
+    read_only(field("string", description))
 }
 
 fn identifier(description: &str) -> Value {
@@ -128,11 +145,7 @@ fn image(formats: &ImageFormatConfig) -> Value {
 fn image_properties() -> Value {
     json!({
         "id": identifier("An identifier for the image"),
-        "name": {
-            "type": ["null", "string"],
-            "description": "Descriptive name for the image",
-            "maxLength": 255,
-        },
+        "name": nullable_text(255, "Descriptive name for the image"),
         "status": {
             "type": "string",
             "readOnly": true,
@@ -142,47 +155,18 @@ fn image_properties() -> Value {
                 "pending_delete", "deactivated",
             ],
         },
-        "visibility": {
-            "type": "string",
-            "description": "Scope of image accessibility",
-            "enum": ["community", "public", "private", "shared"],
-        },
+        "visibility": one_of(&["community", "public", "private", "shared"], "Scope of image accessibility"),
         "protected": field("boolean", "If true, image will not be deletable."),
         "os_hidden": field("boolean", "If true, image will not appear in default image list response."),
-        "checksum": {
-            "type": ["null", "string"],
-            "readOnly": true,
-            "description": "md5 hash of image contents.",
-            "maxLength": 32,
-        },
-        "os_hash_algo": {
-            "type": ["null", "string"],
-            "readOnly": true,
-            "description": "Algorithm to calculate the os_hash_value",
-            "maxLength": 64,
-        },
-        "os_hash_value": {
-            "type": ["null", "string"],
-            "readOnly": true,
-            "description": "Hexdigest of the image contents using the algorithm specified by the \
-                            os_hash_algo",
-            "maxLength": 128,
-        },
-        "owner": {
-            "type": ["null", "string"],
-            "description": "Owner of the image",
-            "maxLength": 255,
-        },
-        "size": {
-            "type": ["null", "integer"],
-            "readOnly": true,
-            "description": "Size of image file in bytes",
-        },
-        "virtual_size": {
-            "type": ["null", "integer"],
-            "readOnly": true,
-            "description": "Virtual size of image in bytes",
-        },
+        "checksum": read_only(nullable_text(32, "md5 hash of image contents.")),
+        "os_hash_algo": read_only(nullable_text(64, "Algorithm to calculate the os_hash_value")),
+        "os_hash_value": read_only(nullable_text(
+            128,
+            "Hexdigest of the image contents using the algorithm specified by the os_hash_algo",
+        )),
+        "owner": nullable_text(255, "Owner of the image"),
+        "size": read_only(nullable("integer", "Size of image file in bytes")),
+        "virtual_size": read_only(nullable("integer", "Virtual size of image in bytes")),
         "created_at": read_only_text("Date and time of image registration"),
         "updated_at": read_only_text("Date and time of the last image modification"),
         "tags": {
@@ -195,13 +179,10 @@ fn image_properties() -> Value {
         "min_disk": field("integer", "Amount of disk space (in GB) required to boot image."),
         "self": read_only_text("An image self url"),
         "file": read_only_text("An image file url"),
-        "stores": {
-            "type": "string",
-            "readOnly": true,
-            "description": "Store in which image data resides.  Only present when the operator \
-                            has enabled multiple stores.  May be a comma-separated list of store \
-                            identifiers.",
-        },
+        "stores": read_only_text(
+            "Store in which image data resides.  Only present when the operator has enabled \
+             multiple stores.  May be a comma-separated list of store identifiers.",
+        ),
         "schema": read_only_text("An image schema url"),
         "locations": locations(),
     })
@@ -242,11 +223,7 @@ fn member_properties() -> Value {
         "image_id": identifier("An identifier for the image"),
         "created_at": field("string", "Date and time of image member creation"),
         "updated_at": field("string", "Date and time of last modification of image member"),
-        "status": {
-            "type": "string",
-            "description": "The status of this image member",
-            "enum": ["pending", "accepted", "rejected"],
-        },
+        "status": one_of(&["pending", "accepted", "rejected"], "The status of this image member"),
         "schema": {"readOnly": true, "type": "string"},
     })
 }
@@ -254,24 +231,13 @@ fn member_properties() -> Value {
 fn task_properties() -> Value {
     json!({
         "id": identifier("An identifier for the task"),
-        "type": {
-            "description": "The type of task represented by this content",
-            "enum": ["import", "api_image_import", "location_import"],
-            "type": "string",
-        },
-        "status": {
-            "description": "The current status of this task",
-            "enum": ["pending", "processing", "success", "failure"],
-            "type": "string",
-        },
-        "input": {
-            "description": "The parameters required by task, JSON blob",
-            "type": ["null", "object"],
-        },
-        "result": {
-            "description": "The result of current task, JSON blob",
-            "type": ["null", "object"],
-        },
+        "type": one_of(
+            &["import", "api_image_import", "location_import"],
+            "The type of task represented by this content",
+        ),
+        "status": one_of(&["pending", "processing", "success", "failure"], "The current status of this task"),
+        "input": nullable("object", "The parameters required by task, JSON blob"),
+        "result": nullable("object", "The result of current task, JSON blob"),
         "owner": field("string", "An identifier for the owner of this task"),
         "message": {
             "description": "Human-readable informative message only included when appropriate \
@@ -281,10 +247,7 @@ fn task_properties() -> Value {
         "image_id": field("string", "Image associated with the task"),
         "request_id": field("string", "Human-readable informative request-id"),
         "user_id": field("string", "User associated with the task"),
-        "expires_at": {
-            "description": "Datetime when this resource would be subject to removal",
-            "type": ["null", "string"],
-        },
+        "expires_at": nullable("string", "Datetime when this resource would be subject to removal"),
         "created_at": field("string", "Datetime when this resource was created"),
         "updated_at": field("string", "Datetime when this resource was updated"),
         "self": {"readOnly": true, "type": "string"},

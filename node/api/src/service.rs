@@ -20,11 +20,8 @@ use crate::{
 
 /// A node's Image API service.
 pub struct Api {
-    /// The node's shared state.
     pub(crate) app: Arc<ApiState>,
-    /// The schema documents.
     pub(crate) schemas: Schemas,
-    /// The OpenAPI document.
     pub(crate) openapi: Bytes,
     /// Serializes the retries of conflicting image updates.
     pub(crate) retry_locks: RetryLocks,
@@ -32,7 +29,6 @@ pub struct Api {
     pub(crate) page_limiter: Arc<Semaphore>,
     /// State of the endpoints that edges use.
     pub(crate) edges: Arc<EdgeApiState>,
-    /// The access log.
     pub(crate) log: &'static AccessLog,
 }
 

@@ -118,6 +118,13 @@ impl ApiError {
         self
     }
 
+    /// Sets the details that are logged but not shown to the client.
+    #[must_use]
+    pub fn with_cause(mut self, cause: impl ToString) -> Self {
+        self.cause = cause.to_string();
+        self
+    }
+
     /// Converts a registry error. If the registry rejected a change of the image's status, the HTTP status is
     /// `refused`: callers pass 409 for an upload, 403 for deactivation or reactivation, and 400 for a delete.
     pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
@@ -179,10 +186,9 @@ impl From<RegistryError> for ApiError {
                 | Unavailable::Timeout
                 | Unavailable::Stopped(_),
             ) => Self::unavailable(error.to_string()),
-            RegistryError::Unavailable(Unavailable::Away(cause)) => Self {
-                cause: cause.to_string(),
-                ..Self::unavailable("The database is unavailable; try again later")
-            },
+            RegistryError::Unavailable(Unavailable::Away(cause)) => {
+                Self::unavailable("The database is unavailable; try again later").with_cause(cause)
+            }
             RegistryError::Fault(fault) => {
                 tracing::error!(error = %fault, "the registry failed");
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, "")
@@ -381,7 +387,7 @@ fn html(error: &ApiError) -> String {
     format!(
         "<html>\n <head>\n  <title>{status}</title>\n </head>\n <body>\n  <h1>{status}</h1>\n  \
          {}<br /><br />\n\n\n </body>\n</html>",
-        escape(explanation(error))
+        escape_html(explanation(error))
     )
 }
 
@@ -394,8 +400,7 @@ fn json(error: &ApiError) -> String {
     .to_string()
 }
 
-/// Escapes HTML special characters.
-fn escape(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {
         match character {

@@ -38,17 +38,14 @@ pub enum RangeError {
 /// Parses the range headers of a request for a representation of `length` bytes. `Range` takes precedence over the
 /// legacy `Content-Range`.
 pub fn requested_range(headers: &HeaderMap, length: u64) -> Result<RequestedRange, RangeError> {
-    if let Some(value) = single_value(headers, header::RANGE)? {
-        return parse_range(value, length)
-            .map(RequestedRange::Part)
-            .ok_or(RangeError::Unsatisfiable);
-    }
-    if let Some(value) = single_value(headers, header::CONTENT_RANGE)? {
-        return parse_content_range(value, length)
-            .map(RequestedRange::Part)
-            .ok_or(RangeError::Unsatisfiable);
-    }
-    Ok(RequestedRange::Whole)
+    let part = if let Some(value) = single_value(headers, header::RANGE)? {
+        parse_range(value, length)
+    } else if let Some(value) = single_value(headers, header::CONTENT_RANGE)? {
+        parse_content_range(value, length)
+    } else {
+        return Ok(RequestedRange::Whole);
+    };
+    Ok(RequestedRange::Part(part.ok_or(RangeError::Unsatisfiable)?))
 }
 
 /// Formats the `Content-Range` header of a 206 response, in which the end is inclusive.

@@ -44,7 +44,7 @@ pub(super) struct Entry {
     chunks_cached: usize,
     #[serde(default)]
     pinned: bool,
-    /// The nodes that hold the image, or part of it for a partial entry.
+    /// The nodes that hold the image, or part of it if the image is listed as partly cached.
     #[serde(default)]
     nodes: Vec<String>,
 }

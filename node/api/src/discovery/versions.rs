@@ -2,7 +2,6 @@
 //! behaviour.
 
 use axum::response::Response;
-use glimpse_config::Config;
 use http::{HeaderMap, StatusCode, header};
 
 use crate::responses;
@@ -23,17 +22,10 @@ const CACHE_API_VERSIONS: [&str; 3] = ["v2.18", "v2.16", "v2.14"];
 /// The enabled features that decide which API versions a node offers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OfferedVersions {
-    cache_api: bool,
+    pub(crate) cache_api: bool,
 }
 
 impl OfferedVersions {
-    /// Reads the enabled features from the configuration.
-    pub(crate) const fn from_config(config: &Config) -> Self {
-        Self {
-            cache_api: config.cache.api,
-        }
-    }
-
     fn versions(self) -> impl Iterator<Item = &'static str> {
         VERSIONS
             .into_iter()

@@ -98,8 +98,7 @@ async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
     let Some(limit) = app.allowed(Some(owner)).await?.bytes else {
         return Ok(());
     };
-    let usage = app.registry.read_local().owned(owner)?;
-    let used = usage.used();
+    let used = app.registry.read_local().owned(owner)?.used();
     if used <= limit {
         return Ok(());
     }
@@ -113,10 +112,9 @@ async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
 
 /// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
 pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> ApiResult<()> {
-    app.outbound.check(uri).await.map_err(|refused| ApiError {
-        cause: refused.to_string(),
-        ..ApiError::bad_request("URI for web-download does not pass filtering")
-    })
+    let invalid = || ApiError::bad_request("URI for web-download does not pass filtering");
+    let checked = app.outbound.check(uri).await;
+    checked.map_err(|refused| invalid().with_cause(refused))
 }
 
 /// The parameters of a new import task.

@@ -112,14 +112,6 @@ impl LocationChange {
             Self::Remove(_) => now.saturating_sub(1),
         }
     }
-
-    fn verb(&self) -> &'static str {
-        match self {
-            Self::Add(..) => "add",
-            Self::Replace(_) => "replace",
-            Self::Remove(_) => "remove",
-        }
-    }
 }
 
 fn index(position: &str) -> Result<Option<usize>, BadLocation> {
@@ -158,18 +150,14 @@ impl RequestedLocation {
         let validation = match members.get("validation_data") {
             None => BTreeMap::new(),
             Some(value) => {
-                let known = |key: &String| {
-                    matches!(key.as_str(), "checksum" | "os_hash_algo" | "os_hash_value")
-                };
                 let data = value.as_object().and_then(string_map);
                 let data = data.ok_or(bad("'validation_data' must be an object of strings"))?;
-                if !data.keys().all(known)
-                    || !data.contains_key("os_hash_algo")
-                    || !data.contains_key("os_hash_value")
-                {
-                    return Err(bad(
-                        "'validation_data' needs os_hash_algo and os_hash_value",
-                    ));
+                // `checksum` is optional. The map yields its keys in sorted order.
+                let keys = data.keys().map(String::as_str);
+                let other_keys = keys.filter(|key| *key != "checksum");
+                if !other_keys.eq(["os_hash_algo", "os_hash_value"]) {
+                    let problem = "'validation_data' needs os_hash_algo and os_hash_value";
+                    return Err(bad(problem));
                 }
                 data
             }
@@ -213,14 +201,14 @@ impl LocationPatcher {
         if !app.config.api.show_multiple_locations {
             return Err(BadLocation::Hidden);
         }
-        let allowed = match change {
-            LocationChange::Remove(_) => data.status == Status::Active,
-            LocationChange::Add(..) | LocationChange::Replace(_) => {
-                matches!(data.status, Status::Active | Status::Queued)
-            }
+        let status = data.status;
+        let is_active_or_queued = matches!(status, Status::Active | Status::Queued);
+        let (what, allowed) = match change {
+            LocationChange::Add(..) => ("add", is_active_or_queued),
+            LocationChange::Replace(_) => ("replace", is_active_or_queued),
+            LocationChange::Remove(_) => ("remove", status == Status::Active),
         };
         if !allowed {
-            let (what, status) = (change.verb(), data.status);
             return Err(BadLocation::Status { what, status });
         }
         let algorithm = app.config.api.hashing_algorithm;

@@ -78,12 +78,10 @@ pub(crate) async fn add(
         return Err(BadLocation::InUse.into());
     }
     attribute::check_locations(0, 1, &app.config.limits)?;
-    external::check_outbound_filter(app, store, &url)
-        .await
-        .map_err(|refused| ApiError {
-            cause: refused.to_string(),
-            ..ApiError::bad_request("URI for add location does not pass filtering")
-        })?;
+    if let Err(refused) = external::check_outbound_filter(app, store, &url).await {
+        let message = "URI for add location does not pass filtering";
+        return Err(ApiError::bad_request(message).with_cause(refused));
+    }
     let input = json!({
         "image_id": image.id.to_string(),
         "loc_url": without_credentials(&url),

@@ -10,27 +10,21 @@ use glimpse_registry::{image::Attributes, query::Filter};
 
 use crate::images::patch::Change;
 
-/// Checks that the caller may create these custom properties on a new image.
-///
-/// # Errors
-/// 403 naming the first property that is not allowed.
-pub(crate) fn check_create<'n>(
+/// Fails with 403, naming the property, unless the caller may create every custom property of a new image.
+pub(crate) fn check_create(
     policy: &Policy,
     context: &Context,
-    names: impl IntoIterator<Item = &'n String>,
+    attributes: &Attributes,
 ) -> Result<(), AttributeError> {
-    let mut names = names.into_iter();
+    let mut names = attributes.properties.keys();
     match names.find(|name| !policy.may(Action::Create, name, context)) {
         None => Ok(()),
         Some(name) => Err(AttributeError::Reserved(name.clone())),
     }
 }
 
-/// Checks that the caller may make this change, if it concerns a custom property. A property that the caller may not
-/// read is treated as absent.
-///
-/// # Errors
-/// 403 if the change is not allowed, or the same 409 as for a missing property.
+/// Fails with 403 if `change` concerns a custom property and the caller may not make it. Replacing or removing a
+/// property that the caller may not read gives the same 409 as for a missing property.
 pub(crate) fn check_change(
     policy: &Policy,
     context: &Context,
@@ -48,7 +42,7 @@ pub(crate) fn check_change(
         Change::Remove { .. } | Change::Replace { .. } if exists && !may(Action::Read) => {
             return Err(AttributeError::Absent(name.to_owned()));
         }
-        // Let this pass, because `patch::apply` reports the missing property later.
+        // Allow the change here, because `patch::apply` reports the missing property later.
         Change::Remove { .. } | Change::Replace { .. } if !exists => true,
         Change::Remove { .. } => may(Action::Delete),
         Change::Replace { .. } => may(Action::Update),

@@ -47,9 +47,8 @@ pub(crate) async fn forward_request(
     headers: &HeaderMap,
     body: Option<&Value>,
 ) -> ApiResult {
-    let unavailable = |cause: String| ApiError {
-        cause,
-        ..ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable")
+    let unavailable = |cause: String| {
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable").with_cause(cause)
     };
     let limits = &app.config.outbound;
     let settings = TransportSettings {
@@ -84,11 +83,9 @@ pub(crate) async fn forward_request(
             None => request,
         }
     };
-    let status = transport
-        .call(make)
-        .await
-        .map_err(|cause| unavailable(cause.to_string()))?
-        .status;
+    let reply = transport.call(make).await;
+    let reply = reply.map_err(|cause| unavailable(cause.to_string()))?;
+    let status = reply.status;
     match status.is_success() {
         true => Ok((status, Body::empty()).into_response()),
         false if status.as_u16() >= 400 => {

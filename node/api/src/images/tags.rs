@@ -26,10 +26,8 @@ pub(crate) async fn add(
         })) => Err(ApiError::too_large(format!(
             "Image tag limit exceeded for image {id}: attempted: {attempted}, maximum: {limit}."
         ))),
-        result => {
-            result?;
-            Ok(responses::no_content())
-        }
+        Err(error) => Err(error.into()),
+        Ok(()) => Ok(responses::no_content()),
     }
 }
 

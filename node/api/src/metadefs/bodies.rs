@@ -42,16 +42,12 @@ pub(super) struct NewNamespace {
 }
 
 /// Parses a namespace from the request body.
-///
-/// # Errors
-/// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn namespace(
     app: &ApiState,
     request: Request<Body>,
     project: Option<&str>,
 ) -> ApiResult<NewNamespace> {
-    let (members, reserved) = read(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
-    let mut children = members;
+    let (mut children, reserved) = read(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
     let attributes = attributes(&mut children, project)?;
     let definitions = definitions(&mut children)?;
     Ok(NewNamespace {
@@ -63,9 +59,6 @@ pub(super) async fn namespace(
 }
 
 /// Parses one definition of the given kind from the request body. A tag has only a name.
-///
-/// # Errors
-/// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn definition(
     app: &ApiState,
     request: Request<Body>,
@@ -82,18 +75,12 @@ pub(super) async fn definition(
 }
 
 /// Parses a request body of the form `{"tags": [{"name": ...}]}`.
-///
-/// # Errors
-/// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn tags(app: &ApiState, request: Request<Body>) -> ApiResult<Vec<NewDefinition>> {
     let (members, _reserved) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
     to_definitions(Kind::Tag, members.get("tags"))
 }
 
-/// Builds a tag definition from a name.
-///
-/// # Errors
-/// 400 if the name is invalid.
+/// Builds a tag definition, or fails with 400 if the name is invalid.
 pub(super) fn tag(name: &str) -> ApiResult<NewDefinition> {
     check_name(name)?;
     Ok(NewDefinition {
@@ -103,6 +90,7 @@ pub(super) fn tag(name: &str) -> ApiResult<NewDefinition> {
     })
 }
 
+/// Reads a JSON object. Fails with 403 if it sets a `read_only` field, and with 400 if it does not match `schema`.
 async fn read(
     app: &ApiState,
     request: Request<Body>,

@@ -17,11 +17,9 @@ use crate::{ApiResult, responses::page_link};
 /// The value of a sort key. All items of one list, across all its pages, use the same variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SortValue {
-    /// Text. Null sorts first.
+    /// Null sorts before any text.
     Text(Option<String>),
-    /// A boolean. False sorts first.
     Flag(bool),
-    /// A timestamp. The oldest sorts first.
     Time(Timestamp),
 }
 
@@ -69,8 +67,7 @@ impl ListItem for Definition {
     }
 }
 
-/// Valid sort keys for namespaces.
-const NAMESPACE_KEYS: [&str; 9] = [
+const NAMESPACE_SORT_KEYS: [&str; 9] = [
     "namespace",
     "display_name",
     "description",
@@ -82,8 +79,7 @@ const NAMESPACE_KEYS: [&str; 9] = [
     "id",
 ];
 
-/// Valid sort keys for tags.
-const TAG_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
+const TAG_SORT_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
 
 /// The query parameters for which only the first occurrence counts if they are repeated.
 const SINGLE_VALUE_PARAMETERS: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
@@ -103,12 +99,9 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Parses the query string of `GET /v2/metadefs/namespaces`.
-    ///
-    /// # Errors
-    /// 400 if the query is invalid.
+    /// Parses the query string of `GET /v2/metadefs/namespaces`, or fails with 400.
     pub(super) fn for_namespaces(query: &str, limits: &Limits) -> ApiResult<Self> {
-        let listing = Self::parse(query, &NAMESPACE_KEYS, &["public", "private"])?;
+        let listing = Self::parse(query, &NAMESPACE_SORT_KEYS, &["public", "private"])?;
         let limit = match listing.limit {
             usize::MAX => limits.limit_param_default,
             limit => limit,
@@ -119,12 +112,9 @@ impl Listing {
         })
     }
 
-    /// Parses the query string of `GET .../tags`. Without a `limit`, all tags are returned.
-    ///
-    /// # Errors
-    /// 400 if the query is invalid.
+    /// Parses the query string of `GET .../tags`, or fails with 400. Without a `limit`, all tags are returned.
     pub(super) fn for_tags(query: &str) -> ApiResult<Self> {
-        Self::parse(query, &TAG_KEYS, &["public", "private", "shared"])
+        Self::parse(query, &TAG_SORT_KEYS, &["public", "private", "shared"])
     }
 
     fn parse(query: &str, keys: &[&str], visibilities: &[&str]) -> ApiResult<Self> {

@@ -75,7 +75,6 @@ fn full_object(
     Value::Object(shown)
 }
 
-/// Renders a single property.
 pub(super) fn property(definition: &Definition) -> Value {
     let mut shown = body(definition);
     shown.insert("name".to_owned(), definition.name.as_str().into());
@@ -88,7 +87,6 @@ pub(super) fn properties(definitions: &[Definition], prefix: &str) -> Value {
     definitions.iter().map(entry).collect()
 }
 
-/// Renders a single tag.
 pub(super) fn tag(definition: &Definition) -> Value {
     let mut shown = Map::new();
     name_and_times(&mut shown, definition);
@@ -115,7 +113,6 @@ pub(super) fn prefix(association: &Definition) -> Option<String> {
     }
 }
 
-/// Renders a resource type.
 pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
     let mut shown = Map::from_iter(updated(resource_type.updated_at));
     shown.insert("name".to_owned(), resource_type.name.as_str().into());

@@ -2,11 +2,9 @@
 
 /// The description of one method on one path.
 pub(super) struct Operation {
-    /// The HTTP method.
     pub(super) method: &'static str,
     /// The path below `/v2/`, exactly as in the router's table.
     pub(super) path: &'static str,
-    /// A short description of the operation.
     pub(super) summary: &'static str,
     /// The policy rule that governs the operation, or empty if any authenticated caller may use it.
     pub(super) rule: &'static str,
@@ -25,7 +23,6 @@ const MAX_RESPONSES: usize = 4;
 /// The content of a request or response body.
 #[derive(Clone, Copy)]
 pub(super) enum Body {
-    /// No body.
     Nothing,
     /// JSON that matches the named component schema.
     Json(&'static str),
@@ -65,19 +62,16 @@ pub(super) const fn op(method: &'static str, path: &'static str, rule: &'static 
 }
 
 impl Operation {
-    /// Sets the summary.
     pub(super) const fn with_summary(mut self, summary: &'static str) -> Self {
         self.summary = summary;
         self
     }
 
-    /// Sets the parameters.
     pub(super) const fn with_parameters(mut self, parameters: &'static [Parameter]) -> Self {
         self.parameters = parameters;
         self
     }
 
-    /// Sets the request body.
     pub(super) const fn with_body(mut self, body: Body) -> Self {
         self.body = body;
         self
@@ -93,7 +87,6 @@ impl Operation {
         self
     }
 
-    /// Sets the error statuses.
     pub(super) const fn with_errors(mut self, statuses: &'static [u16]) -> Self {
         self.error_statuses = statuses;
         self

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use axum::body::Body;
 use glimpse_config::Limits;
 use glimpse_http::error::ApiError;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use serde_json::Value;
@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use crate::{
     ApiResult,
     memory::{MAX_UNCOUNTED_BYTES, MemoryBudget, MemoryReservation},
+    responses::with_connection_close,
     state::ApiState,
 };
 
@@ -134,8 +135,8 @@ fn body_read_error(error: axum::Error) -> ApiError {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
         // hyper reports an invalid or overlong chunk header with one of these two error kinds.
         if let Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) = kind {
-            return ApiError::bad_request("The chunks of the request body are malformed.")
-                .with_header(header::CONNECTION, HeaderValue::from_static("close"));
+            let malformed = ApiError::bad_request("The chunks of the request body are malformed.");
+            return with_connection_close(malformed);
         }
         cause = error.source();
     }
@@ -144,8 +145,7 @@ fn body_read_error(error: axum::Error) -> ApiError {
 
 /// Builds a 408 that closes the connection without waiting for the rest of the body.
 fn incomplete_body_error(message: &str) -> ApiError {
-    ApiError::new(StatusCode::REQUEST_TIMEOUT, message)
-        .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+    with_connection_close(ApiError::new(StatusCode::REQUEST_TIMEOUT, message))
 }
 
 #[cfg(test)]
@@ -153,6 +153,7 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::{StreamExt, stream};
+    use http::HeaderValue;
 
     use super::*;
 

@@ -24,15 +24,11 @@ pub(crate) async fn authenticate_caller(
 }
 
 fn auth_error(app: &ApiState, cause: &AuthError) -> ApiError {
-    let with_cause = |error: ApiError| ApiError {
-        cause: cause.to_string(),
-        ..error
-    };
     let error = match cause {
-        AuthError::Unauthorized(_) => with_cause(ApiError::new(StatusCode::UNAUTHORIZED, "")),
+        AuthError::Unauthorized(_) => ApiError::new(StatusCode::UNAUTHORIZED, "").with_cause(cause),
         AuthError::Unavailable(_) => {
             let message = "The identity service is unavailable. Retry later.";
-            return with_cause(ApiError::unavailable(message));
+            return ApiError::unavailable(message).with_cause(cause);
         }
     };
     // Tell the client where to get a token. The URI comes from the configuration, never from the request.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{collection, field};
+use super::{collection, field, one_of};
 
 /// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
 pub(super) fn documents() -> [(&'static str, Value); 10] {
@@ -41,15 +41,11 @@ pub(super) fn documents() -> [(&'static str, Value); 10] {
 pub(crate) struct MetadefBodies {
     /// The schema of a namespace with its nested definitions.
     pub(crate) namespace: Value,
-    /// The schema of an object.
     pub(crate) object: Value,
     /// The schema of a property, including its name.
     pub(crate) property: Value,
-    /// The schema of a tag.
     pub(crate) tag: Value,
-    /// The schema of a list of tags.
     pub(crate) tags: Value,
-    /// The schema of a resource type association.
     pub(crate) resource_type: Value,
 }
 
@@ -114,6 +110,10 @@ fn with_definitions(mut schema: Value, definitions: Value) -> Value {
     schema
 }
 
+fn text(max_length: u32, description: &str) -> Value {
+    json!({"type": "string", "description": description, "maxLength": max_length})
+}
+
 fn time(description: &str) -> Value {
     json!({
         "type": "string",
@@ -131,28 +131,12 @@ fn types() -> Value {
 
 fn namespace() -> Value {
     json!({
-        "namespace": {
-            "type": "string",
-            "description": "The unique namespace text.",
-            "maxLength": 80,
-        },
-        "display_name": {
-            "type": "string",
-            "description": "The user friendly name for the namespace. Used by UI if available.",
-            "maxLength": 80,
-        },
-        "description": {
-            "type": "string",
-            "description": "Provides a user friendly description of the namespace.",
-            "maxLength": 500,
-        },
-        "visibility": {
-            "type": "string",
-            "description": "Scope of namespace accessibility.",
-            "enum": ["public", "private"],
-        },
+        "namespace": text(80, "The unique namespace text."),
+        "display_name": text(80, "The user friendly name for the namespace. Used by UI if available."),
+        "description": text(500, "Provides a user friendly description of the namespace."),
+        "visibility": one_of(&["public", "private"], "Scope of namespace accessibility."),
         "protected": field("boolean", "If true, namespace will not be deletable."),
-        "owner": {"type": "string", "description": "Owner of the namespace.", "maxLength": 255},
+        "owner": text(255, "Owner of the namespace."),
         "created_at": time("Date and time of namespace creation"),
         "updated_at": time("Date and time of the last namespace modification"),
         "schema": {"readOnly": true, "type": "string"},

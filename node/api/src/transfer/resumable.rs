@@ -464,11 +464,8 @@ fn append_response(
             return Ok(response);
         }
         AppendOutcome::Ended(response) if response == FinalResponse::done() => {
-            let mut response = responses::no_content();
-            response
-                .headers_mut()
-                .insert(COMPLETE, complete_header(true));
-            return Ok(response);
+            let (response, complete) = (responses::no_content(), complete_header(true));
+            return Ok(responses::with_header(response, COMPLETE, complete));
         }
         AppendOutcome::Ended(response) => (failure_to_error(response), true),
         AppendOutcome::Failed(response) => (failure_to_error(response), false),

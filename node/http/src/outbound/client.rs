@@ -52,13 +52,13 @@ pub struct TlsVerification {
 pub struct Outbound {
     filter: Arc<UrlFilter>,
     dns: Arc<dyn Dns>,
-    config: OutboundConfig,
+    pub(super) config: OutboundConfig,
     tls: TlsVerification,
     /// The lazily built clients for `http` and for `https`.
     clients: [OnceLock<Result<Client, String>>; 2],
     retry_after: RetryAfterTable,
     /// The value of `import.max_retry_after`.
-    max_import_wait: Duration,
+    pub(super) max_import_wait: Duration,
 }
 
 /// What the response headers of an external server say about the data at a URL.
@@ -190,14 +190,6 @@ impl Outbound {
         }
     }
 
-    pub(super) fn max_import_wait(&self) -> Duration {
-        self.max_import_wait
-    }
-
-    pub(super) fn config(&self) -> &OutboundConfig {
-        &self.config
-    }
-
     /// Sends one request and follows its redirects. Each redirect target is checked in the same way as the original
     /// URL.
     pub(super) async fn open(
@@ -224,9 +216,8 @@ impl Outbound {
                 Ok(Ok(response)) => response,
                 Ok(Err(error)) => return Err(FetchError::no_response(error)),
                 Err(_) => {
-                    return Err(FetchError::Unreachable(
-                        "timed out waiting for a response".to_owned(),
-                    ));
+                    let cause = "timed out waiting for a response".to_owned();
+                    return Err(FetchError::Unreachable(cause));
                 }
             };
             let max_delay = self.config.max_retry_after;

@@ -45,7 +45,7 @@ impl FetchSource {
     /// Sends the first request of a fetch. An import retries it a limited number of times while the server responds
     /// with `Retry-After`.
     async fn begin(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
-        let max_retries = self.outbound.config().resumes as usize;
+        let max_retries = self.outbound.config.resumes as usize;
         let mut delays = RETRY_DELAYS.with_max_times(max_retries).build();
         loop {
             let response = self.send(headers.clone(), deadline).await?;
@@ -61,7 +61,7 @@ impl FetchSource {
     /// not an import.
     fn requested_wait(&self, response: &Response) -> Option<Duration> {
         let delay = retry_after(response).filter(|_| self.is_import)?;
-        Some(delay.min(self.outbound.max_import_wait()))
+        Some(delay.min(self.outbound.max_import_wait))
     }
 }
 
@@ -97,7 +97,7 @@ impl Fetch {
         range: Option<Range<u64>>,
         cap: u64,
     ) -> Result<Self, FetchError> {
-        let deadline = Instant::now() + source.outbound.config().timeout;
+        let deadline = Instant::now() + source.outbound.config.timeout;
         let mut first = source.headers.clone();
         if let Some(range) = &range {
             first.insert(header::RANGE, range_header(range.start, Some(range.end)));
@@ -141,7 +141,7 @@ impl Fetch {
     /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may fix, and restarts are left. An
     /// example is a resumed request that reached a mirror with different data.
     pub fn can_restart(&self) -> bool {
-        self.needs_restart && self.restarts < self.source.outbound.config().resumes
+        self.needs_restart && self.restarts < self.source.outbound.config.resumes
     }
 
     /// Starts over at the first byte, within the original deadline. The caller must discard everything it has received.
@@ -172,7 +172,7 @@ impl Fetch {
         self.skip = range.start - self.offset;
         (self.offset, self.end) = (range.start, Some(range.end));
         self.resumes = 0;
-        self.deadline = Instant::now() + self.source.outbound.config().timeout;
+        self.deadline = Instant::now() + self.source.outbound.config.timeout;
         true
     }
 
@@ -196,7 +196,7 @@ impl Fetch {
                     None => continue,
                 }
             }
-            let (started, config) = (Instant::now(), self.source.outbound.config());
+            let (started, config) = (Instant::now(), &self.source.outbound.config);
             let (idle, minimum) = (config.idle_timeout, config.min_rate);
             let until = self.deadline.min(started + idle);
             let chunk = timeout_at(until, self.response.chunk()).await;
@@ -255,7 +255,7 @@ impl Fetch {
             self.needs_restart = true;
             return Err(FetchError::Cut(cut));
         };
-        let config = self.source.outbound.config();
+        let config = &self.source.outbound.config;
         let max_resumes = config.resumes;
         // Progress that is small, or slower than `min_rate`, does not reset the resume count. Otherwise a source could
         // keep a job busy by sending a few bytes at a time.

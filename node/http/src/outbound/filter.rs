@@ -1,7 +1,6 @@
 //! Decides which URLs may be fetched. The checks are pure functions of a URL and of the addresses that its host
 //! resolves to.
 //!
-//! Each URL is parsed twice: by the `url` crate, whose result is used to connect, and literally as it is written. A
 //! Each URL is parsed twice: by the `url` crate, whose result is used to connect, and literally as it is written. If
 //! the crate reads the host as an IP address, the host must be written in the standard form. Otherwise spellings such
 //! as `2130706433`, `0x7f.1` or full-width digits, which the crate accepts, could evade the lists of hosts.

@@ -46,19 +46,15 @@ const CREDENTIAL_HEADERS: [HeaderName; 4] = [
 
 /// A connection that ended with an error.
 pub(super) struct ConnectionError {
-    /// The client's address.
     pub(super) client: IpAddr,
-    /// The error that ended the connection.
     pub(super) cause: FailureCause,
 }
 
 /// The reason why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FailureCause {
-    /// An error at the HTTP level.
     #[error(transparent)]
     Http(hyper::Error),
-    /// The TLS handshake failed.
     #[error("TLS: {0}")]
     Handshake(io::Error),
 }

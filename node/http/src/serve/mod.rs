@@ -234,8 +234,8 @@ impl Server {
         mappings: Mappings,
         stop: CancellationToken,
     ) -> DrainOutcome {
-        // Disable tokio's cooperative task budget, so that each run of this task accepts all waiting connections. Those
-        // left in the kernel's backlog would wait there, unseen by the server's limits and metrics.
+        // Disable tokio's cooperative task budget, so that each run of this task accepts all waiting connections. A
+        // connection left in the kernel's backlog would wait there, unseen by the server's limits and metrics.
         unconstrained(self.serve(service, mappings, stop)).await
     }
 

@@ -31,9 +31,7 @@ pub(super) const PAGE_OUT_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The transport of a connection.
 pub(super) enum Stream {
-    /// An unencrypted socket.
     Plain(TcpStream),
-    /// A socket with TLS.
     Tls(Box<TlsStream<TcpStream>>),
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use glimpse_auth::Context;
@@ -19,11 +19,11 @@ use glimpse_data::{
 };
 use glimpse_http::{error::ApiError, serve::Client};
 use glimpse_protocol::{batch, chunk_use::ChunkUse};
-use http::{HeaderValue, header, request::Parts};
+use http::{header, request::Parts};
 use http_body_util::BodyExt as _;
 
 use super::{edges::EdgeApiState, find_downloadable};
-use crate::{responses, state::ApiState};
+use crate::{ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
@@ -33,7 +33,7 @@ pub(crate) async fn batch(
     context: &Context,
     id: &str,
     request: &Parts,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let Some(image) = find_downloadable(app, context, id).await? else {
         return Ok(responses::no_content());
     };
@@ -59,10 +59,8 @@ pub(crate) async fn batch(
     let used = used.cloned().unwrap_or_default();
     let mut runs = byte_ranges(&indexes, length);
     let (etag, run) = (known.etag.clone(), runs.pop_front().unwrap_or_default());
-    let (plane, names) = (
-        Arc::clone(&app.plane),
-        ChunkDigests::Known(Arc::clone(&known)),
-    );
+    let plane = Arc::clone(&app.plane);
+    let names = ChunkDigests::Known(Arc::clone(&known));
     let mut data =
         ChunkBody::from_plane(plane, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
@@ -78,11 +76,9 @@ pub(crate) async fn batch(
         let frame = frames.next_frame().await?;
         io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
     });
-    let mut response = Response::new(Body::from_stream(frames.try_flatten()));
-    let media = HeaderValue::from_static("application/octet-stream");
-    response.headers_mut().insert(header::CONTENT_TYPE, media);
-    response.headers_mut().insert(header::ETAG, etag);
-    Ok(response)
+    let body = Body::from_stream(frames.try_flatten());
+    let response = responses::typed("application/octet-stream", body);
+    Ok(responses::with_header(response, header::ETAG, etag))
 }
 
 /// Converts chunk indexes to byte ranges. Consecutive chunks are merged into one range, so that read-ahead applies to

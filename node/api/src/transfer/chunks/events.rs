@@ -140,6 +140,7 @@ struct EventStream {
     snapshot: Arc<SharedSnapshot>,
     /// The tickets that were still current at the last check.
     tickets: Vec<(ImageId, Hash)>,
+    /// The ID of the snapshot used in the last check. While it is unchanged, no ticket needs checking again.
     seen: Option<(u64, Hash)>,
     _permit: OwnedSemaphorePermit,
 }

@@ -20,7 +20,7 @@ pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
 }
 
-/// Creates the cluster's secret key for computing tickets, unless it exists. Until then, downloads carry no ticket.
+/// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.
 pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
     if registry.has_note(KEY_NOTE).unwrap_or(true) {
         return;
