@@ -7,7 +7,8 @@ use glimpse_protocol::boot_set::BootSet;
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use serde::{Deserialize, Serialize};
 
-/// The chunks that machines read in recent boots from one image, oldest boot first. It keeps as many as a [`BootSet`].
+/// The chunks that machines read in recent boots from one image, oldest boot first. The number of boots has the same
+/// limit as in a [`BootSet`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBoots(Vec<Boot>);
 

@@ -273,7 +273,8 @@ pub fn file_config(
         true => config.node.keep_free,
         false => 0,
     };
-    // Leave the store's other current directories out of this one's former paths: each serves its own files.
+    // `earlier_roots` lists the paths from which this directory may have moved. Leave out the store's other current
+    // directories, because each of those serves its own files.
     let others = store.places().filter(|(other, _)| *other != path);
     let others: Vec<PathBuf> = others
         .flat_map(|(other, _)| [absolute(other), other.canonicalize()])
@@ -341,6 +342,7 @@ pub fn same_file_system(a: &Path, b: &Path) -> bool {
         let mut levels = path.ancestors();
         levels.find_map(|level| level.metadata().ok().map(|found| found.dev()))
     };
-    // If neither device can be determined, assume the worse case: that they are the same.
+    // If neither device can be determined, both are `None` and the directories count as sharing a file system. That is
+    // the safe assumption, because the store then leaves free space for the data directory.
     device(a) == device(b)
 }

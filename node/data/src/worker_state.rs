@@ -15,12 +15,13 @@ pub struct SharedWorkerState {
     pub unrecorded_copies: Mutex<BTreeMap<(ImageId, String), String>>,
     /// Copies that a read found missing or corrupt. The store auditor checks them ahead of its regular scan.
     pub suspect_copies: Mutex<BTreeSet<SuspectCopy>>,
-    /// Images that may be in this node's spool, the directory that holds an image while its only copy is being
-    /// replaced, and when each last needed its spooled copy.
+    /// The images that may have a copy in this node's spool, each with the time when that copy was last needed. The
+    /// spool is the directory that holds an image's data while its only stored copy is being replaced.
     pub spooled: Mutex<BTreeMap<ImageId, Instant>>,
     /// Stores that had no space for a copy, and when that happened.
     pub full_stores: Mutex<BTreeMap<String, Instant>>,
-    /// Stores with too many orphans to remove unasked, each with the time at which an operator allowed it, if any.
+    /// Stores with more orphaned objects than the reaper may remove without an operator's confirmation, each with the
+    /// time of that confirmation, if there was one.
     pub orphan_alarms: Mutex<BTreeMap<String, Option<Instant>>>,
 }
 

@@ -125,7 +125,8 @@ impl DataDir {
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
         match check_owner(root) {
-            // Accept another owner if new files get that owner too, as on file systems that give all files one owner.
+            // Accept a directory that belongs to another user if the files that this process creates there get the same
+            // owner. Some file systems give all files one owner.
             Err(DataDirError::Owner { owner, .. }) if creates_files_as(root, owner) => {}
             result => result?,
         }
@@ -196,7 +197,7 @@ impl DataDir {
     pub fn cache(&self) -> PathBuf {
         self.root.join("cache")
     }
-    /// Returns the directory of the manifest bodies.
+    /// Returns the directory that holds the images' manifests.
     pub fn manifests(&self) -> PathBuf {
         self.root.join("manifests")
     }

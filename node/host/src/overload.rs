@@ -16,8 +16,9 @@ use crate::log_throttle::LogThrottle;
 /// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A probe that is later than `limits.max_scheduling_delay` means overload only if the previous probe was already late
-/// by that limit divided by this. This tells a growing backlog from a brief pause of the whole machine.
+/// A probe that is later than `limits.max_scheduling_delay` means overload only if the previous probe was late too, by
+/// at least `max_scheduling_delay / EARLY_SIGN_DIVISOR`. Requiring two late probes distinguishes a growing backlog from
+/// a brief pause of the whole machine.
 const EARLY_SIGN_DIVISOR: u32 = 8;
 
 /// The minimum interval between overload warnings in the log.

@@ -82,7 +82,7 @@ impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
     ) -> Flight<V> {
         let in_flight = Arc::clone(&self.in_flight);
         let task = tokio::spawn(async move {
-            // Remove the entry however the task ends, so that the next request can start a new call.
+            // Remove the key from `in_flight` even if the call panics, so that the next request can start a new call.
             let _guard = RemoveOnDrop(in_flight, key);
             call.await
         });

@@ -386,7 +386,8 @@ impl CachedImageTracker {
         let mut state = self.state.lock();
         state.changed |= written.is_err();
         if written.is_ok() {
-            // This also hides downloads that ended during the write, until the next download sets the time again.
+            // A download that ended during the write is not in the file, yet `unsaved_since` reports nothing until the
+            // next download ends. The next save still includes it.
             state.unsaved_since = None;
         }
         written

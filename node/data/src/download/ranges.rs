@@ -20,8 +20,9 @@ use super::{
 /// image being read.
 const MAX_CONCURRENT_RANGES: usize = 8;
 
-/// Streams the `length` bytes of the object at `place`. Every range must have the store's version tag `data`. Otherwise
-/// parts of a changed object, or of differing copies, could combine into data that never existed.
+/// Streams the `length` bytes of the object at `place`. `data` is the store's version tag of the object, and a range
+/// with another tag fails. Otherwise parts of a changed object, or of differing copies, could combine into data that
+/// never existed.
 pub(crate) fn read<'a>(
     locations: &'a Locations,
     place: &'a ReadLocation,

@@ -19,8 +19,8 @@ use glimpse_cache::{CHUNK_SIZE, ChunkBuffer};
 use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
 
-/// Maximum number of chunks that one store request (a "run") covers. A run never crosses a multiple of this chunk
-/// index, which aligns it with the boundaries of segmented objects.
+/// Maximum number of chunks that one store request (a "run") covers. A run also ends at every chunk index that is a
+/// multiple of this number, which aligns runs with the segments of a segmented object.
 pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
 
 /// Maximum number of open multi-chunk requests. Each holds a connection and at worst buffers all of its chunks. The

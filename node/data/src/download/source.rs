@@ -49,7 +49,8 @@ pub struct ChunkSource {
     run_end: u64,
     /// When the chunk was requested.
     began: Instant,
-    /// Set for a prefetch, which has the lowest priority. It is cancelled to raise that once a client needs the chunk.
+    /// Set for a prefetch, which waits for a read permit at the lowest priority. When a client needs the chunk, the
+    /// token is cancelled, and the read then waits at the highest priority.
     prefetch_token: Option<CancellationToken>,
     /// The peers to ask for the chunk, best first. Empty if this node should read it from the store itself.
     owners: Vec<Peer>,
@@ -80,7 +81,8 @@ impl ChunkSource {
         }
     }
 
-    /// Creates a source for a chunk that a peer has asked this node to read. It never delegates the store read.
+    /// Creates a source for a chunk that a peer has asked this node to read. It never asks another node to read the
+    /// chunk from the store.
     pub fn for_peer(
         plane: Arc<DataPlane>,
         locations: Arc<Locations>,
@@ -346,7 +348,7 @@ impl ChunkSource {
         }
     }
 
-    /// Reports a suspect copy to the store auditor, whose regular pass might not reach it for weeks.
+    /// Reports a missing or corrupt copy to the store auditor, whose regular scan might not reach that copy for weeks.
     fn report_suspect_copy(&self, location: &ReadLocation) {
         let copy = SuspectCopy {
             image: self.locations.image,

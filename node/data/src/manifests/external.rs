@@ -93,7 +93,8 @@ pub(crate) async fn record(
         data.manifest = Some(reference);
         if plane.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
             if digests.md5.is_empty() {
-                // The data was read without hashing, because the task did not exist yet. It must be read again.
+                // The image's hashes were not computed, because the task that adds the location did not exist when the
+                // read began. Fail, so that a retry reads the data again and hashes it.
                 return Err(ManifestError::Busy);
             }
             data.checksum = Some(digests.md5.clone());

@@ -43,7 +43,7 @@ impl Rebuilds {
         }
         table.retain(|_, rebuild| rebuild.failed_at.is_none_or(is_in_backoff));
         if table.len() >= max_queued {
-            // Forget recent failures to make room.
+            // The table is full, so drop the failed computations, which ends their backoff early.
             table.retain(|_, rebuild| rebuild.failed_at.is_none());
             if table.len() >= max_queued {
                 return Err(ManifestError::Busy);
@@ -66,8 +66,8 @@ impl Rebuilds {
             // The guard marks the computation as failed even if it panics.
             let done = PassGuard { pass: &pass, key };
             let result = pass.run().await;
-            // Remove the entry so that no backoff applies. That includes an unreachable store: nothing was read, so a
-            // retry is cheap, and the store may be back.
+            // Remove the computation from the table, so that the next request is not delayed by a backoff. Do so for an
+            // unreachable store too: nothing was read, so a retry is cheap, and the store may be back.
             if matches!(result, Ok(_) | Err(ManifestError::Away)) {
                 done.forget();
             }

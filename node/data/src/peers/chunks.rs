@@ -48,8 +48,9 @@ pub(crate) struct ChunkRequest {
 pub(crate) enum Effort {
     /// Serve the chunk only if it is cached.
     CachedOnly,
-    /// Serve the chunk if it is cached or already being fetched. Only a node that the chunk's owner redirected may ask
-    /// for this. The fetch could itself be waiting on any other node, which would deadlock.
+    /// Serve the chunk if it is cached, or wait for a fetch of it that is in progress. A node asks for this only after
+    /// the chunk's owner has redirected it. If any node could ask, two nodes might wait for each other's fetch and
+    /// deadlock.
     AwaitFetch,
     /// Read the chunk from the image's store if necessary.
     ReadStore {
@@ -57,7 +58,7 @@ pub(crate) enum Effort {
         image: ImageId,
         /// The chunk's byte offset in the image.
         offset: u64,
-        /// Whether the peer must serve the chunk itself, because the requester has already followed a redirect in vain.
+        /// Whether the peer must not answer with a redirect, because its earlier redirect did not yield the chunk.
         insists: bool,
     },
 }
@@ -152,7 +153,8 @@ pub(crate) async fn fetch_from_owners(
                     mark_slow(plane, laggard, wanted);
                     return Some(chunk);
                 }
-                // The peer could not read the chunk. That may be transient, so ask one more before reading it here.
+                // The peer could not read the chunk. The failure may be transient, so ask one more peer before this
+                // node reads the store itself.
                 Ok(None) => tried += 1,
                 Err(_) => {}
             }

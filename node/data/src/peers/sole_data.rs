@@ -48,8 +48,8 @@ impl HolderClassifier {
         }
     }
 
-    /// Returns true if the node being checked may hold this location's data. A location that was written by a
-    /// standalone node names no node, so it may be on any.
+    /// Returns true if the node being checked may hold this location's data. A location that a standalone node wrote
+    /// does not record its writer, so its data may be on any node's disk.
     fn may_be_here(&self, location: &Location) -> bool {
         match location.holder() {
             Some(holder) => holder == self.node,
@@ -57,11 +57,12 @@ impl HolderClassifier {
         }
     }
 
-    /// Returns true if this location's data is certainly available without the node being checked.
+    /// Returns true if the location's metadata alone proves that its data survives the loss of the node being checked.
+    /// If no location of an image proves that, `find` asks the other nodes whether they have the object.
     fn is_elsewhere(&self, location: &Location) -> bool {
         match location.holder() {
-            // Do not rely on a defective copy, or on a replica whose node may also have lost its disk. The caller asks
-            // the nodes instead.
+            // A copy that is marked as defective proves nothing. Neither does a copy that is tied to one node's disk
+            // (`is_exact`), because that node may have lost its disk too.
             _ if location.defect().is_some() || location.is_exact() => false,
             Some(holder) => self.others.contains(holder),
             None => !self.per_node_stores.contains(&location.store),

@@ -100,7 +100,8 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     // Fail fast if the store is known to be down.
     named.health.check()?;
     match glimpse_store::discard_attempts(store, key).await {
-        // Carry on: leftover multipart uploads block no later upload, and permission to list them may never be granted.
+        // Do not fail: unfinished multipart uploads do not block a later upload, and the store's credentials may never
+        // be allowed to list them.
         Err(error @ StoreError::Denied(_)) => {
             tracing::warn!(
                 store = named.name,

@@ -87,8 +87,8 @@ pub async fn ensure_trust(
 }
 
 /// Creates Keystone trusts from the caller for the stores that hold an image's data. The image may have been adopted
-/// without a trust, or the users who gave earlier ones may have left. If Keystone is slow, this continues in the
-/// background, and a store with no other access waits for it.
+/// without a trust, or the users who granted the earlier trusts may have left the project. If Keystone is slow, the
+/// creation continues in the background, and a store with no other access waits for the trust.
 pub async fn ensure_location_trusts(
     plane: &Arc<DataPlane>,
     context: &Arc<Context>,

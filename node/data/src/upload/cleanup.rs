@@ -81,7 +81,7 @@ impl UploadTask {
     }
 
     /// Aborts the upload, which returns the image to `queued` and releases its reserved quota. If the registry rejects
-    /// the abort, that has already happened. Resumable uploads are aborted by `resumable` instead.
+    /// the abort, the upload has already ended. Resumable uploads are aborted by `resumable` instead.
     pub(super) async fn abort_upload(&mut self) {
         if self.removal_failed || self.job.in_parts {
             return;

@@ -45,8 +45,8 @@ pub fn classify_rejection(
     {
         CommitOutcome::Failed(TransferError::Registry(rejection.into()).into())
     } else {
-        // Keep the object even if only this upload's lease has expired: a reaper may be cleaning up, and a new upload
-        // may follow.
+        // Keep the object even if this upload's lease has merely expired. A reaper may already have freed the key for a
+        // new upload, whose object this task would then delete.
         CommitOutcome::AbortedElsewhere(UploadError::Abandoned)
     }
 }

@@ -42,7 +42,7 @@ pub struct UploadLimits<'a> {
     /// The maximum number of bytes that are received but not yet hashed and stored (`limits.upload_window`).
     pub window: usize,
     /// The whole-image hash to compute (`api.hashing_algorithm`), or `None` if hashes are not needed or already known.
-    /// Such data is verified by its chunk digests alone, at a tenth of the cost.
+    /// With `None`, only the chunk digests are computed, at a tenth of the cost.
     pub algorithm: Option<Algorithm>,
     /// The signature to verify, if the image is signed.
     pub signature: Option<&'a Arc<Signature>>,

@@ -62,7 +62,8 @@ pub struct AppendRequest {
     pub expected: Option<ExpectedHashes>,
     /// Whether the client sent this part as a delta, which refers to chunks of other images instead of repeating them.
     pub is_delta: bool,
-    /// Converts an error into a response for the client, which this module cannot do itself.
+    /// Converts an error into the response for the client. The request handler supplies this function, because the
+    /// response is saved with the upload so that a retry gets the same one.
     pub tell: fn(UploadError) -> FinalResponse,
 }
 
@@ -119,7 +120,8 @@ pub async fn find(
         settled.map_err(TransferError::from)?;
     }
     let ended = parts.ended(image.id).await;
-    // A rejected upload is found only by its ID, because the image is waiting for a new upload.
+    // Without an upload ID, report only a successful upload. After a rejected one the image is waiting for a new
+    // upload, and the old error would mislead the client that starts it.
     let meant = |state: &ResumableState| match upload {
         Some(upload) => upload == state.upload,
         None => state.ended == Some(FinalResponse::done()),
@@ -354,8 +356,8 @@ impl AppendTask {
         (!agree).then_some(AppendOutcome::Length)
     }
 
-    /// Returns the image and the upload's renewed lease, or `None` if the image no longer has this upload. `lost` tells
-    /// the task if the lease is lost later.
+    /// Returns the image and the upload's renewed lease, or `None` if the image no longer has this upload. The lease
+    /// keeps `lost`, the token that is cancelled to interrupt this request.
     async fn lease(
         &self,
         lost: CancellationToken,

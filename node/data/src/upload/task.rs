@@ -33,8 +33,9 @@ use crate::{
     upload::pipeline::{self, TransferError, UploadLimits},
 };
 
-/// After this long the client is told that the outcome is unknown, while the task keeps trying. It is not configurable:
-/// it allows a few attempts (`registry.timeout`) and is shorter than clients' own timeouts.
+/// If the registry has not confirmed or rejected an upload's commit after this long, the client is told that the
+/// outcome is unknown, while the task keeps trying. The limit is not configurable: it allows a few attempts
+/// (`registry.timeout`) and is shorter than clients' own timeouts.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) type ResultSender = oneshot::Sender<Result<(), UploadError>>;

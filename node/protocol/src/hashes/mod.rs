@@ -262,8 +262,9 @@ pub struct Hashers {
 pub struct HashThreadDied;
 
 impl Hashers {
-    /// Starts an upload's hash threads. The manifest is always computed, and MD5 and `algorithm` if `algorithm` is set.
-    /// `signed` is the hash algorithm of the image's signature, and gets its own thread if it differs from `algorithm`.
+    /// Starts an upload's hash threads. They always compute the manifest. If `algorithm` is set, they also compute that
+    /// hash and MD5. `signed` is the hash algorithm of the image's signature, and gets its own thread if it differs
+    /// from `algorithm`.
     pub fn start(algorithm: Option<Algorithm>, signed: Option<Algorithm>) -> io::Result<Self> {
         let other = signed.filter(|_| signed != algorithm);
         Ok(Self {
