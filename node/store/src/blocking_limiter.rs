@@ -44,10 +44,9 @@ impl BlockingLimiter {
         };
         match self.timeout {
             None => call.await,
-            Some(limit) => tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
-                let text = "the file system did not respond in time".into();
-                Err(StoreError::Unavailable(text))
-            }),
+            Some(limit) => tokio::time::timeout(limit, call)
+                .await
+                .map_err(|_| StoreError::unavailable("the file system did not respond in time"))?,
         }
     }
 }

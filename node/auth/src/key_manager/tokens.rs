@@ -1,4 +1,5 @@
-//! Holds the tokens of users whose encryption keys await deletion. The tokens are never written to disk.
+//! Holds the tokens of users who deleted an image whose encryption key awaits deletion.
+//! The tokens are never written to disk.
 
 use std::{collections::BTreeMap, sync::Arc};
 

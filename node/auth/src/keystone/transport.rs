@@ -161,7 +161,6 @@ impl Transport {
     }
 }
 
-/// Returns true if the status indicates a transient failure.
 fn is_transient(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504)
 }

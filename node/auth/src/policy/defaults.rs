@@ -70,7 +70,6 @@ pub(super) fn legacy_ownership_check(rule: &str) -> Option<&'static str> {
 }
 
 impl DefaultRule {
-    /// Sets the rule's legacy default.
     const fn with_legacy(self, check: &'static str) -> Self {
         Self {
             deprecated: Some(check),
@@ -107,7 +106,6 @@ const fn base_rule(
     }
 }
 
-/// Looks up a default rule by name.
 pub(super) fn find(name: &str) -> Option<&'static DefaultRule> {
     RULES.iter().find(|rule| rule.name == name)
 }

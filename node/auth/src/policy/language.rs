@@ -227,7 +227,6 @@ impl Parser<'_, '_, '_> {
     }
 }
 
-/// Parses a single check.
 fn parse_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     match text.split_once(':') {
         None if text == "@" => Ok(Check::Always),

@@ -172,7 +172,7 @@ impl Rules {
         match permission {
             None | Some(Permission::Nobody) => false,
             Some(Permission::Everybody) => true,
-            // The roles of a service token count too.
+            // A role of the request's service token grants access as a role of the user does.
             Some(Permission::Roles(roles)) => {
                 let mut caller_roles = context.roles.iter().chain(&context.service_roles);
                 caller_roles.any(|role| roles.contains(role))

@@ -56,7 +56,6 @@ struct ValidatorState {
 }
 
 impl TokenValidator {
-    /// Creates a validator with empty caches.
     pub(crate) fn new(
         keystone: Arc<Keystone>,
         config: &KeystoneConfig,
@@ -187,7 +186,6 @@ impl ValidatorState {
         Ok(Some(validated))
     }
 
-    /// Converts a validated token into its cache entry.
     fn to_cache_entry(&self, token: Token, is_admin_project: bool) -> ValidatedToken {
         let roles: Vec<String> = token.roles.iter().map(|role| role.to_lowercase()).collect();
         let mut service_roles = self.config.service_token_roles.iter();

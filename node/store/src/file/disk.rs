@@ -105,7 +105,6 @@ impl RealDisk {
         Ok(Self { root })
     }
 
-    /// Returns the directory's resolved path.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
@@ -151,8 +150,8 @@ fn create_one_dir(
             // Also make the new entry in the parent directory durable.
             sync(parent)
         }
-        // The directory exists, but its creator may have crashed before syncing the parent, so sync that now. If we may
-        // not read the parent, we did not create the directory, and no sync is needed.
+        // The directory exists, but its creator may have crashed before syncing the parent, so sync that now. If this
+        // process may not read the parent, it did not create the directory, and no sync is needed.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {
             match sync(parent) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -189,7 +188,7 @@ impl Disk for RealDisk {
             _ => Ok(()),
         })?;
         match file.try_lock()? {
-            // The cleanup of unfinished uploads deleted the new file before we locked it, so the caller must retry.
+            // The cleanup of unfinished uploads deleted the new file before it was locked, so the caller must retry.
             Lock::Taken if file.file.metadata()?.nlink() == 0 => Err(Errno::AGAIN.into()),
             Lock::Held => Err(Errno::AGAIN.into()),
             Lock::Taken | Lock::Unsupported => Ok(Arc::new(file)),
@@ -275,7 +274,6 @@ fn open_direct(
     Ok(RealFile::new(open(OFlags::empty())?, false))
 }
 
-/// An open file on the real file system.
 struct RealFile {
     file: fs::File,
     direct: AtomicBool,
@@ -314,7 +312,6 @@ impl RealFile {
         Ok(Bytes::from(data).slice(start..start + read.min(len)))
     }
 
-    /// Switches the file from direct to buffered I/O.
     fn disable_direct_io(&self) -> io::Result<()> {
         let flags = rustix::fs::fcntl_getfl(&self.file)?;
         rustix::fs::fcntl_setfl(&self.file, flags - OFlags::DIRECT)?;

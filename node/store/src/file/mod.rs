@@ -70,14 +70,12 @@ impl FileStore {
     /// Opens the store. A directory that has an owner need not exist yet, and the store is unavailable until it does.
     /// Blocks, so call it at startup.
     pub fn open(config: Config) -> Result<Self> {
-        let open = || -> io::Result<_> {
-            if config.owner.is_none() {
-                make_folder(&config.path, 0o777)?;
-            }
-            let path = absolute(&config.path)?;
-            Ok((path, RealDisk::open(&config.path)?))
-        };
-        let (path, disk) = open().map_err(|error| StoreError::from_io(&error))?;
+        let failed = |error: io::Error| StoreError::from_io(&error);
+        if config.owner.is_none() {
+            make_folder(&config.path, 0o777).map_err(failed)?;
+        }
+        let path = absolute(&config.path).map_err(failed)?;
+        let disk = RealDisk::open(&config.path).map_err(failed)?;
         let real = disk.root().to_owned();
         let store = Self::build(config, [path, real], Arc::new(disk));
         // Log a full disk now rather than at the first upload. Ignore other errors: `problem` reports a missing disk.

@@ -146,8 +146,7 @@ impl Owner {
                 .and_then(|()| self.mark(dir)),
             Err(problem) => Err(problem),
         };
-        // Succeed anyway if the directory is ours now: another node that shares it may have claimed it at the same
-        // time.
+        // Ignore an error if the marker now names this owner: another node may have claimed the directory meanwhile.
         claimed.or_else(|problem| self.check(dir).map(drop).map_err(|_| problem))
     }
 

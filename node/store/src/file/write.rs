@@ -31,7 +31,7 @@ use crate::{
 const PREALLOCATE_BYTES: u64 = 64 << 20;
 /// Maximum number of retries when the cleanup of unfinished uploads takes a new temporary file before the upload can
 /// lock it. A few are enough, because only one cleanup runs at a time.
-const CREATE_ATTEMPTS: u32 = 10;
+const MAX_CREATE_RETRIES: u32 = 10;
 
 /// A guard that removes a temporary file when dropped, unless the file was published. It is moved into the blocking
 /// calls, so the file is also removed if they are cancelled or time out.
@@ -69,16 +69,6 @@ impl TempFileGuard {
     }
 }
 
-/// A guard that, when dropped, tells the blocking part of `finish` that its caller has stopped waiting.
-#[derive(Default)]
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
-}
-
 impl Drop for TempFileGuard {
     fn drop(&mut self) {
         let Some(name) = self.name.take() else {
@@ -94,6 +84,16 @@ impl Drop for TempFileGuard {
             Ok(runtime) => drop(runtime.spawn_blocking(remove)),
             Err(_) => remove(),
         }
+    }
+}
+
+/// A guard that, when dropped, tells the blocking part of `finish` that its caller has stopped waiting.
+#[derive(Default)]
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Release);
     }
 }
 
@@ -234,12 +234,9 @@ impl FileWrite {
     /// Waits for the previous write, then starts writing `given`, or the filled block if that is `None`.
     async fn start_write(&mut self, given: Option<Bytes>) -> Result<()> {
         self.broken = true;
-        let mut free = match self.writing.take() {
-            Some(writing) => match await_write(writing).await? {
-                WriteData::Copied(block) => block,
-                WriteData::ZeroCopy(_) => Block::new(BLOCK),
-            },
-            None => Block::new(BLOCK),
+        let mut free = match self.await_previous_write().await? {
+            Some(WriteData::Copied(block)) => block,
+            Some(WriteData::ZeroCopy(_)) | None => Block::new(BLOCK),
         };
         free.clear();
         let run = match given {
@@ -281,6 +278,15 @@ impl FileWrite {
         }
     }
 
+    /// Waits for the write that is running in the background, if any, and returns its data.
+    async fn await_previous_write(&mut self) -> Result<Option<WriteData>> {
+        let Some(writing) = self.writing.take() else {
+            return Ok(None);
+        };
+        let lost = |_| StoreError::unavailable("a write panicked or was cancelled");
+        writing.await.map_err(lost)?.map(Some)
+    }
+
     fn check_usable(&self) -> Result<()> {
         if self.broken {
             let text = "an earlier write of this object failed";
@@ -314,10 +320,7 @@ impl Write for FileWrite {
         let last = async {
             self.check_usable()?;
             self.count.finish()?;
-            match self.writing.take() {
-                Some(writing) => await_write(writing).await.map(drop),
-                None => Ok(()),
-            }
+            self.await_previous_write().await.map(drop)
         };
         if let Err(error) = last.await {
             // Report the original error, not one from the cleanup.
@@ -358,9 +361,7 @@ impl Write for FileWrite {
     }
 
     async fn abort(mut self: Box<Self>) -> Result<()> {
-        if let Some(writing) = self.writing.take() {
-            let _ = await_write(writing).await;
-        }
+        let _ = self.await_previous_write().await;
         let temporary = self.temporary;
         self.limiter.run(move || temporary.remove()).await
     }
@@ -372,24 +373,17 @@ fn create_temp_file(
     key: &str,
     direct: bool,
 ) -> io::Result<(Arc<dyn File>, String)> {
-    let mut attempts = 0;
-    loop {
+    let create = || {
         let name = format!("{TEMP_PREFIX}{key}-{:016x}", rand::random::<u64>());
-        match disk.create(&name, direct) {
-            Ok(file) => return Ok((file, name)),
-            Err(error)
-                if error.kind() == io::ErrorKind::WouldBlock && attempts < CREATE_ATTEMPTS =>
-            {
-                attempts += 1;
-            }
-            Err(error) => return Err(error),
+        disk.create(&name, direct).map(|file| (file, name))
+    };
+    for _ in 0..MAX_CREATE_RETRIES {
+        match create() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            created => return created,
         }
     }
-}
-
-async fn await_write(writing: JoinHandle<Result<WriteData>>) -> Result<WriteData> {
-    let ended = writing.await;
-    ended.unwrap_or_else(|_| Err(StoreError::unavailable("a write panicked or was cancelled")))
+    create()
 }
 
 /// Maps `NotFound` to `Unavailable`: for a writer, a file that vanishes is a store failure, not a missing object.

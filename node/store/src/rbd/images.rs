@@ -53,8 +53,8 @@ pub(super) fn find_attempt(
         return Ok(None);
     }
     let is_own = match read_mark(&image)? {
-        // An upload creates an empty image and then marks it as ours. If an unmarked image is empty, assume that our
-        // upload was killed in between.
+        // An upload creates an empty image and then sets its mark. If an unmarked image is empty, assume that an upload
+        // of this store was killed between the two steps.
         None => image.size()? == 0,
         mark => mark::is_own_mark(mark.as_deref(), owner, key),
     };

@@ -9,6 +9,8 @@ use glimpse_tls::Trust;
 use http::{Method, StatusCode, request::Parts};
 use parking_lot::Mutex;
 use reqwest::{Body, Client, Proxy, Response, Url, redirect::Policy};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until, timeout},
@@ -24,7 +26,7 @@ const MAX_DOCUMENT_BYTES: usize = 16 << 20;
 /// long because S3 keeps sending whitespace while it assembles a multipart upload.
 const DOCUMENT_TIMEOUT_FACTOR: u32 = 10;
 
-/// How long an idle connection is kept. It is short enough that we close it before the server does.
+/// How long an idle connection is kept. It is short enough that the client closes it before the server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request without credentials, which can be sent more than once.
@@ -77,6 +79,11 @@ impl Request {
 
     pub(crate) fn body(self, body: Vec<Bytes>) -> Self {
         Self { body, ..self }
+    }
+
+    pub(crate) fn json(self, body: &Value) -> Self {
+        self.header("content-type", "application/json")
+            .body(vec![body.to_string().into()])
     }
 
     /// Extends the timeout for a request that makes the server process `parts` parts before it responds.
@@ -141,7 +148,7 @@ impl HttpClient {
         })
     }
 
-    /// Sends the body of `request` with the URI and authenticated headers in `head`. Any HTTP status counts as success.
+    /// Sends the body of `request` with the URI and authenticated headers in `head`. Returns `Ok` for any HTTP status.
     pub(crate) async fn send(&self, head: Parts, request: &Request) -> Result<Response> {
         let not_before = *self.not_before.lock();
         if not_before > Instant::now() {
@@ -175,6 +182,11 @@ impl HttpClient {
             let pause = Duration::from_secs(seconds).min(self.timeout / 2);
             *self.not_before.lock() = Instant::now() + pause;
         }
+    }
+
+    pub(crate) async fn read_json<T: DeserializeOwned>(&self, response: Response) -> Result<T> {
+        let body = self.read_document(response).await?;
+        serde_json::from_slice(&body).map_err(|_| malformed_response())
     }
 
     /// Reads a whole response body that is not image data, within size and time limits.

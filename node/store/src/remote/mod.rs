@@ -85,7 +85,7 @@ pub(crate) fn spawn_cleanup(undo: impl Future<Output = Result<()>> + Send + 'sta
     }
 }
 
-/// Logs a failed cleanup, for cases where no caller is waiting or another error must be returned.
+/// Logs a failed cleanup, for a caller that cannot return the error or must return another one.
 pub(crate) fn log_cleanup_failure(undone: Result<()>) {
     if let Err(error) = undone {
         tracing::warn!(%error, "cannot remove the parts of a failed upload from the store");

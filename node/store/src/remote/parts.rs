@@ -70,14 +70,13 @@ pub(crate) struct ObjectHead {
 }
 
 impl ObjectHead {
-    /// Parses a HEAD response. The second argument names the header whose [`mark`] says which upload created the
-    /// object.
-    pub(crate) fn from_response(response: &Response, mark: &str) -> Result<Self> {
+    /// Parses a HEAD response. `mark_header` names the header whose [`mark`] says which upload created the object.
+    pub(crate) fn from_response(response: &Response, mark_header: &str) -> Result<Self> {
         Ok(Self {
             size: http_client::content_length(response)
                 .ok_or_else(http_client::malformed_response)?,
             etag: http_client::etag(response).map(str::to_owned),
-            mark: http_client::header(response, mark).map(str::to_owned),
+            mark: http_client::header(response, mark_header).map(str::to_owned),
         })
     }
 
@@ -228,7 +227,7 @@ impl<S: UploadProtocol> Target<S> {
     }
 
     /// Creates the object with `request` unless it already exists, then checks that it comes from this upload and has
-    /// `size` bytes. An existing object may be another writer's, or ours from a request whose response was lost.
+    /// `size` bytes. An existing object may be another writer's, or this upload's if a response was lost.
     async fn commit<F: Future<Output = Result<()>>>(
         &self,
         size: u64,

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// The error codes that may appear in our error messages. Any other text from a server may quote credentials.
+/// The error codes that may appear in Glimpse's error messages. Any other text from a server may quote credentials.
 const REPORTED_ERROR_CODES: [&str; 14] = [
     "AccessDenied",
     "AuthorizationHeaderMalformed",
@@ -123,7 +123,7 @@ impl Client {
         self.read_error_response(response).await.0
     }
 
-    /// Uses this route for all later requests.
+    /// Sends all later requests by `route`, and logs a warning if that is a change.
     fn set_route(&self, route: &Route) {
         let before = std::mem::replace(&mut *self.route.lock(), route.clone());
         if before != *route {

@@ -37,6 +37,6 @@ impl Account {
         {
             return Ok(Vec::new());
         }
-        self.service_client.json(answer).await
+        self.service_client.http_client.read_json(answer).await
     }
 }

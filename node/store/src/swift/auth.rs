@@ -173,13 +173,10 @@ impl Authenticator<'_> {
 
     /// Posts an authentication request to Keystone. Returns the token from the response headers, and the response body.
     async fn post(&self, path: &[&str], login: &Value) -> Result<(Option<String>, Value)> {
-        let request = Request::new(Method::POST, path.iter().copied())
-            .header("content-type", "application/json")
-            .body(vec![login.to_string().into()]);
+        let request = Request::new(Method::POST, path.iter().copied()).json(login);
         let response = self.send(request).await?;
         let token = http_client::header(&response, "x-subject-token").map(str::to_owned);
-        let body = serde_json::from_slice(&self.http_client.read_document(response).await?);
-        Ok((token, body.map_err(|_| http_client::malformed_response())?))
+        Ok((token, self.http_client.read_json(response).await?))
     }
 
     async fn send(&self, request: Request) -> Result<Response> {

@@ -7,7 +7,6 @@ use std::{
 
 use http::StatusCode;
 use reqwest::Response;
-use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
 use super::{
@@ -73,11 +72,6 @@ impl Client {
                 status => return Err(http_client::error_for_status(status, None)),
             }
         }
-    }
-
-    pub(super) async fn json<T: DeserializeOwned>(&self, response: Response) -> Result<T> {
-        serde_json::from_slice(&self.http_client.read_document(response).await?)
-            .map_err(|_| http_client::malformed_response())
     }
 
     /// Returns the cached login. Logs in again if its token is due for renewal, or is the one that was `refused`.

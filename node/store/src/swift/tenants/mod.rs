@@ -72,10 +72,10 @@ impl AccountUrls {
 impl TenantStore {
     /// Creates the store without contacting the server, like [`SwiftStore::open`].
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
-        let own = SwiftStore::open(config, settings)?;
+        let base_store = SwiftStore::open(config, settings)?;
         Ok(Self {
-            trusts: Arc::new(Trusts::new(Arc::clone(&own.account.service_client))),
-            base_store: own,
+            trusts: Arc::new(Trusts::new(Arc::clone(&base_store.account.service_client))),
+            base_store,
             account_urls: OnceLock::new(),
             owners: OnceLock::new(),
         })

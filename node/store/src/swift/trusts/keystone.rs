@@ -8,7 +8,7 @@ use std::io::{self, BufReader, Read};
 use bytes::{Buf as _, Bytes};
 use http::Method;
 use reqwest::Response;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
@@ -70,11 +70,11 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
 }
 
 /// Returns the trust that `user` has granted to the store, creating it if there is none. Lists only that user's trusts,
-/// so it works however many other users have granted.
+/// so it works however many trusts other users have granted.
 pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
     let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
-    let TrustList { trusts } = client.json(send_as(client, user, request).await?).await?;
+    let TrustList { trusts } = send_as(client, user, request).await?;
     let fits = |trust: &TrustRecord| {
         trust.is_usable_by(trustee) && trust.project_id.as_deref() == Some(user.project)
     };
@@ -89,20 +89,27 @@ pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<T
         "impersonation": false,
         "roles": Vec::from_iter(roles.map(|name| json!({"name": name}))),
     }});
-    let request = Request::new(Method::POST, TRUSTS_PATH)
-        .header("content-type", "application/json")
-        .body(vec![trust.to_string().into()]);
-    let CreatedTrust { trust } = client.json(send_as(client, user, request).await?).await?;
+    let request = Request::new(Method::POST, TRUSTS_PATH).json(&trust);
+    let CreatedTrust { trust } = send_as(client, user, request).await?;
     Ok(trust)
 }
 
-async fn send_as(client: &Client, user: &User<'_>, request: Request) -> Result<Response> {
+async fn send_as<T: DeserializeOwned>(
+    client: &Client,
+    user: &User<'_>,
+    request: Request,
+) -> Result<T> {
     let request = request.header("x-auth-token", user.token.reveal());
     let head = request.build_parts(client.config.auth_url())?;
     let response = client.http_client.send(head, &request).await?;
     let status = response.status();
-    let rejected = || http_client::error_for_status(status, Some("to a Keystone trust request"));
-    status.is_success().then_some(response).ok_or_else(rejected)
+    if !status.is_success() {
+        return Err(http_client::error_for_status(
+            status,
+            Some("to a Keystone trust request"),
+        ));
+    }
+    client.http_client.read_json(response).await
 }
 
 async fn parse_trusts(mut response: Response) -> Result<Vec<TrustRecord>> {
