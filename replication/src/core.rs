@@ -4,7 +4,7 @@
 //! and outgoing messages. Time is measured in ticks. The driver runs one core on its own thread; a simulation runs
 //! several on one thread from one seed.
 //!
-//! This file holds the state and accepts the input. The submodules, and `ready`, implement the work that follows.
+//! This file holds the state and accepts the input. The submodules and `ready` process that input.
 
 mod batching;
 mod checkpoints;
@@ -136,8 +136,8 @@ impl<M: StateMachine> Core<M> {
         self.enqueue_proposal(Proposal::Command(command), answer);
     }
 
-    /// Queues a membership change, and responds as for a command. The change is refused while another one is in
-    /// progress, which the caller may see only as a timeout.
+    /// Queues a membership change, and responds as [`Core::propose`] does. Raft refuses the change while another one is
+    /// in progress, which the caller may see only as a timeout.
     pub fn change_members(&mut self, change: &MemberChange, answer: Responder<M::Outcome>) {
         self.enqueue_proposal(Proposal::Members(members::encode(change)), answer);
     }
@@ -289,6 +289,7 @@ impl<M: StateMachine> Core<M> {
     /// Returns the group's status as this member sees it.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
+        let sent = self.snapshots_sent.values();
         Status {
             term: raft.term,
             leader: raft.leader_id,
@@ -302,10 +303,7 @@ impl<M: StateMachine> Core<M> {
             first: self.raw.store().state().base.index + 1,
             tight: self.is_disk_low,
             waiting: self.waiting(),
-            snapshots: {
-                let sent = self.snapshots_sent.values();
-                sent.filter(|sent| sent.transfer.strong_count() > 0).count()
-            },
+            snapshots: sent.filter(|sent| sent.transfer.strong_count() > 0).count(),
             away: None,
             stopped: None,
         }

@@ -25,14 +25,14 @@ impl<M: StateMachine> Driver<M> {
         }
     }
 
-    fn tick(&self) -> Duration {
+    fn tick_length(&self) -> Duration {
         self.core.config.tick.max(Duration::from_millis(1))
     }
 
     /// Returns the time until the next tick.
     pub(crate) fn time_until_tick(&self) -> Duration {
         let passed = self.clock.monotonic().saturating_sub(self.last_tick);
-        self.tick().saturating_sub(passed)
+        self.tick_length().saturating_sub(passed)
     }
 
     /// Runs one turn of the loop, waiting up to `wait` if there is no input. Returns false if a stop was requested.
@@ -43,7 +43,6 @@ impl<M: StateMachine> Driver<M> {
     ) -> Result<bool, Fault> {
         let core = &mut self.core;
         let input = shared.inbox.take(wait, core.waiting());
-        let stop = input.stop;
         for message in &input.messages {
             core.receive(message);
         }
@@ -62,7 +61,7 @@ impl<M: StateMachine> Driver<M> {
         self.advance_ticks();
         self.core.step()?;
         shared.publish(self.core.status());
-        Ok(!stop)
+        Ok(!input.stop)
     }
 
     fn advance_ticks(&mut self) {
@@ -71,7 +70,7 @@ impl<M: StateMachine> Driver<M> {
         let max_ticks = u32::try_from(self.core.config.election_ticks / 2)
             .unwrap_or(u32::MAX)
             .max(1);
-        let (now, tick) = (self.clock.monotonic(), self.tick());
+        let (now, tick) = (self.clock.monotonic(), self.tick_length());
         let mut ticks = 0;
         while now.saturating_sub(self.last_tick) >= tick {
             if ticks == max_ticks {

@@ -226,13 +226,11 @@ impl<O: Send + 'static> Handle<O> {
     /// This uses Raft's ReadIndex, with one round shared by all waiting reads. It returns at once if this node is the
     /// only member.
     pub async fn read_index(&self) -> Result<LogIndex, Unavailable> {
-        match self.0.shared.standalone_applied.load(Ordering::Acquire) {
-            0 => {}
-            applied => {
-                // Yield occasionally, so that a loop of reads does not starve other tasks.
-                tokio::task::consume_budget().await;
-                return Ok(applied);
-            }
+        let applied = self.0.shared.standalone_applied.load(Ordering::Acquire);
+        if applied != 0 {
+            // Yield occasionally, so that a loop of reads does not starve other tasks.
+            tokio::task::consume_budget().await;
+            return Ok(applied);
         }
         let (answer, answered) = oneshot::channel();
         if self.0.shared.inbox.read(answer)? {
@@ -252,8 +250,8 @@ impl<O: Send + 'static> Handle<O> {
         });
     }
 
-    /// Waits for a response with a timeout. The Raft thread has its own deadline in ticks, but this one also works
-    /// while the disk stalls that thread.
+    /// Waits for a response with a timeout. The Raft thread has its own deadline in ticks, but this timeout also
+    /// works while the disk stalls that thread.
     async fn wait<T>(
         &self,
         answered: oneshot::Receiver<Result<T, Unavailable>>,

@@ -74,8 +74,8 @@ pub(crate) struct Inbox<O> {
 }
 
 impl<O> Inbox<O> {
-    /// Creates an inbox that allows at most `bound` pending proposals and reads in total.
-    pub(crate) fn new(bound: usize) -> Self {
+    /// Creates an inbox that allows at most `capacity` pending proposals and reads in total.
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
             state: Mutex::new(State {
                 input: Input::default(),
@@ -83,7 +83,7 @@ impl<O> Inbox<O> {
                 closed: None,
             }),
             not_empty: Condvar::new(),
-            capacity: bound,
+            capacity,
         }
     }
 
@@ -161,17 +161,17 @@ impl<O> Inbox<O> {
         self.not_empty.notify_one();
     }
 
-    /// Takes all queued input, waiting up to `wait` if there is none. `inside` is the number of proposals and reads
+    /// Takes all queued input, waiting up to `wait` if there is none. `in_flight` is the number of proposals and reads
     /// still pending in the thread.
-    pub(crate) fn take(&self, wait: Duration, inside: usize) -> Input<O> {
+    pub(crate) fn take(&self, wait: Duration, in_flight: usize) -> Input<O> {
         let mut state = self.state.lock();
-        state.in_flight = inside;
+        state.in_flight = in_flight;
         if state.input.is_empty() {
             // A spurious wake-up is harmless: it only starts a turn early.
             self.not_empty.wait_for(&mut state, wait);
         }
         let input = mem::take(&mut state.input);
-        state.in_flight = inside + input.request_count();
+        state.in_flight = in_flight + input.request_count();
         input
     }
 

@@ -12,7 +12,7 @@ use crate::{
     log::{Log, scan},
 };
 
-/// Number of entries applied per batch.
+/// Number of log entries that [`salvage`] applies to the state machine at a time.
 const BATCH: usize = 1000;
 
 /// Creates the log of a new group in an empty directory. Its only member is `raft_id`, and its state machine is at

@@ -54,9 +54,9 @@ impl Reads {
     }
 
     /// Queues a read that times out at the tick `deadline`.
-    pub(crate) fn enqueue(&mut self, answer: Responder<LogIndex>, deadline: u64) {
+    pub(crate) fn enqueue(&mut self, responder: Responder<LogIndex>, deadline: u64) {
         self.waiting.push(PendingRead {
-            responder: answer,
+            responder,
             deadline,
         });
     }

@@ -33,7 +33,7 @@ impl Slowest {
         let age = now.saturating_duration_since(since);
         if age >= WINDOW {
             // If a whole further window has passed without writes, discard the old maximum too.
-            let last = if age < 2 * WINDOW {
+            let previous = if age < 2 * WINDOW {
                 self.current
             } else {
                 Duration::ZERO
@@ -41,7 +41,7 @@ impl Slowest {
             *self = Self {
                 since: Some(now),
                 current: Duration::ZERO,
-                previous: last,
+                previous,
             };
         }
     }

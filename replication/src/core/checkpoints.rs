@@ -9,8 +9,8 @@ impl<M: StateMachine> Core<M> {
         let is_due = self.raw.store().written() >= self.checkpoint.next;
         let age = self.now - self.checkpoint.tick;
         let interval = ticks(self.config.checkpoint_interval, self.config.tick);
-        let news = self.machine.applied_index() > self.checkpoint.durable;
-        if news && (is_due || age >= interval) {
+        let has_new_entries = self.machine.applied_index() > self.checkpoint.durable;
+        if has_new_entries && (is_due || age >= interval) {
             if self.is_disk_low {
                 // The disk is almost full, so the log gives up its preallocated segment to make room for the
                 // checkpoint. Checkpoint synchronously, or the log would take that space back before the checkpoint is
@@ -97,8 +97,8 @@ impl<M: StateMachine> Core<M> {
             (true, false) => tracing::info!("the registry's disk has free space again"),
             (false, _) => {}
         }
-        let news = self.machine.applied_index() > self.checkpoint.durable;
-        if news && tight && changed {
+        let has_new_entries = self.machine.applied_index() > self.checkpoint.durable;
+        if has_new_entries && tight && changed {
             self.checkpoint()?;
         }
         Ok(())

@@ -45,7 +45,7 @@ fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
         max_committed_size_per_ready: config.max_batch_bytes as u64,
         max_inflight_msgs: MAX_INFLIGHT,
         check_quorum: true,
-        // Commit indexes are broadcast by [`Core::broadcast_commit`] instead.
+        // Commit indexes are broadcast by `Core::broadcast_commit` instead.
         skip_bcast_commit: true,
         pre_vote: !is_planted("who hears nobody campaigns all the same"),
         ..raft::Config::default()

@@ -106,8 +106,8 @@ impl State {
     fn append(&mut self, entry: Entry) -> Result<(), String> {
         let next = self.last().index.checked_add(1).ok_or("the log is full")?;
         // The first entry of the oldest segment may have any index, because earlier entries were in removed segments.
-        // The same holds for an entry that replaces one of those. A later record must show that they were compacted;
-        // see `check`.
+        // So may an entry that replaces one in a removed segment. `check` verifies that a later record has compacted
+        // the missing entries.
         let after_missing = entry.index > next && self.entries.is_empty();
         let replaces_missing = entry.index <= self.missing_up_to && entry.index > self.compacted;
         if after_missing || replaces_missing {
