@@ -252,21 +252,21 @@ impl glimpse_registry::home::Home for SqlBackend {
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit }.into());
         }
-        let write = |until, answer| {
+        let write = |deadline, responder| {
             SessionRequest::Write(Box::new(PendingWrite {
                 envelope,
                 size,
-                deadline: until,
-                responder: answer,
+                deadline,
+                responder,
             }))
         };
         self.send_request(&self.shared.requests, write).await?
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {
-        let read = |until, answer| PendingRead {
-            deadline: until,
-            responder: Some(answer),
+        let read = |deadline, responder| PendingRead {
+            deadline,
+            responder: Some(responder),
         };
         self.send_request(&self.shared.reads, read).await?
     }

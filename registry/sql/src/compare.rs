@@ -69,10 +69,10 @@ pub(crate) struct RowScan<'c> {
 }
 
 impl<'c> RowScan<'c> {
-    pub(crate) const fn new(config: &'c Config, page: usize, now: Timestamp) -> Self {
+    pub(crate) const fn new(config: &'c Config, page_size: usize, now: Timestamp) -> Self {
         Self {
             config,
-            page_size: page,
+            page_size,
             now,
             seen: AtomicU64::new(0),
         }
@@ -90,7 +90,7 @@ impl<'c> RowScan<'c> {
         let (config, now, seen) = (self.config, self.now, &self.seen);
         let mut trial = BackgroundWork::spawn(|| Ok(Vec::new()));
         let mut look = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
-            let (rows, view) = (load(db, config, subjects).await?, view.clone());
+            let (rows, view) = (LoadedRows::load(db, subjects, false).await?, view.clone());
             let next = BackgroundWork::spawn(move || dry_run_changes(&rows, &view, now));
             let changes = std::mem::replace(&mut trial, next).join().await?;
             changes.into_iter().for_each(&mut found);
@@ -145,10 +145,6 @@ fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec
     keys.into_iter().map(change).collect()
 }
 
-async fn load(db: &mut Connection, config: &Config, subjects: Subjects) -> Result<LoadedRows> {
-    LoadedRows::load(db, config.cipher.as_ref(), subjects, false).await
-}
-
 /// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
 /// tables.
 async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
@@ -159,7 +155,7 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     let is_migrated = tables.contains("glimpse_head");
     match is_migrated {
         true => check_head(&ledger::head(&mut db, false).await?, config)?,
-        false => check_key(&mut db, config).await?,
+        false => check_key(&mut db).await?,
     }
     Ok((db, is_migrated))
 }
@@ -168,25 +164,25 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
 /// database. Returns the inconsistent rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = snapshot(config).await?;
-    let (cipher, mut way) = (config.cipher.as_ref(), ScanOrder::OldestFirst);
+    let mut order = ScanOrder::OldestFirst;
     if is_migrated {
         let (mut place, mut more) = ((0, String::new()), true);
         while more {
             let mut draft = mirror.draft()?;
-            more = ledger::read_page(&mut db, cipher, &mut draft, &mut place, config.page).await?;
+            more = ledger::read_page(&mut db, &mut draft, &mut place, config.page).await?;
             if !more {
                 draft.reach(ledger::head(&mut db, false).await?.mark)?;
             }
             mirror.publish(draft)?;
             (config.progress)("images read", mirror.view().image_count());
         }
-        way = ScanOrder::WithRecords;
+        order = ScanOrder::WithRecords;
     }
-    let mut walk = IdScan::new(way, config.page);
+    let mut walk = IdScan::new(order, config.page);
     let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
-        let rows = load(&mut db, config, Subjects::from_ids(kind, &ids)).await?;
+        let rows = LoadedRows::load(&mut db, Subjects::from_ids(kind, &ids), false).await?;
         rows.adopt(&mut draft, now)?;
         mirror.publish(draft)?;
         seen += ids.len() as u64;
@@ -287,7 +283,7 @@ pub async fn compare(
     let mut page = soft_deleted::page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
         let room = MAX_FINDINGS.saturating_sub(findings.len());
-        let lacks = missing_rows(&mut db, config.cipher.as_ref(), &page).await?;
+        let lacks = missing_rows(&mut db, &page).await?;
         findings.extend(lacks.iter().take(room).map(|it| it.finding(names[1])));
         page = soft_deleted::page(view, Some(last), config.page)?;
     }

@@ -12,6 +12,7 @@ use sqlx::{
 
 use crate::{
     Config,
+    cipher::Cipher,
     error::{Error, Result, STALE_TRIGGER_ERROR},
     target::{Address, Dialect, Target},
     times,
@@ -75,6 +76,7 @@ pub(crate) struct Connection {
     target: Target,
     timeout: Duration,
     causal_reads: bool,
+    cipher: Option<Cipher>,
     open: Option<RawConnection>,
     /// The server's `max_allowed_packet`, in bytes.
     max_packet: usize,
@@ -93,6 +95,7 @@ impl Connection {
             target: target.clone(),
             timeout: config.timeout,
             causal_reads: config.causal_reads,
+            cipher: config.cipher.clone(),
             open: None,
             max_packet: MAX_SQLITE_VALUE_BYTES,
             is_galera: false,
@@ -103,6 +106,11 @@ impl Connection {
 
     pub(crate) const fn dialect(&self) -> Dialect {
         self.target.dialect()
+    }
+
+    /// Returns the cipher with which this database's locations and records are encrypted, if a key is configured.
+    pub(crate) const fn cipher(&self) -> Option<&Cipher> {
+        self.cipher.as_ref()
     }
 
     /// Returns the maximum size of a statement in bytes.
@@ -201,9 +209,9 @@ impl Connection {
     }
 
     /// Begins a write transaction.
-    pub(crate) async fn begin(&mut self, sees: Isolation) -> Result<()> {
+    pub(crate) async fn begin(&mut self, isolation: Isolation) -> Result<()> {
         self.connect().await?;
-        let begin = match (self.dialect(), sees) {
+        let begin = match (self.dialect(), isolation) {
             (Dialect::Sqlite, _) => "BEGIN IMMEDIATE",
             (Dialect::MySql, Isolation::ReadCommitted) => "BEGIN",
             (Dialect::MySql, Isolation::RepeatableRead) => {

@@ -56,7 +56,8 @@ pub enum Readiness {
 /// An export of a registry into a database, while it is in progress.
 pub struct Export {
     session: Session,
-    /// The reason that this export recorded when it closed the database. If it changes, another run has taken over.
+    /// The reason that this export recorded when it closed the database. If it changes, another command has
+    /// taken the database over.
     close_reason: String,
     /// The source registry's version and counters as of the last batch of records stored.
     source: Mark,
@@ -75,15 +76,15 @@ impl Export {
         if matches!(&config.target.0, Address::File(path) if !path.exists()) {
             return Ok(Readiness::Empty);
         }
-        let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
+        let mut db = connect(config).await?;
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
         retry_on_conflict(&mut db, config, fence::probe).await?;
         let tables = db.schema_object_names("table").await?;
         let head = ledger::head_if_any(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {
-                let is_closed = ledger::read_note(&mut db, cipher, CLOSED).await?.is_some();
-                let by = ledger::read_note(&mut db, cipher, IMPORTED_BY).await?;
+                let is_closed = ledger::read_note(&mut db, CLOSED).await?.is_some();
+                let by = ledger::read_note(&mut db, IMPORTED_BY).await?;
                 match (is_closed, by == source.note(IMPORTED_BY)?) {
                     (false, _) => Ok(Readiness::Open),
                     (true, true) => Ok(Readiness::Closed),
@@ -92,7 +93,7 @@ impl Export {
                     }
                 }
             }
-            Some(_) => match ledger::read_note(&mut db, cipher, CLOSED).await {
+            Some(_) => match ledger::read_note(&mut db, CLOSED).await {
                 Ok(Some(why)) if why.starts_with(EXPORT_IN_PROGRESS) => Err(
                     "the database contains part of another registry from an unfinished export or restore",
                 ),
@@ -113,7 +114,7 @@ impl Export {
             }
         };
         db.close().await;
-        readiness.map_err(closed_error)
+        readiness.map_err(unusable_target_error)
     }
 
     /// Prepares the database to receive `source`, and closes it.
@@ -129,7 +130,7 @@ impl Export {
     ) -> Result<Self> {
         let readiness = Self::look(config, cluster_id, source).await?;
         if readiness == Readiness::Open {
-            return Err(closed_error(
+            return Err(unusable_target_error(
                 "the database is in use, and changes written to it would be lost",
             ));
         }
@@ -343,7 +344,7 @@ fn already_claimed_error() -> Error {
     Error::InTheWay("another command has claimed the database in the meantime".to_owned())
 }
 
-fn closed_error(why: &str) -> Error {
+fn unusable_target_error(why: &str) -> Error {
     Error::InTheWay(format!("{why}; use an empty database"))
 }
 

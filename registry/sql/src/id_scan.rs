@@ -44,10 +44,10 @@ pub(crate) struct IdScan {
 }
 
 impl IdScan {
-    pub(crate) fn new(way: ScanOrder, page: usize) -> Self {
+    pub(crate) fn new(order: ScanOrder, page_size: usize) -> Self {
         Self {
-            order: way,
-            page_size: page,
+            order,
+            page_size,
             phase: 0,
             after: (MIN_TIME_CURSOR.to_owned(), String::new()),
         }

@@ -77,8 +77,8 @@ impl Import {
         };
         let followed = import.view().note(FOLLOWED)?.filter(|_| has_closed);
         match followed.and_then(|version| version.parse().ok()) {
-            // An earlier run scanned all soft-deleted rows and closed the database. Skip the scan, since writers are
-            // waiting.
+            // This import scanned all soft-deleted rows and closed the database before it was interrupted. Skip the
+            // scan, since writers are waiting.
             Some(version) => import.soft_deleted.cursor = (version, String::new()),
             None => import.scan_soft_deleted().await?,
         }
@@ -90,9 +90,9 @@ impl Import {
     /// # Errors
     /// [`Error::InTheWay`] if something else has closed it.
     pub async fn has_closed(config: &Config, name: &str) -> Result<bool> {
-        let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
-        let why = ledger::read_note(&mut db, cipher, CLOSED).await?;
-        let by = ledger::read_note(&mut db, cipher, IMPORTED_BY).await?;
+        let mut db = connect(config).await?;
+        let why = ledger::read_note(&mut db, CLOSED).await?;
+        let by = ledger::read_note(&mut db, IMPORTED_BY).await?;
         db.close().await;
         is_own(why, by, name)
     }
@@ -146,10 +146,10 @@ impl Import {
     /// Fetches new records and their soft-deleted rows once.
     async fn follow(&mut self) -> Result<()> {
         self.session.catch_up().await?;
-        let remains = &mut self.soft_deleted;
+        let tracker = &mut self.soft_deleted;
         let follow = async |it: &mut Session| {
             it.db.connect().await?;
-            remains
+            tracker
                 .follow(&mut it.db, &mut it.mirror, it.page_size)
                 .await
         };
@@ -161,10 +161,10 @@ impl Import {
         let mut next = ScanPosition::START;
         while let Some(at) = next {
             self.follow().await?;
-            let remains = &mut self.soft_deleted;
+            let tracker = &mut self.soft_deleted;
             let page = async |it: &mut Session| {
                 it.db.connect().await?;
-                remains
+                tracker
                     .scan_page(&mut it.db, &mut it.mirror, &at, it.page_size)
                     .await
             };

@@ -58,7 +58,7 @@ async fn query_head(db: &mut Connection, sql: &str) -> Result<Row> {
     row.ok_or_else(|| Error::Schema(cause.to_owned()))
 }
 
-/// Reads the head row. With `locked`, locks it until the transaction ends.
+/// Reads the row of `glimpse_head`. With `locked`, locks it until the transaction ends.
 pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
     let sql = format!(
         "SELECT revision, cluster_id, key_print, forgotten, version, stamp, clock, newest, next_row, last_sequence \
@@ -133,12 +133,12 @@ pub(crate) async fn history_contains(db: &mut Connection, mark: Mark) -> Result<
 pub(crate) async fn inbox(db: &mut Connection, limit: usize) -> Result<Vec<InboxEntry>> {
     let sql = "SELECT id, kind, subject FROM glimpse_inbox ORDER BY id LIMIT ?";
     let rows = db.query(sql, &cells![limit as u64]).await?;
-    let touch = |mut row: Row| InboxEntry {
+    let entry = |mut row: Row| InboxEntry {
         id: row.number(),
         kind: row.text_or_empty(),
         subject: row.text_or_empty(),
     };
-    Ok(rows.into_iter().map(touch).collect())
+    Ok(rows.into_iter().map(entry).collect())
 }
 
 /// Deletes these entries from the inbox by their exact IDs. Deleting a range could remove an unprocessed entry with a
@@ -148,7 +148,7 @@ pub(crate) async fn delete_inbox_entries(
     entries: &[InboxEntry],
 ) -> Result<()> {
     if !entries.is_empty() {
-        let ids: Vec<Cell> = entries.iter().map(|touch| touch.id.into()).collect();
+        let ids: Vec<Cell> = entries.iter().map(|entry| entry.id.into()).collect();
         let (by_key, marks) = (db.primary_key_hint(), sql_placeholders(ids.len()));
         // MySQL accepts an index hint only in the multi-table form of DELETE.
         let which = match by_key {
@@ -187,7 +187,6 @@ pub(crate) type RecordCursor = (u64, String);
 /// be more.
 pub(crate) async fn read_page(
     db: &mut Connection,
-    cipher: Option<&Cipher>,
     draft: &mut Draft,
     place: &mut RecordCursor,
     limit: usize,
@@ -195,7 +194,7 @@ pub(crate) async fn read_page(
     let rows = rows_after(db, "name, version, record", place, limit).await?;
     let is_full = rows.len() == limit;
     for row in rows {
-        let entry = parse_record_row(row, cipher)?;
+        let entry = parse_record_row(row, db.cipher())?;
         *place = (entry.version, entry.key.to_string());
         draft.put(&entry.key, entry.record, entry.version)?;
     }
@@ -230,15 +229,11 @@ async fn rows_after(
 }
 
 /// Reads the value of an internal key-value record directly from the database.
-pub(crate) async fn read_note(
-    db: &mut Connection,
-    cipher: Option<&Cipher>,
-    key: &str,
-) -> Result<Option<String>> {
+pub(crate) async fn read_note(db: &mut Connection, key: &str) -> Result<Option<String>> {
     let sql = "SELECT name, version, record FROM glimpse_records WHERE name = ?";
     let name = cells![Key::Note(key.to_owned()).to_string()];
     let row = db.query_row(sql, &name).await?;
-    let found = row.map(|row| parse_record_row(row, cipher));
+    let found = row.map(|row| parse_record_row(row, db.cipher()));
     let Some(Record::Note(note)) = found.transpose()?.and_then(|entry| entry.record) else {
         return Ok(None);
     };
@@ -263,11 +258,10 @@ fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> 
 /// encrypted, because they contain locations.
 pub(crate) async fn write_commit(
     db: &mut Connection,
-    cipher: Option<&Cipher>,
     records: impl IntoIterator<Item = (&Key, Option<Record>)>,
     mark: Mark,
 ) -> Result<()> {
-    let mut rows = Vec::new();
+    let (cipher, mut rows) = (db.cipher(), Vec::new());
     for (key, record) in records {
         let bytes = record.as_ref().map(Record::encode).transpose()?;
         let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));

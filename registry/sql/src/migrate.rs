@@ -70,7 +70,7 @@ pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
 pub async fn closed(config: &Config) -> Result<Option<String>> {
     let mut db = connect(config).await?;
-    let why = ledger::read_note(&mut db, config.cipher.as_ref(), CLOSED).await;
+    let why = ledger::read_note(&mut db, CLOSED).await;
     db.close().await;
     why
 }
@@ -247,7 +247,7 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     }
     match &head {
         Some(head) => check_compatible(head, config)?,
-        None if !made_schema => check_key(db, config).await?,
+        None if !made_schema => check_key(db).await?,
         None => {}
     }
     let missing = missing_triggers(db).await?;
@@ -296,13 +296,13 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
 
 /// Verifies the configured `metadata_encryption_key`: the newest active location must decrypt to a URL. Without a key,
 /// it must already be a URL.
-pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
+pub(crate) async fn check_key(db: &mut Connection) -> Result<()> {
     let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
     let Some(mut row) = db.query_row(sql, &[]).await? else {
         return Ok(());
     };
     let (id, value): (i64, _) = (row.number(), row.text_or_empty());
-    let cipher = config.cipher.as_ref();
+    let cipher = db.cipher();
     let url = cipher.map_or(Some(value.clone()), |cipher| cipher.decrypt_url(&value));
     match url.is_some_and(|url| url.contains("://")) {
         true => Ok(()),
@@ -324,11 +324,11 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     let (mut walk, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
     while let Some((kind, subjects)) = walk.next(db).await? {
         count += subjects.len() as u64;
-        let touch = |subject: String| {
+        let entry = |subject: String| {
             id += 1;
             cells![id, kind, subject]
         };
-        db.insert(HEAD, subjects.into_iter().map(touch), "").await?;
+        db.insert(HEAD, subjects.into_iter().map(entry), "").await?;
         (config.progress)("images and tasks found", count);
     }
     Ok(count)

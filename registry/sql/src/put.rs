@@ -12,7 +12,7 @@ use crate::{
     error::Result,
     fence,
     glance::{
-        RecordChange, Subjects,
+        LoadedRows, RecordChange, Subjects,
         soft_deleted::{MissingRow, SoftDeletedRows},
     },
     ledger,
@@ -30,7 +30,7 @@ pub(crate) type Put = (Key, Option<Record>);
 /// import or export has taken the database over.
 pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
 
-/// Builds the entry that sets an internal key-value record, or deletes it if `text` is `None`.
+/// Builds the [`Put`] that sets an internal key-value record, or deletes it if `text` is `None`.
 pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
     let record = text.map(str::to_owned).map(Record::Note);
     (Key::Note(key.to_owned()), record)
@@ -73,8 +73,7 @@ impl Session {
         };
         let last_inbox_id = self.bypass_fence().await?;
         let subjects = Subjects::from_changes(&changes, false);
-        let rows = self.load(subjects, true).await?;
-        let cipher = self.config.cipher.as_ref();
+        let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
         rows.store(&mut self.db, &self.config, &changes, mark.time)
             .await?;
         for change in &changes {
@@ -83,7 +82,7 @@ impl Session {
         // Do not prune the history here. The version can jump by a large step, so pruning would make a node that is
         // following the database appear too far behind.
         let records = changes.iter().map(|it| (&it.key, it.after.clone()));
-        ledger::write_commit(&mut self.db, cipher, records, mark).await?;
+        ledger::write_commit(&mut self.db, records, mark).await?;
         self.restore_fence(last_inbox_id, &draft.view()).await?;
         self.db.commit().await?;
         self.publish(draft, mark)?;
@@ -101,7 +100,7 @@ impl Session {
             let view = it.mirror.view();
             guard(&view)?;
             let last_inbox_id = it.bypass_fence().await?;
-            let left = soft_deleted::restore(&mut it.db, it.config.cipher.as_ref(), kept).await?;
+            let left = soft_deleted::restore(&mut it.db, kept).await?;
             it.restore_fence(last_inbox_id, &view).await?;
             it.db.commit().await.map(|()| left)
         };

@@ -23,11 +23,10 @@ pub(crate) struct PendingRead {
     pub(crate) responder: Option<oneshot::Sender<Result<LogIndex, Unavailable>>>,
 }
 
-impl PendingRead {
-    pub(crate) fn respond(self, index: Result<LogIndex, Unavailable>) {
-        if let Some(waiting) = self.responder {
-            drop(waiting.send(index));
-        }
+/// Sends `result` to each read that has a caller waiting for it.
+pub(crate) fn respond_to_all(reads: Vec<PendingRead>, result: &Result<LogIndex, Unavailable>) {
+    for responder in reads.into_iter().filter_map(|read| read.responder) {
+        drop(responder.send(result.clone()));
     }
 }
 
@@ -59,9 +58,7 @@ pub(crate) async fn run(
         };
         if !shared.is_invalid() && found.as_ref().is_ok_and(|at| at.as_ref().is_some_and(has)) {
             shared.mark_healthy();
-            waiting
-                .into_iter()
-                .for_each(|read| read.respond(Ok(now.version)));
+            respond_to_all(waiting, &Ok(now.version));
             continue;
         }
         // Reconnect if the server is behind the mirror, because it may no longer be the primary.
@@ -72,9 +69,7 @@ pub(crate) async fn run(
         if let Err(full) = shared.requests.try_send(SessionRequest::Refresh(waiting))
             && let SessionRequest::Refresh(waiting) = full.into_inner()
         {
-            waiting
-                .into_iter()
-                .for_each(|read| read.respond(Err(Unavailable::Overloaded)));
+            respond_to_all(waiting, &Err(Unavailable::Overloaded));
         }
     }
 }

@@ -24,6 +24,7 @@ use crate::{
     error::{Error, Result},
     glance::{LoadedRows, RecordChange, Subjects},
     ledger::{self, Head, InboxEntry, RecordCursor},
+    migrate::check_head,
 };
 
 /// Maximum number of times that a batch of commands is evaluated. It is evaluated again when the rows that it affects
@@ -60,10 +61,10 @@ pub(crate) struct Batch<'e> {
 }
 
 impl<'e> Batch<'e> {
-    pub(crate) const fn new(commands: &'e [Envelope], thorough: bool) -> Self {
+    pub(crate) const fn new(commands: &'e [Envelope], checks_new_rows: bool) -> Self {
         Self {
             commands,
-            checks_new_rows: thorough,
+            checks_new_rows,
             uncertain_commits: Vec::new(),
         }
     }
@@ -156,7 +157,7 @@ impl Session {
         let draft = self.mirror.draft()?;
         let mut adopting = BackgroundWork::spawn(|| Ok((draft, BTreeSet::new())));
         for page in entries.chunks(self.page_size) {
-            let rows = self.load(Subjects::from_inbox(page), false).await?;
+            let rows = LoadedRows::load(&mut self.db, Subjects::from_inbox(page), false).await?;
             let now = self.now();
             let (mut draft, mut changed) = adopting.join().await?;
             adopting = BackgroundWork::spawn(move || {
@@ -229,7 +230,7 @@ impl Session {
         let mark = draft.mark(rand::random());
         let records = changed.iter().map(|key| Ok((key, draft.record(key)?)));
         let records = records.collect::<Result<Vec<_>>>()?;
-        ledger::write_commit(&mut self.db, self.config.cipher.as_ref(), records, mark).await?;
+        ledger::write_commit(&mut self.db, records, mark).await?;
         ledger::prune_history(&mut self.db, head, self.config.history).await?;
         Ok(mark)
     }
@@ -258,7 +259,7 @@ impl Session {
             };
             let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
             let subjects = Subjects::from_changes(&changes, batch.checks_new_rows);
-            let rows = self.load(subjects, true).await?;
+            let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
             // Another writer may have changed these rows since the inbox was read. If so, take its changes and start
             // over.
             let newer = rows.adopt(draft, self.now())?;
@@ -278,10 +279,6 @@ impl Session {
         Err(Error::Conflict("the rows keep changing".to_owned()))
     }
 
-    pub(crate) async fn load(&mut self, subjects: Subjects, locked: bool) -> Result<LoadedRows> {
-        LoadedRows::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
-    }
-
     /// Updates the mirror to the commit `head`. The caller must hold the head row's lock or be in a snapshot
     /// transaction. Readers see the whole update at once. `registry.history` limits its size.
     pub(crate) async fn sync_mirror(&mut self, head: &Head) -> Result<()> {
@@ -289,7 +286,7 @@ impl Session {
             let cause = "the database belongs to a different cluster than when this node started";
             return Err(Error::Schema(cause.to_owned()));
         }
-        crate::migrate::check_head(head, &self.config)?;
+        check_head(head, &self.config)?;
         let own = *self.mark.lock();
         if own.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
             return self.fill_mirror(head).await;
@@ -349,8 +346,7 @@ impl Session {
     }
 
     async fn read_page(&mut self, draft: &mut Draft, place: &mut RecordCursor) -> Result<bool> {
-        let cipher = self.config.cipher.as_ref();
-        let is_full = ledger::read_page(&mut self.db, cipher, draft, place, self.page_size).await?;
+        let is_full = ledger::read_page(&mut self.db, draft, place, self.page_size).await?;
         self.db.check_not_rolled_back().await?;
         self.grow_page_size();
         Ok(is_full)

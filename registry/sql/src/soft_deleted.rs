@@ -14,8 +14,7 @@ use glimpse_registry::{
 use glimpse_replication::Fault;
 
 use crate::{
-    Config, Finding,
-    cipher::Cipher,
+    Config, Finding, Progress,
     connection::Connection,
     error::{Result, fault},
     glance::soft_deleted::{self, MissingRow, START_CURSOR, SoftDeletedRows, TABLES},
@@ -95,7 +94,7 @@ impl ScanPosition {
 
 /// Keeps a mirror's copy of the soft-deleted rows in sync with the database. Every call can be retried after an error.
 pub(crate) struct SoftDeletedTracker {
-    config: Config,
+    progress: Progress,
     /// The position in `glimpse_records` up to which the soft-deleted rows of changed records have been copied.
     pub(crate) cursor: RecordCursor,
     /// Total number of soft-deleted rows saved in the mirror.
@@ -105,10 +104,10 @@ pub(crate) struct SoftDeletedTracker {
 }
 
 impl SoftDeletedTracker {
-    /// Creates an instance that follows changes after the mirror's current version.
+    /// Creates a tracker that follows changes after the mirror's current version.
     pub(crate) fn new(mirror: &Mirror, config: &Config) -> Result<Self> {
         Ok(Self {
-            config: config.clone(),
+            progress: config.progress.clone(),
             cursor: (mirror.applied() + 1, String::new()),
             rows: count(&mirror.view())?,
             seen: 0,
@@ -172,7 +171,7 @@ impl SoftDeletedTracker {
         };
         self.update_mirror(db, mirror, &owners).await?;
         self.seen += owners.len() as u64;
-        (self.config.progress)("images and tasks with soft-deleted rows checked", self.seen);
+        (self.progress)("images and tasks with soft-deleted rows checked", self.seen);
         Ok(Some(next))
     }
 
@@ -183,7 +182,7 @@ impl SoftDeletedTracker {
         mirror: &mut Mirror,
         owners: &[Key],
     ) -> Result<()> {
-        let found = soft_deleted::load(db, self.config.cipher.as_ref(), owners).await?;
+        let found = soft_deleted::load(db, owners).await?;
         let (view, mut notes) = (mirror.view(), Vec::new());
         for owner in owners {
             let (key, after) = (remains_of(owner), found.get(owner));
@@ -202,32 +201,27 @@ impl SoftDeletedTracker {
 /// an error, because the operator has no way to change it.
 pub(crate) async fn restore<'r>(
     db: &mut Connection,
-    cipher: Option<&Cipher>,
     kept: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let missing = soft_deleted::missing_rows(db, cipher, kept).await?;
+    let missing = soft_deleted::missing_rows(db, kept).await?;
     if missing.is_empty() {
         return Ok(missing);
     }
-    if !try_store(db, cipher, &missing).await? {
+    if !try_store(db, &missing).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
-        for lack in soft_deleted::missing_rows(db, cipher, kept).await? {
+        for lack in soft_deleted::missing_rows(db, kept).await? {
             let owner = lack.owner;
-            if !refused_tasks.contains(owner) && !try_store(db, cipher, &[lack]).await? {
+            if !refused_tasks.contains(owner) && !try_store(db, &[lack]).await? {
                 refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
             }
         }
     }
-    soft_deleted::missing_rows(db, cipher, kept).await
+    soft_deleted::missing_rows(db, kept).await
 }
 
-async fn try_store(
-    db: &mut Connection,
-    cipher: Option<&Cipher>,
-    rows: &[MissingRow<'_>],
-) -> Result<bool> {
-    match soft_deleted::store(db, cipher, rows).await {
+async fn try_store(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool> {
+    match soft_deleted::store(db, rows).await {
         Err(error) if error.is_caused_by_values() => Ok(false),
         stored => stored.map(|()| true),
     }

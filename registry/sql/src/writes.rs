@@ -14,7 +14,7 @@ use tokio::{
 use crate::{
     backend::Shared,
     error::{Error, Result},
-    reads::PendingRead,
+    reads::{PendingRead, respond_to_all},
     session::{Batch, Session},
 };
 
@@ -69,13 +69,11 @@ pub(crate) async fn run(
             let until = reads.iter().map(|read| read.deadline).max();
             let fresh = retry_transaction(session, until, async |it| it.refresh(until).await).await;
             if let Err(error) = shared.record_health(fresh, true)? {
-                reads
-                    .drain(..)
-                    .for_each(|read| read.respond(Err(error.unavailable())));
+                respond_to_all(std::mem::take(&mut reads), &Err(error.unavailable()));
             }
         }
         let version = session.mark.lock().version;
-        reads.into_iter().for_each(|read| read.respond(Ok(version)));
+        respond_to_all(reads, &Ok(version));
         if written.elapsed() >= limits.checkpoint_interval {
             session.mirror.begin_checkpoint()?;
             written = Instant::now();
@@ -99,16 +97,17 @@ async fn write_all(
         .into_iter()
         .map(|it| (it.envelope, it.responder))
         .unzip();
-    let (mut done, mut is_open) = write_batch(session, Batch::new(&commands, false), until).await;
+    let (mut done, mut is_uncertain) =
+        write_batch(session, Batch::new(&commands, false), until).await;
     let mut answers = answers.into_iter();
-    if !is_open && done.as_ref().is_err_and(Error::is_caused_by_values) {
+    if !is_uncertain && done.as_ref().is_err_and(Error::is_caused_by_values) {
         // Retry each command on its own, so that one rejected value does not fail the others.
         for (command, answer) in commands.chunks(1).zip(&mut answers) {
-            (done, is_open) = write_batch(session, Batch::new(command, true), until).await;
-            send_responses(&done, is_open, [answer]);
+            (done, is_uncertain) = write_batch(session, Batch::new(command, true), until).await;
+            send_responses(&done, is_uncertain, [answer]);
         }
     }
-    send_responses(&done, is_open, answers);
+    send_responses(&done, is_uncertain, answers);
     Ok(shared.record_health(done, false)?.is_ok())
 }
 
@@ -125,7 +124,7 @@ async fn write_batch(
 
 fn send_responses(
     done: &Result<Vec<Outcome>>,
-    is_open: bool,
+    is_uncertain: bool,
     answers: impl IntoIterator<Item = oneshot::Sender<glimpse_registry::Result<Outcome>>>,
 ) {
     for (place, answer) in answers.into_iter().enumerate() {
@@ -133,7 +132,7 @@ fn send_responses(
             Ok(outcomes) => (outcomes.get(place).cloned()).ok_or(Unavailable::Timeout.into()),
             // The outcome is unknown: the mirror may have failed after the commit.
             Err(Error::Fault(fault)) => Err(Unavailable::Stopped(fault.to_string().into()).into()),
-            Err(_) if is_open => Err(Unavailable::Timeout.into()),
+            Err(_) if is_uncertain => Err(Unavailable::Timeout.into()),
             Err(error) => Err(error.to_write_error()),
         }));
     }

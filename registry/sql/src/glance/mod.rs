@@ -27,7 +27,6 @@ use serde_json::Value;
 
 use crate::{
     Config,
-    cipher::Cipher,
     connection::Connection,
     error::{Error, Result},
     ledger::InboxEntry,
@@ -131,13 +130,12 @@ impl LoadedRows {
     /// Otherwise the transaction must be a snapshot.
     pub(crate) async fn load(
         db: &mut Connection,
-        cipher: Option<&Cipher>,
         subjects: Subjects,
         locked: bool,
     ) -> Result<Self> {
         let lock = if locked { db.for_update() } else { "" };
         Ok(Self {
-            images: images::load(db, cipher, &subjects, lock).await?,
+            images: images::load(db, &subjects, lock).await?,
             tasks: tasks::load(db, &subjects.tasks, lock).await?,
             metadefs: match subjects.metadefs {
                 true => Some(metadefs::load(db).await?),

@@ -187,7 +187,6 @@ impl SoftDeleteTable {
     async fn load(
         &self,
         db: &mut Connection,
-        cipher: Option<&Cipher>,
         owners: impl Iterator<Item = &Key>,
     ) -> Result<BTreeMap<Key, Vec<(bool, Values)>>> {
         let ids = Vec::from_iter(owners.filter_map(|key| self.id(key)));
@@ -211,7 +210,7 @@ impl SoftDeleteTable {
         );
         for mut row in db.query(&sql, &values).await? {
             if let Some(key) = self.key(&row.text_or_empty()) {
-                let found = (row.flag(), self.values(row, cipher));
+                let found = (row.flag(), self.values(row, db.cipher()));
                 all.entry(key).or_default().push(found);
             }
         }
@@ -252,10 +251,10 @@ impl SoftDeleteTable {
 
 impl MissingRow<'_> {
     /// Returns the row's values for an SQL statement, followed by its parent's ID.
-    fn cells(&self, db: &Connection, cipher: Option<&Cipher>) -> Vec<Cell> {
+    fn cells(&self, db: &Connection) -> Vec<Cell> {
         let cell = |(column, value): (&&str, &Option<String>)| {
             let Some(text) = value else { return Cell::Null };
-            let cipher = self.table.cipher_of(column, cipher);
+            let cipher = self.table.cipher_of(column, db.cipher());
             match cipher.filter(|_| is_url(text)) {
                 Some(cipher) => cipher.encrypt_url(text).into(),
                 None if is_time(column) => db.time_cell(times::parse(text).unwrap_or_default()),
@@ -270,12 +269,11 @@ impl MissingRow<'_> {
 /// Loads the soft-deleted rows of the given images and tasks. Those without any are omitted.
 pub(crate) async fn load(
     db: &mut Connection,
-    cipher: Option<&Cipher>,
     owners: &[Key],
 ) -> Result<BTreeMap<Key, SoftDeletedRows>> {
     let mut all = BTreeMap::<_, SoftDeletedRows>::new();
     for table in TABLES {
-        for (key, rows) in table.load(db, cipher, owners.iter()).await? {
+        for (key, rows) in table.load(db, owners.iter()).await? {
             let rows = rows.into_iter();
             let mut rows = Vec::from_iter(rows.filter_map(|(is_of, row)| is_of.then_some(row)));
             rows.sort();
@@ -292,12 +290,11 @@ pub(crate) async fn load(
 /// at all, because the comparison of the records already reports it.
 pub(crate) async fn missing_rows<'r>(
     db: &mut Connection,
-    cipher: Option<&Cipher>,
     kept: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
     let (mut kept, mut missing) = (Vec::from_iter(kept), Vec::new());
     for table in TABLES {
-        let mut existing = table.load(db, cipher, kept.iter().map(|it| &it.0)).await?;
+        let mut existing = table.load(db, kept.iter().map(|it| &it.0)).await?;
         if table.name == IMAGES {
             kept.retain(|(key, _)| matches!(key, Key::Task(_)) || existing.contains_key(key));
         }
@@ -327,14 +324,10 @@ pub(crate) async fn missing_rows<'r>(
 }
 
 /// Writes the missing rows, parent tables first. Stops at the first error.
-pub(crate) async fn store(
-    db: &mut Connection,
-    cipher: Option<&Cipher>,
-    missing: &[MissingRow<'_>],
-) -> Result<()> {
+pub(crate) async fn store(db: &mut Connection, missing: &[MissingRow<'_>]) -> Result<()> {
     for table in TABLES {
         let own = missing.iter().filter(|it| it.table.name == table.name);
-        let rows = Vec::from_iter(own.map(|it| it.cells(db, cipher)));
+        let rows = Vec::from_iter(own.map(|it| it.cells(db)));
         if table.name == IMAGES {
             // Storing the image's record has already created a minimal row to reserve the ID, so update that row.
             let set = table.columns.join(" = ?, ");

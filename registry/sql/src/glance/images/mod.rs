@@ -15,7 +15,6 @@ use glimpse_registry::{
 pub(super) use self::{record::record, store::Writer};
 use super::{RecordChange, Subjects, id_in_clause};
 use crate::{
-    cipher::Cipher,
     connection::Connection,
     error::Result,
     target::Dialect,
@@ -102,7 +101,6 @@ pub(super) fn lookup_key(dialect: Dialect, id: &str) -> String {
 /// changes more than one of an image's tables, so no such transaction is seen half applied.
 pub(super) async fn load(
     db: &mut Connection,
-    cipher: Option<&Cipher>,
     subjects: &Subjects,
     lock: &str,
 ) -> Result<BTreeMap<String, ImageRows>> {
@@ -156,8 +154,9 @@ pub(super) async fn load(
         (all.values_mut()).for_each(|rows| place(rows).sort_by_key(|child| child.id));
     }
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
-        let url = cipher.and_then(|cipher| cipher.decrypt_url(&location.name));
-        location.name = url.unwrap_or_else(|| location.name.clone());
+        if let Some(url) = db.cipher().and_then(|it| it.decrypt_url(&location.name)) {
+            location.name = url;
+        }
     }
     Ok(all)
 }

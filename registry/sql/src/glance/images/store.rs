@@ -385,8 +385,7 @@ impl<'c> Writer<'c> {
                 row.name == location.url
             });
             let Some(row) = found else {
-                let cipher = self.config.cipher.as_ref();
-                let url = cipher.map(|cipher| cipher.encrypt_url(&location.url));
+                let url = db.cipher().map(|cipher| cipher.encrypt_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
                 self.add(LOCATIONS, rows, self.current_times(), values);
                 continue;
