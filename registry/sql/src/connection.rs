@@ -150,6 +150,20 @@ impl Connection {
         }
     }
 
+    /// Returns an `IN (?, ...)` clause and its values that match `ids` as given, in lower case and in upper case. MySQL
+    /// ignores case, so it needs no extra values.
+    pub(crate) fn id_in_clause(&self, ids: &[String]) -> (String, Vec<Cell>) {
+        let mut all = ids.to_vec();
+        if self.dialect() == Dialect::Sqlite {
+            all.extend(ids.iter().map(|id| id.to_ascii_lowercase()));
+            all.extend(ids.iter().map(|id| id.to_ascii_uppercase()));
+            all.sort_unstable();
+            all.dedup();
+        }
+        let list = format!("IN ({})", sql_placeholders(all.len()));
+        (list, all.into_iter().map(Cell::from).collect())
+    }
+
     /// Opens the connection unless it is open. Statements never reconnect by themselves, because a transaction must not
     /// continue in a new session.
     pub(crate) async fn connect(&mut self) -> Result<()> {

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crate::{
     connection::Connection,
     error::Result,
-    glance::id_in_clause,
     id_range::IdRange,
     schema::{IMAGE, TASK},
     value::cells,
@@ -137,7 +136,7 @@ pub(crate) async fn without_rows(
     mut ids: Vec<String>,
 ) -> Result<Vec<String>> {
     if !ids.is_empty() {
-        let (list, values) = id_in_clause(db, &ids);
+        let (list, values) = db.id_in_clause(&ids);
         let sql = format!("SELECT id FROM {table} WHERE id {list}");
         let found = db.query_texts(&sql, &values).await?;
         let found = BTreeSet::from_iter(found.iter().map(|id| id.to_ascii_lowercase()));

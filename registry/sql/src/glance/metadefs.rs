@@ -14,7 +14,7 @@ use glimpse_registry::{
 };
 use serde_json::{Map, Value};
 
-use super::{Inconsistencies, escape_non_ascii, parse_json_object};
+use super::columns::{Inconsistencies, escape_non_ascii, parse_json_object};
 use crate::{
     connection::Connection,
     error::{Error, Result},

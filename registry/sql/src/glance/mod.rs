@@ -10,12 +10,14 @@
 //! An inconsistent row is therefore served as well as possible and left unchanged.
 
 pub(crate) mod cache;
+mod columns;
 mod images;
 mod metadefs;
 pub(crate) mod soft_deleted;
+mod subjects;
 mod tasks;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
 use glimpse_registry::{
     View,
@@ -23,95 +25,18 @@ use glimpse_registry::{
     mirror::{Draft, FLAW},
     record::{Key, Record},
 };
-use serde_json::Value;
 
+use self::columns::Inconsistencies;
+pub(crate) use self::subjects::{RecordChange, Subjects};
 use crate::{
     Config,
     connection::Connection,
     error::{Error, Result},
-    ledger::InboxEntry,
-    schema,
     target::Dialect,
-    value::{Cell, sql_placeholders},
 };
-
-/// Descriptions of the inconsistencies in the rows of one record. A child row is identified by its table and ID.
-type Inconsistencies = Vec<String>;
 
 /// Maximum number of inconsistencies kept per record.
 const MAX_INCONSISTENCIES: usize = 8;
-
-/// The images, tasks and metadata definitions whose rows are to be loaded.
-#[derive(Default)]
-pub(crate) struct Subjects {
-    /// Image IDs as spelled in the database. New images get their registry row numbers in this order.
-    images: Vec<String>,
-    tasks: Vec<String>,
-    metadefs: bool,
-    /// Whether the image IDs are consecutive in the table. One range scan then finds them, which is much cheaper than
-    /// one lookup each.
-    are_consecutive: bool,
-}
-
-impl Subjects {
-    /// Returns the images, tasks and metadata definitions whose changes these inbox entries report.
-    pub(crate) fn from_inbox(entries: &[InboxEntry]) -> Self {
-        Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)))
-    }
-
-    /// Builds the set to load from pairs of kind (image, task or metadata definitions) and ID, skipping duplicates.
-    fn from_names<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
-        let (mut subjects, mut seen) = (Self::default(), HashSet::new());
-        for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
-            match kind {
-                schema::IMAGE => subjects.images.push(id.to_owned()),
-                schema::TASK => subjects.tasks.push(id.to_owned()),
-                _ => subjects.metadefs = true,
-            }
-        }
-        subjects
-    }
-
-    /// Builds the set to load from IDs that are all of one kind, such as images.
-    pub(crate) fn from_ids(kind: &str, ids: &[String]) -> Self {
-        Self::from_names(ids.iter().map(|id| (kind, id.as_str())))
-    }
-
-    /// Builds the set to load from one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
-    pub(crate) fn from_consecutive_ids(kind: &str, ids: &[String]) -> Self {
-        Self {
-            are_consecutive: true,
-            ..Self::from_ids(kind, ids)
-        }
-    }
-
-    /// Returns the images, tasks and metadata definitions whose rows must be checked before `changes` are stored.
-    ///
-    /// New records are included only if `thorough` is set. They have no rows unless another writer created them first,
-    /// and the database then reports a duplicate key.
-    pub(crate) fn from_changes(changes: &[RecordChange], thorough: bool) -> Self {
-        let mut subjects = Self::default();
-        for change in changes {
-            let is_known = thorough || change.before.is_some();
-            match &change.key {
-                Key::Image(id) if is_known && images::affects_rows(change) => {
-                    subjects.images.push(id.to_string());
-                }
-                Key::Task(id) if is_known => subjects.tasks.push(id.to_string()),
-                Key::Namespace(_) | Key::ResourceType(_) => subjects.metadefs = true,
-                Key::Image(_) | Key::Task(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => {}
-            }
-        }
-        subjects
-    }
-}
-
-/// A record's key with its value before and after a change.
-pub(crate) struct RecordChange {
-    pub(crate) key: Key,
-    pub(crate) before: Option<Record>,
-    pub(crate) after: Option<Record>,
-}
 
 /// The loaded rows of a set of images, tasks and metadata definitions.
 pub(crate) struct LoadedRows {
@@ -231,7 +156,7 @@ impl LoadedRows {
             return Err(Error::Unstorable(cause));
         }
         match &change.key {
-            Key::Image(id) if images::affects_rows(change) => {
+            Key::Image(id) if change.affects_image_rows() => {
                 let rows = self.images.get(&id.to_string());
                 let [before, after] = [before, after].map(|it| it.and_then(Record::image));
                 writer.store(db, *id, rows, before, after).await
@@ -331,40 +256,4 @@ impl Adopter<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns an `IN (?, ...)` clause and its values that match `ids` as given, in lower case and in upper case. MySQL
-/// ignores case, so it needs no extra values.
-pub(crate) fn id_in_clause(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
-    let mut all = ids.to_vec();
-    if db.dialect() == Dialect::Sqlite {
-        all.extend(ids.iter().map(|id| id.to_ascii_lowercase()));
-        all.extend(ids.iter().map(|id| id.to_ascii_uppercase()));
-        all.sort_unstable();
-        all.dedup();
-    }
-    let list = format!("IN ({})", sql_placeholders(all.len()));
-    (list, all.into_iter().map(Cell::from).collect())
-}
-
-/// Escapes the non-ASCII characters in JSON text, as Python does. The result fits MySQL's three-byte UTF-8 columns.
-fn escape_non_ascii(json: &str) -> String {
-    let mut text = String::with_capacity(json.len());
-    for character in json.chars() {
-        if character.is_ascii() {
-            text.push(character);
-        } else {
-            for unit in character.encode_utf16(&mut [0; 2]) {
-                text += &format!("\\u{unit:04x}");
-            }
-        }
-    }
-    text
-}
-
-/// Parses a JSON object, treating `null` as empty. Returns `None` for any other text.
-fn parse_json_object(text: &str) -> Option<serde_json::Map<String, Value>> {
-    serde_json::from_str::<Option<_>>(text)
-        .ok()
-        .map(Option::unwrap_or_default)
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use glimpse_registry::record::Key;
 
-use super::id_in_clause;
 use crate::{
     cipher::Cipher,
     connection::Connection,
@@ -198,8 +197,7 @@ impl SoftDeleteTable {
             true => format!("CAST(t.{column} AS CHAR)"),
             false => format!("t.{column}"),
         });
-        let (columns, (list, values)) =
-            (Vec::from_iter(columns).join(", "), id_in_clause(db, &ids));
+        let (columns, (list, values)) = (Vec::from_iter(columns).join(", "), db.id_in_clause(&ids));
         let (name, (owners, owner), condition) = (self.name, self.owner, self.condition);
         let is_served = match (db.dialect(), owners) {
             (Dialect::Sqlite, IMAGES) => NO_OLDER_COLLISION,

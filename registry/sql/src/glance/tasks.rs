@@ -8,7 +8,7 @@ use glimpse_registry::{
     task::{NewTask, Plan, Run, Source, Task, TaskKind, TaskStatus},
 };
 
-use super::{Inconsistencies, escape_non_ascii, id_in_clause, parse_json_object};
+use super::columns::{Inconsistencies, escape_non_ascii, parse_json_object};
 use crate::{connection::Connection, error::Result, times::with_known_precision, value::cells};
 
 /// How long a finished Glance task without an expiry time is kept. This is Glance's default `task_time_to_live`.
@@ -45,7 +45,7 @@ pub(super) async fn load(
     if ids.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let (list, values) = id_in_clause(db, ids);
+    let (list, values) = db.id_in_clause(ids);
     let sql = format!(
         "SELECT id, type, status, owner, deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(expires_at AS CHAR), \
          image_id, request_id, user_id, input, result, message FROM tasks LEFT JOIN task_info ON task_id = id WHERE id {list}{lock}"

@@ -8,12 +8,11 @@ use std::collections::{BTreeMap, btree_map::Entry};
 use glimpse_registry::{
     copies::is_internal,
     image::{Image, Location, Timestamp},
-    record::Record,
     status::Status,
 };
 
 pub(super) use self::{record::record, store::Writer};
-use super::{RecordChange, Subjects, id_in_clause};
+use super::subjects::Subjects;
 use crate::{
     connection::Connection,
     error::Result,
@@ -111,7 +110,7 @@ pub(super) async fn load(
         [first, .., last] if subjects.are_consecutive && db.dialect() == Dialect::MySql => {
             ("BETWEEN ? AND ?".to_owned(), cells![&**first, &**last])
         }
-        ids => id_in_clause(db, ids),
+        ids => db.id_in_clause(ids),
     };
     let sql = format!(
         "SELECT id, status, {DELETED}, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
@@ -198,16 +197,6 @@ fn parse_child_row(mut row: Row) -> ChildRow {
         created_at: row.time(),
         updated_at: row.time(),
     }
-}
-
-/// Returns true if the change affects Glance's rows. A change of only the upload state does not, because Glance does
-/// not store it.
-pub(super) fn affects_rows(change: &RecordChange) -> bool {
-    let [before, after] = [&change.before, &change.after].map(|record| {
-        let record = record.as_ref().and_then(Record::image);
-        record.map(|it| (&it.image, &it.members, it.deleted_at))
-    });
-    before != after
 }
 
 /// Returns true if a node has staged data for the image that awaits an import. Glance's rows then need a property that

@@ -16,7 +16,7 @@ use super::{
     PROPERTIES, is_staged, public_metadata,
 };
 use crate::{
-    glance::{Inconsistencies, parse_json_object},
+    glance::columns::{Inconsistencies, parse_json_object},
     times::with_known_precision,
 };
 

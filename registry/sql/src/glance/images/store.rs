@@ -17,7 +17,7 @@ use crate::{
     Config,
     connection::Connection,
     error::{Error, Result},
-    glance::escape_non_ascii,
+    glance::columns::escape_non_ascii,
     value::{Cell, cells},
 };
 

@@ -1,0 +1,91 @@
+//! Selects the images, tasks and metadata definitions whose rows a transaction must load from Glance's tables.
+
+use std::collections::HashSet;
+
+use glimpse_registry::record::{Key, Record};
+
+use crate::{ledger::InboxEntry, schema};
+
+/// The images, tasks and metadata definitions whose rows are to be loaded.
+#[derive(Default)]
+pub(crate) struct Subjects {
+    /// Image IDs as spelled in the database. New images get their registry row numbers in this order.
+    pub(super) images: Vec<String>,
+    pub(super) tasks: Vec<String>,
+    pub(super) metadefs: bool,
+    /// Whether the image IDs are consecutive in the table. One range scan then finds them, which is much cheaper than
+    /// one lookup each.
+    pub(super) are_consecutive: bool,
+}
+
+impl Subjects {
+    /// Returns the images, tasks and metadata definitions whose changes these inbox entries report.
+    pub(crate) fn from_inbox(entries: &[InboxEntry]) -> Self {
+        Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)))
+    }
+
+    /// Builds the set to load from pairs of kind (image, task or metadata definitions) and ID, skipping duplicates.
+    fn from_names<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
+        let (mut subjects, mut seen) = (Self::default(), HashSet::new());
+        for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
+            match kind {
+                schema::IMAGE => subjects.images.push(id.to_owned()),
+                schema::TASK => subjects.tasks.push(id.to_owned()),
+                _ => subjects.metadefs = true,
+            }
+        }
+        subjects
+    }
+
+    /// Builds the set to load from IDs that are all of one kind, such as images.
+    pub(crate) fn from_ids(kind: &str, ids: &[String]) -> Self {
+        Self::from_names(ids.iter().map(|id| (kind, id.as_str())))
+    }
+
+    /// Builds the set to load from one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
+    pub(crate) fn from_consecutive_ids(kind: &str, ids: &[String]) -> Self {
+        Self {
+            are_consecutive: true,
+            ..Self::from_ids(kind, ids)
+        }
+    }
+
+    /// Returns the images, tasks and metadata definitions whose rows must be checked before `changes` are stored.
+    ///
+    /// New records are included only if `thorough` is set. They have no rows unless another writer created them first,
+    /// and the database then reports a duplicate key.
+    pub(crate) fn from_changes(changes: &[RecordChange], thorough: bool) -> Self {
+        let mut subjects = Self::default();
+        for change in changes {
+            let is_known = thorough || change.before.is_some();
+            match &change.key {
+                Key::Image(id) if is_known && change.affects_image_rows() => {
+                    subjects.images.push(id.to_string());
+                }
+                Key::Task(id) if is_known => subjects.tasks.push(id.to_string()),
+                Key::Namespace(_) | Key::ResourceType(_) => subjects.metadefs = true,
+                Key::Image(_) | Key::Task(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => {}
+            }
+        }
+        subjects
+    }
+}
+
+/// A record's key with its value before and after a change.
+pub(crate) struct RecordChange {
+    pub(crate) key: Key,
+    pub(crate) before: Option<Record>,
+    pub(crate) after: Option<Record>,
+}
+
+impl RecordChange {
+    /// Returns true if this change of an image's record affects Glance's rows. A change of only the upload state does
+    /// not, because Glance does not store it.
+    pub(super) fn affects_image_rows(&self) -> bool {
+        let [before, after] = [&self.before, &self.after].map(|record| {
+            let record = record.as_ref().and_then(Record::image);
+            record.map(|it| (&it.image, &it.members, it.deleted_at))
+        });
+        before != after
+    }
+}
