@@ -214,3 +214,23 @@ fn parse_body((status, body): (u16, String)) -> io::Result<(u16, Value)> {
     let value = serde_json::from_str(if body.is_empty() { "null" } else { &body });
     Ok((status, value.map_err(io::Error::other)?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_for_a_node_is_refused_on_an_edge_whatever_its_path() {
+        let edge = AdminListener {
+            address: None,
+            name: String::new(),
+            is_edge: true,
+            registry_timeout: Duration::ZERO,
+        };
+        let request = "GET /workers/status";
+        let error = edge.call(request, ADMIN_TIMEOUT).unwrap_err();
+        assert!(error.starts_with("this is an edge"), "{error}");
+        let error = edge.call_node_or_edge(request, ADMIN_TIMEOUT).unwrap_err();
+        assert!(error.starts_with("admin.listen is empty"), "{error}");
+    }
+}

@@ -112,16 +112,44 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    };
+
     use axum::body::Body;
+    use tracing::{Event, Metadata, Subscriber, span};
 
     use super::*;
     use crate::serve::Service as _;
 
+    /// Counts the log events that report a panic.
+    #[derive(Default)]
+    struct LoggedPanics(AtomicUsize);
+
+    impl Subscriber for LoggedPanics {
+        fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+            metadata.fields().field("panic").is_some()
+        }
+        fn event(&self, _: &Event<'_>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+        fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+            span::Id::from_u64(1)
+        }
+        fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+        fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+        fn enter(&self, _: &span::Id) {}
+        fn exit(&self, _: &span::Id) {}
+    }
+
     #[tokio::test]
-    async fn a_panic_in_a_handler_is_a_500_and_other_routes_keep_working() {
+    async fn a_panic_in_a_handler_is_a_logged_500_and_other_routes_keep_working() {
         fn fail() -> Response {
             panic!("a bug")
         }
+        let panics = Arc::new(LoggedPanics::default());
+        let _log = tracing::subscriber::set_default(Arc::clone(&panics));
         let router: Router = router(
             Router::new().route("/own", get(async || fail())),
             get(async || fail()),
@@ -137,6 +165,8 @@ mod tests {
         ] {
             let request = http::Request::get(path).body(Body::empty()).unwrap();
             assert_eq!(router.answer(request).await.status(), status, "{path}");
+            let logged = panics.0.swap(0, Ordering::Relaxed);
+            assert_eq!(logged, usize::from(status == 500), "{path}");
         }
     }
 }
