@@ -237,15 +237,15 @@ async fn rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_i
     );
     let mut wanted = vec![
         format!("images, id \"{odd}\": its status \"melting\" is unknown"),
-        format!("images, id \"{broken}\": image_locations, id 7, has meta_data that is no JSON"),
-        "images, id \"seventeen\": its id is no UUID".to_owned(),
+        format!("images, id \"{broken}\": image_locations, id 7, has meta_data that is not a JSON"),
+        "images, id \"seventeen\": its id is not a lowercase or uppercase UUID".to_owned(),
         format!("image_properties, id 9: its image \"{}\" has no row", id(5)),
     ];
     if !is_mysql {
         database.sql(&format!(
             "{property} (10, '{nul}', 'long', hex(zeroblob(40000)), '{LONG_AGO}', 0)"
         ));
-        wanted.push("image_properties, id 10, is longer than MySQL takes".to_owned());
+        wanted.push("image_properties, id 10, exceeds MySQL's column size".to_owned());
     }
 
     assert_eq!(client.list_all("").await.len(), 3);

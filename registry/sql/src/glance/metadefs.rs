@@ -149,7 +149,7 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
         let body = body(kind, &values).unwrap_or_else(|| {
             (rows.inconsistencies).push(format!(
-                "{table}, id {position}, has a json_schema that is no JSON object"
+                "{table}, id {position}, has a json_schema that is not a JSON object"
             ));
             "{}".to_owned()
         });

@@ -202,9 +202,9 @@ impl Adopter<'_> {
                     self.put_record(key, record)?;
                 }
             }
-            None if has_row => {
-                flaws.push("its id is no UUID in one case, so it is not served".to_owned())
-            }
+            None if has_row => flaws.push(
+                "its id is not a lowercase or uppercase UUID, so it is not served".to_owned(),
+            ),
             None => {}
         }
         self.record_inconsistencies(format!("{table}, id {id:?}"), flaws)

@@ -83,7 +83,7 @@ pub(super) fn record(
     let status = TaskStatus::parse(&row.status).unwrap_or_else(|| {
         let status = &row.status;
         flaws.push(format!(
-            "its status {status:?} is unknown, so it has failed"
+            "its status {status:?} is unknown, so it is served as failed"
         ));
         TaskStatus::Failure
     });

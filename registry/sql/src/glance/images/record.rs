@@ -41,9 +41,7 @@ pub(in crate::glance) fn record(
         return record;
     };
     if let Some(twin) = &rows.colliding_id {
-        flaws.push(format!(
-            "a younger row has the id {twin:?}, and is not served"
-        ));
+        flaws.push(format!("a newer row with the id {twin:?} is not served"));
     }
     let known = before.and_then(|before| before.image.as_ref());
     let status = Status::parse(&rows.status);
@@ -107,7 +105,7 @@ fn image(
     flaws: &mut Inconsistencies,
 ) -> Image {
     let created_at = rows.created_at.unwrap_or_else(|| {
-        flaws.push("its created_at is no time".to_owned());
+        flaws.push("its created_at is not a valid timestamp".to_owned());
         Timestamp::default()
     });
     let mut attributes = attributes(rows, flaws);
@@ -166,7 +164,9 @@ fn attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
         let value_bytes = row.value.as_ref().map_or(0, String::len);
         if is_long(&row.name) || value_bytes > MAX_VALUE_BYTES {
             let id = row.id;
-            flaws.push(format!("{PROPERTIES}, id {id}, is longer than MySQL takes"));
+            flaws.push(format!(
+                "{PROPERTIES}, id {id}, exceeds MySQL's column size"
+            ));
         }
         properties.insert(row.name.clone(), row.value.clone());
     }
@@ -266,12 +266,12 @@ fn locations(
         let id = row.id;
         if !row.name.contains("://") {
             flaws.push(format!(
-                "{LOCATIONS}, id {id}, is no URL: is it encrypted under another key?"
+                "{LOCATIONS}, id {id}, is not a URL; it may be encrypted with another key"
             ));
         }
         let mut metadata = row.metadata().unwrap_or_else(|| {
             flaws.push(format!(
-                "{LOCATIONS}, id {id}, has meta_data that is no JSON object"
+                "{LOCATIONS}, id {id}, has meta_data that is not a JSON object"
             ));
             BTreeMap::new()
         });
