@@ -166,7 +166,8 @@ fn with_source(mut problem: Problem, overrides: &[Override], in_file: &[Spelling
         let below = problem.key.strip_prefix(&set.key);
         below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
     };
-    if let Some(Override { variable, .. }) = overrides.iter().find(sets_key) {
+    // If several variables set the key, the last one provided the value.
+    if let Some(Override { variable, .. }) = overrides.iter().rfind(sets_key) {
         problem.message.push_str(&format!(" (set by {variable})"));
     } else if let Some(Spelling { old, .. }) =
         in_file.iter().find(|it| it.is_old && it.key == problem.key)

@@ -148,6 +148,9 @@ fn an_invalid_value_is_reported_with_the_name_that_set_it() {
     assert_rejected(load(text), key, "at least 1 (set as accounts)");
     let loaded = load_with(text, &[("GLIMPSE_CACHE__ACCOUNTS", "0")]);
     assert_rejected(loaded, key, "at least 1 (set by GLIMPSE_CACHE__ACCOUNTS)");
+    let section = ("GLIMPSE_CACHE", "{accounts_interval='1m'}");
+    let loaded = load_with("", &[section, ("GLIMPSE_CACHE__ACCOUNTS", "0")]);
+    assert_rejected(loaded, key, "at least 1 (set by GLIMPSE_CACHE__ACCOUNTS)");
     let loaded = load("[[stores]]\nretry_pause = 'soon'");
     assert_rejected(loaded, "stores[0].retry_delay", "(set as retry_pause)");
 }
