@@ -53,23 +53,22 @@ impl ServerOptions {
     /// Logs in and runs `work` with the client.
     pub fn with_client(&self, work: impl AsyncFnOnce(&Client) -> CommandResult) -> CommandResult {
         let result = block_on(async { work(&self.client_at(None).await?).await });
-        self.explain_wrong_listener(result)
+        self.explain_wrong_listener(&[], result)
     }
 
-    /// Replaces a failure with a usage error if `--endpoint` turns out to be an admin listener.
-    pub fn explain_wrong_listener(&self, result: CommandResult) -> CommandResult {
+    /// Replaces a failure with a usage error if `--endpoint` or one of `edges` turns out to be an admin listener.
+    pub fn explain_wrong_listener(&self, edges: &[String], result: CommandResult) -> CommandResult {
         let has_failed = match &result {
             Ok(code) => *code != ExitCode::SUCCESS,
             Err(error) => matches!(error, CommandError::Failed(_)),
         };
-        match &self.endpoint {
-            Some(endpoint) if has_failed && is_admin_listener(endpoint) => {
-                Err(CommandError::Usage(format!(
-                    "{endpoint} is an admin listener. This command needs the Image API: the address in api.listen \
+        let mut endpoints = self.endpoint.iter().chain(edges);
+        match endpoints.find(|endpoint| has_failed && is_admin_listener(endpoint)) {
+            Some(endpoint) => Err(CommandError::Usage(format!(
+                "{endpoint} is an admin listener. This command needs the Image API: the address in api.listen \
                      (port 9292 by default)."
-                )))
-            }
-            Some(_) | None => result,
+            ))),
+            None => result,
         }
     }
 

@@ -120,6 +120,10 @@ async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
     ] {
         assert_fails(&at(&url, line).await, 2, "is an admin listener");
     }
+    let folder = tempfile::tempdir().unwrap();
+    let words = ["edge", "prefetch", "--all", "--edge", &url];
+    let output = glimpse(folder.path(), &words, &[]).await;
+    assert_fails(&output, 2, "is an admin listener");
     for wrong in [
         url.replace("http://", ""),
         url.replace("http://", "https://"),

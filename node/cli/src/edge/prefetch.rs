@@ -126,7 +126,7 @@ impl Prefetch {
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
             Ok(report(&outcomes, self.server.output()))
         });
-        self.server.explain_wrong_listener(result)
+        self.server.explain_wrong_listener(&self.edges, result)
     }
 
     /// Runs the prefetch at one edge. With `--follow`, it prints its own results after each round, so that a slow edge

@@ -44,7 +44,8 @@ pub(in crate::cli) struct Export {
 
 impl Export {
     pub(super) fn run(&self) -> CommandResult {
-        self.server.explain_wrong_listener(block_on(self.serve()))
+        self.server
+            .explain_wrong_listener(&[], block_on(self.serve()))
     }
 
     async fn serve(&self) -> CommandResult {
