@@ -12,7 +12,7 @@ pub(crate) fn binary() -> PathBuf {
     let path = PathBuf::from(path);
     assert!(
         path.is_file(),
-        "GLIMPSE_BIN names {}, which is no file",
+        "GLIMPSE_BIN names {}, which is not a file",
         path.display()
     );
     path

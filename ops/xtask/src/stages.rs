@@ -367,6 +367,8 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/cli/src/",
             "node/src/cli/",
             "node/src/backup",
+            "node/config/src/",
+            "node/cluster/src/",
             "ops/glimpse.example.toml",
             "ops/glimpse.service",
             "tests/manual/",

@@ -211,7 +211,7 @@ fn sparse(
         ("bytes in the pool", pool),
         ("bytes between three nodes", sent),
     ] {
-        let what = format!("an eighth of an image is no zeros: {what}, that eighth");
+        let what = format!("an eighth of an image is not zeros: {what}, that eighth");
         let (ours, peer) = ([bytes / 1e6], [data as f64 / 1e6]);
         rows.push(Row::new(
             "sparse",

@@ -189,10 +189,10 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
     assert!(!open_now.stat(&url).await.unwrap().foreign);
     assert_eq!(open_now.problem(), None);
     fs::rename(&path, &aside).unwrap();
-    // Test a store that was already open and one that is opened now, both with the directory missing and with other
-    // files under the mount point.
-    for below in [false, true] {
-        if below {
+    // An unmounted store looks like a missing directory, or like a directory with unrelated files that the mount used
+    // to hide. Test each case with a store that was already open and with a newly opened one.
+    for has_hidden_files in [false, true] {
+        if has_hidden_files {
             fs::create_dir(&path).unwrap();
             fs::write(path.join("k"), "below").unwrap();
             fs::write(path.join(".upload-k-1"), "below").unwrap();

@@ -32,8 +32,8 @@ use crate::{
     remote::Settings,
 };
 
-/// Prefix of the placeholder URL that [`Store::urls`] returns before the first login, when only the key is known. No
-/// image ever gets such a location.
+/// Prefix of the placeholder URL that [`Store::urls`] returns before the first login. A real URL needs Swift's
+/// address, which the login provides. No image ever gets a placeholder as its location.
 const PLACEHOLDER_URL_PREFIX: &str = "swift+key:";
 
 /// A Swift store that keeps each object in its owner's account.
