@@ -1,11 +1,11 @@
 //! The components of a running node, and the warnings about them. Only this crate uses all of them.
 
-use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc};
+use std::{ops::Deref, path::PathBuf, sync::Arc};
 
 use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
 use glimpse_host::tls::Certificate;
-use glimpse_workers::copies::roster::Roster;
+use glimpse_workers::replicator;
 use parking_lot::Mutex;
 
 pub use glimpse_data::stores::named::{NamedStore, Stores};
@@ -22,9 +22,17 @@ pub struct App {
 }
 
 impl App {
-    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log. Blocks briefly.
+    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log and about images with
+    /// one copy. Blocks briefly.
     pub fn warnings(&self) -> Vec<Problem> {
-        [self.advice(), self.outages(), self.torn_write_warnings()].concat()
+        let copies = Vec::from_iter(replicator::single_copy_warning(self));
+        [
+            self.advice(),
+            self.outages(),
+            self.torn_write_warnings(),
+            copies,
+        ]
+        .concat()
     }
 
     /// Returns a warning for each saved torn write: an incomplete or damaged write that was found at the end of the
@@ -47,15 +55,7 @@ impl App {
 
     /// Returns warnings about the configuration and the policy.
     pub fn advice(&self) -> Vec<Problem> {
-        let me = self
-            .cluster
-            .as_ref()
-            .map(|_| self.config.node.name.as_str());
-        let roster =
-            Roster::read(&self.registry.read_local(), me, &BTreeMap::new()).unwrap_or_default();
-        let mut found = self
-            .config
-            .warnings_with_shared_stores(|store| roster.is_shared(store));
+        let mut found = self.config.warnings();
         found.extend(self.policy.warnings());
         found
     }

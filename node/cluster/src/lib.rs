@@ -72,6 +72,8 @@ pub struct Cluster {
     config: ClusterConfig,
     /// How long a peer may stay silent while it reads data for this node (`cache.peer_timeout`).
     peer_timeout: Duration,
+    /// The number of uploads and imports that may stream a copy to one peer at once. It is all that this node can run.
+    max_copies: usize,
     unresponsive: UnresponsivePeers,
     slow_peers: SlowPeers,
     peers: PeerQueues,
@@ -103,6 +105,8 @@ impl Cluster {
             tls: PeerTls::open(&config.cluster.tls)?,
             config: config.cluster.clone(),
             peer_timeout: config.cache.peer_timeout,
+            max_copies: config.limits.concurrent_uploads
+                + config.import.concurrent_jobs * config.import.max_parallel_stores,
             unresponsive: UnresponsivePeers::default(),
             slow_peers: SlowPeers::default(),
             peers: PeerQueues::default(),

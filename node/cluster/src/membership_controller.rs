@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_registry::{
     Error, Registry,
-    cluster::{Cluster as Known, FEATURES, Node},
+    cluster::{Cluster as Known, FEATURES, LEVEL_STREAMED_COPIES, Node, UPGRADED_NOTE},
 };
 use tokio::time::MissedTickBehavior;
 
@@ -80,6 +80,12 @@ pub async fn reconcile(
     if status.leader == 0 || !status.members.iter().any(|member| member.raft_id == own) {
         return Ok(());
     }
+    // This comes first, because registering may raise the feature level, which hides that the cluster was upgraded.
+    match mark_as_upgraded(registry, known).await {
+        Ok(()) | Err(Error::Rejected(_)) => {}
+        Err(Error::Unavailable(_)) => return Ok(()),
+        Err(error @ Error::Fault(_)) => return Err(error.to_string()),
+    }
     if let Some(node) = myself.filter(|node| needs_registration(node, &known.nodes)) {
         match registry.put_node(node, false).await {
             Ok(()) | Err(Error::Unavailable(_)) => {}
@@ -100,6 +106,17 @@ pub async fn reconcile(
             }
         }
     }
+}
+
+/// Writes [`UPGRADED_NOTE`] if the cluster has several nodes and some of them keep one copy of each image by default.
+async fn mark_as_upgraded(registry: &Registry, known: &Known) -> Result<(), Error> {
+    let is_old = known.features < LEVEL_STREAMED_COPIES && known.live().count() > 1;
+    if is_old && registry.read_local().note(UPGRADED_NOTE)?.is_none() {
+        registry
+            .put_note(UPGRADED_NOTE, Some("{}".to_owned()))
+            .await?;
+    }
+    Ok(())
 }
 
 /// Returns the record that the registry should have for this node.

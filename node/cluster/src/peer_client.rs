@@ -41,10 +41,12 @@ pub enum RequestPurpose {
     Chunk,
     /// Streams an image's chunk digests from the peer that reads the image to compute its manifest.
     Reading,
+    /// Streams a copy of an upload or import to the peer. The request lasts as long as the upload.
+    Copy,
 }
 
 impl RequestPurpose {
-    /// The number of variants.
+    /// The number of purposes that `cluster.requests` limits, which are all but `Copy`.
     pub(crate) const COUNT: usize = 5;
 
     /// Returns true if the peer sends the response headers immediately, however long the body takes.
@@ -108,7 +110,11 @@ impl Cluster {
         purpose: RequestPurpose,
         mut request: Request<Body>,
     ) -> io::Result<Response> {
-        let pool = self.pools.pool(node, purpose, self.config.requests);
+        let max_requests = match purpose == RequestPurpose::Copy {
+            true => self.max_copies,
+            false => self.config.requests,
+        };
+        let pool = self.pools.pool(node, purpose, max_requests);
         let permit = Arc::clone(&pool.permits).acquire_owned();
         let permit = timeout(self.config.timeout, permit).await;
         let permit = permit.map_err(|_| io::ErrorKind::ResourceBusy)?;

@@ -8,7 +8,7 @@ use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
-    AuthMode, Config, KeystoneConfig, Placement, Problem, Problems, StoreCache, load_site_cloud,
+    AuthMode, Config, KeystoneConfig, Problem, Problems, StoreCache, load_site_cloud,
     peer_tls::certificate_warning,
 };
 
@@ -43,12 +43,6 @@ const SUSPICIOUSLY_SMALL_BYTES: u64 = 1 << 20;
 impl Config {
     /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
     pub fn warnings(&self) -> Vec<Problem> {
-        self.warnings_with_shared_stores(|_| false)
-    }
-
-    /// Returns the configuration warnings. `is_shared` tells, given a store's name, whether several nodes mount its
-    /// directory.
-    pub fn warnings_with_shared_stores(&self, is_shared: impl Fn(&str) -> bool) -> Vec<Problem> {
         let mut found = Problems::default();
         match self.auth.mode {
             _ if self.edge.is_on() => self.warn_edge(&mut found),
@@ -116,7 +110,6 @@ impl Config {
             let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";
             found.add("api.cors.allow_credentials", message);
         }
-        self.warn_single_copy(is_shared, &mut found);
         self.warn_limits_keystone(&mut found);
         self.warn_key_manager(&mut found);
         self.warn_no_effect(&mut found);
@@ -138,38 +131,6 @@ impl Config {
                 found.add(format!("{table}.credentials"), warning);
             }
         }
-    }
-
-    /// Warns if a cluster keeps some images on the disk of one node only.
-    fn warn_single_copy(&self, is_shared: impl Fn(&str) -> bool, found: &mut Problems) {
-        let stores = self.stores.iter();
-        let local =
-            Vec::from_iter(stores.filter(|store| store.kind == "file" && !is_shared(&store.name)));
-        let is_local = |name: &str| local.iter().any(|store| store.name == name);
-        let rules = self
-            .placement
-            .iter()
-            .filter(|rule| rule.selects_all() && !rule.store.is_empty());
-        let is_apart = |one: &Placement, other: &Placement| {
-            !one.nodes.is_empty()
-                && !other.nodes.is_empty()
-                && one.nodes.iter().all(|node| !other.nodes.contains(node))
-        };
-        let protects = |rule: &Placement| {
-            rule.copies > 1
-                || !is_local(&rule.store)
-                || rules.clone().any(|other| is_apart(rule, other))
-        };
-        if self.cluster.listen.is_empty() || local.is_empty() || rules.clone().any(protects) {
-            return;
-        }
-        let names =
-            Vec::from_iter(local.iter().map(|store| format!("{:?}", store.name))).join(", ");
-        let message = format!(
-            "images in store {names} have only one copy, which is lost with its node, unless all nodes mount the same \
-                 directory: add a [[placement]] rule for all images with copies = 2 (docs/copies.md)"
-        );
-        found.add("placement", message);
     }
 
     fn warn_no_effect(&self, found: &mut Problems) {

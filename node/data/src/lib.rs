@@ -7,6 +7,7 @@
 //!
 //! - `upload` inspects, hashes and stores incoming data, and holds staged data and incomplete resumable uploads.
 //! - `download` turns a manifest and a range into a response body, fetching missing chunks and reading ahead.
+//! - `copies` decides which nodes keep an image, and streams an upload to them.
 //! - `manifests` caches decoded manifests and computes missing ones from the data.
 //! - `peers` exchanges chunks with other nodes, so that one node reads from a store for the whole cluster.
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
@@ -15,10 +16,12 @@
 
 pub mod cached;
 mod compat;
+pub mod copies;
 mod counters;
 pub mod download;
 pub mod imports;
 pub mod key_deletion;
+pub mod keyed_locks;
 pub mod log_throttle;
 pub mod manifests;
 pub mod no_pause;

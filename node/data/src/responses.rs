@@ -15,6 +15,7 @@ impl From<TransferError> for ApiError {
         let status = match broken {
             TransferError::Store(error) => return error.into(),
             TransferError::Registry(error) => return error.into(),
+            TransferError::TooFewCopies { .. } => return Self::unavailable(broken.to_string()),
             TransferError::WrongSize { .. }
             | TransferError::Cut { .. }
             | TransferError::NotSigned

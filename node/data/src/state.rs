@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Arc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,6 +20,7 @@ use crate::{
         sequential::SequentialReadDetector,
     },
     imports::ImportJobs,
+    keyed_locks::KeyedLocks,
     log_throttle::LogThrottle,
     manifests::ManifestCache,
     peers::inventories::PeerInventories,
@@ -64,7 +65,10 @@ pub struct DataState {
     /// The reaper skips these uploads.
     pub(crate) running_uploads: Mutex<HashMap<UploadId, (ImageId, CancellationToken)>>,
     /// Per-image locks, held while cleaning up after a dead upload.
-    pub(crate) cleanup_locks: Mutex<HashMap<ImageId, Weak<tokio::sync::Mutex<()>>>>,
+    pub(crate) cleanup_locks: KeyedLocks<ImageId>,
+    /// Locks by store and image, held while this node receives a copy from a peer and until that copy is recorded or
+    /// removed.
+    pub(crate) copy_locks: Arc<KeyedLocks<(String, ImageId)>>,
     /// The upload tasks, which finish their cleanup even if the client disconnects.
     pub(crate) tasks: TaskTracker,
 }
@@ -88,7 +92,8 @@ impl DataState {
             jobs: ImportJobs::default(),
             leftovers: Mutex::default(),
             running_uploads: Mutex::default(),
-            cleanup_locks: Mutex::default(),
+            cleanup_locks: KeyedLocks::default(),
+            copy_locks: Arc::default(),
             tasks: TaskTracker::default(),
         }
     }

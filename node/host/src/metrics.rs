@@ -226,6 +226,8 @@ metrics! {
         "Images whose copies are all defective";
     images_short: Gauge = "images_short_of_copies",
         "Images that have fewer healthy copies than required, excluding lost images";
+    images_with_one_copy: Gauge = "images_with_one_copy",
+        "Images that exist only on the disk of one node, in a cluster of several nodes";
     audit_unchecked: Gauge = "audit_unchecked_copies",
         "Copies that the last scrub pass skipped because their store stayed unavailable or is not configured";
     audit_last_pass: Gauge = "audit_last_pass_timestamp_seconds",

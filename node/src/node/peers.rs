@@ -9,9 +9,12 @@ use glimpse_cluster::{
     handler::PeerHandler,
     wire::{DrainBacklog, Relayed, SoleData},
 };
-use glimpse_data::peers::{peer_server, sole_data};
+use glimpse_data::{
+    copies::roster,
+    peers::{peer_server, sole_data},
+};
 use glimpse_http::serve::Service as _;
-use glimpse_workers::{copies::roster, replicator::draining};
+use glimpse_workers::replicator::draining;
 use http::Request;
 
 use crate::app::App;
@@ -33,7 +36,7 @@ impl PeerHandler for NodePeerHandler {
             request.extensions_mut().insert(Relayed);
             return self.api.answer(request).await;
         }
-        peer_server::handle_request(&self.app, from, &request.into_parts().0).await
+        peer_server::handle_request(&self.app, from, request).await
     }
 
     async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String> {

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Worker, WorkerControl, cache_auditor, cleaner,
-    copies::{roster, storage_context},
+    copies::{heartbeat, storage_context},
     framework::{
         cpu_throttle::CpuThrottle,
         notes,
@@ -121,7 +121,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn(store_auditor::StoreAuditor::new(Arc::clone(&storage)));
     spawner.spawn(store_auditor::StoreScanner::new(Arc::clone(&storage)));
     spawner.spawn(replicator::Replicator::new(Arc::clone(&storage)));
-    if let Some(heartbeat) = roster::HeartbeatWorker::new(storage) {
+    if let Some(heartbeat) = heartbeat::HeartbeatWorker::new(storage) {
         spawner.spawn(heartbeat);
     }
     spawner.spawn(importer::Importer::from_services(shared()));

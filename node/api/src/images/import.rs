@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
-use glimpse_data::{imports::Caller, stores::projects::ensure_trust};
+use glimpse_data::{copies::writer, imports::Caller, stores::projects::ensure_trust};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     Error::Rejected,
@@ -71,6 +71,11 @@ pub(crate) async fn start(
     }
     if let Source::Web { uri } = &import.source {
         check_uri(app, uri).await?;
+    }
+    if import.must_succeed {
+        for store in stores.iter().filter_map(|name| app.stores.get(name)) {
+            writer::check_peers(app, store, &image).await?;
+        }
     }
     let input = json!({
         "image_id": image.id.to_string(),

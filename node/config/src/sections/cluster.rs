@@ -15,6 +15,12 @@ pub struct ClusterConfig {
     pub advertise: String,
     /// The initial members of a new cluster, as `name@address`. Used only at the first start.
     pub bootstrap: Vec<String>,
+    /// The number of nodes that keep each image of a file store whose directory is per node, unless a placement rule for
+    /// that store selects the image. 0 means 2, or 1 in a cluster that was upgraded from a version without this key.
+    pub copies: usize,
+    /// The number of copies that must be durable before an image becomes active. 0 means 2, or fewer if fewer copies
+    /// are required or the cluster has only one node.
+    pub min_copies: usize,
     /// Maximum number of messages queued for one peer.
     pub queue: usize,
     /// Maximum size of a message, in bytes.
@@ -57,6 +63,8 @@ impl Default for ClusterConfig {
             listen: String::new(),
             advertise: String::new(),
             bootstrap: Vec::new(),
+            copies: 0,
+            min_copies: 0,
             queue: 4096,
             max_message: 64 << 20,
             snapshot_rate: 200 << 20,

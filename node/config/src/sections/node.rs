@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct NodeConfig {
     /// The node's name, which must be unique in the cluster.
     pub name: String,
+    /// The failure domain of the node, such as its rack. Copies of an image go to different zones where possible.
+    pub zone: String,
     /// The directory that holds the registry, the replicated log, the disk cache and the default file store.
     pub data_dir: PathBuf,
     /// Bytes that uploads to a `file` store leave free on the file system of `data_dir`, so that the replicated log can
@@ -23,6 +25,7 @@ impl Default for NodeConfig {
     fn default() -> Self {
         Self {
             name: "node-1".to_owned(),
+            zone: String::new(),
             data_dir: PathBuf::from("./glimpse-data"),
             keep_free: 256 << 20,
         }

@@ -57,16 +57,6 @@ impl Default for Placement {
 }
 
 impl Placement {
-    /// Returns whether the rule has no conditions.
-    pub(crate) fn selects_all(&self) -> bool {
-        self.project.is_empty()
-            && self.visibility.is_empty()
-            && self.properties.is_empty()
-            && (self.min_size, self.max_size) == (0, 0)
-            && self.min_age.is_zero()
-            && self.max_age.is_zero()
-    }
-
     /// Returns true if the rule applies to the image at time `now`.
     pub fn selects(&self, image: &Image, now: Timestamp) -> bool {
         let (attributes, size) = (&image.attributes, image.size.unwrap_or(0));

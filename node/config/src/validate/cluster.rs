@@ -22,6 +22,12 @@ impl Config {
                 found.add("node.name", message);
             }
         }
+        if (1..cluster.min_copies).contains(&cluster.copies) {
+            found.add(
+                "cluster.min_copies",
+                "must not be greater than cluster.copies",
+            );
+        }
         if cluster.listen.is_empty() {
             return;
         }

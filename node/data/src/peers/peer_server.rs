@@ -1,4 +1,4 @@
-//! Answers the requests of other nodes for chunks, manifests and the objects in this node's stores.
+//! Answers the requests of other nodes for chunks, manifests and the objects in this node's stores, and to store copies.
 
 use std::sync::Arc;
 
@@ -8,11 +8,12 @@ use axum::{
 };
 use glimpse_cache::ManifestName;
 use glimpse_store::StoreError;
-use http::{Method, header, request::Parts};
+use http::{Method, Request, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
 use super::{chunk_server, chunks::ChunkRequest, digest_stream::serve_digests};
 use crate::{
+    copies::{protocol::CopyRequest, writer},
     plane::DataPlane,
     stores::{
         clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status},
@@ -111,8 +112,12 @@ async fn serve_manifest(plane: &DataPlane, name: &str) -> Result<Response, Store
 }
 
 /// Answers a request from the node with the Raft id `from`.
-pub async fn handle_request(plane: &Arc<DataPlane>, from: u64, request: &Parts) -> Response {
-    serve_data(plane, from, request)
+pub async fn handle_request(plane: &Arc<DataPlane>, from: u64, request: Request<Body>) -> Response {
+    let (request, body) = request.into_parts();
+    if let Some(copy) = CopyRequest::parse(&request) {
+        return writer::receive_copy(plane, copy, body).await;
+    }
+    serve_data(plane, from, &request)
         .await
         .unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot serve a peer's request");

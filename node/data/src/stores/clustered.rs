@@ -36,6 +36,8 @@ pub trait Peers: Send + Sync {
     fn peers(&self, first: Option<&str>) -> Vec<Peer>;
     /// Returns whether a peer is believed to be reachable.
     fn is_reachable(&self, peer: &Peer) -> bool;
+    /// Records that a peer did not respond, so that it is believed to be unreachable for a while.
+    fn record_unreachable(&self, _peer: &Peer, _error: &io::Error) {}
     /// Sends a request to a peer, where `peer_server` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
 }
@@ -54,8 +56,16 @@ impl Peers for Arc<Cluster> {
         Cluster::is_responsive(self, peer)
     }
 
+    fn record_unreachable(&self, peer: &Peer, error: &io::Error) {
+        Cluster::record_response(self, peer, Some(error));
+    }
+
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
-        Cluster::call(self, node, RequestPurpose::Data, request).await
+        let purpose = match request.method() == Method::PUT {
+            true => RequestPurpose::Copy,
+            false => RequestPurpose::Data,
+        };
+        Cluster::call(self, node, purpose, request).await
     }
 }
 
@@ -64,9 +74,11 @@ impl Peers for Arc<Cluster> {
 pub struct ClusteredFileStore {
     name: String,
     local: Arc<dyn Store>,
-    cluster: Arc<dyn Peers>,
+    pub(crate) cluster: Arc<dyn Peers>,
     /// How long a peer may take to start responding, including its disk access.
-    timeout: Duration,
+    pub(crate) timeout: Duration,
+    /// How long a peer may take to accept a connection or data.
+    pub(crate) peer_timeout: Duration,
     /// The node to ask first.
     holder: Option<String>,
     /// Whether `holder` is the only peer to ask.
@@ -89,6 +101,7 @@ impl ClusteredFileStore {
             name: name.to_owned(),
             local: own,
             timeout: timeout.unwrap_or(DEFAULT_DISK_TIMEOUT) + peer_timeout,
+            peer_timeout,
             cluster,
             holder: None,
             holder_only: false,

@@ -4,15 +4,13 @@
 //! which the registry refuses to renew or finish it. A crash part-way leaves the row in place, and the image accepts no
 //! new upload until the cleanup is complete.
 
-use std::sync::{Arc, Weak};
-
 use glimpse_registry::{
     Error as RegistryError, Registry,
     image::{ImageId, Timestamp, UploadId, UploadRow},
 };
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
-use tokio::{sync::Mutex, time::Instant};
+use tokio::time::Instant;
 
 use crate::{plane::DataPlane, stores::objects};
 
@@ -72,21 +70,9 @@ pub async fn clean_up_upload(
     until: Option<Instant>,
 ) -> Result<bool, CleanupError> {
     // Lock the image: of two concurrent cleanups, the slower could delete what the next upload writes under the key.
-    let _one = cleanup_lock(plane, dead.image).lock_owned().await;
+    // The lock is per image, so that a hung store does not delay other cleanups.
+    let _one = plane.data.cleanup_locks.lock(dead.image).await;
     condemn_and_abort(&plane.registry, dead, until, remove(plane, dead)).await
-}
-
-/// Returns the image's cleanup lock, which exists only while in use. Locks are per image so that a hung store does not
-/// delay other cleanups.
-fn cleanup_lock(plane: &DataPlane, image: ImageId) -> Arc<Mutex<()>> {
-    let mut locks = plane.data.cleanup_locks.lock();
-    locks.retain(|_, lock| lock.strong_count() > 0);
-    let lock = locks
-        .get(&image)
-        .and_then(Weak::upgrade)
-        .unwrap_or_default();
-    locks.insert(image, Arc::downgrade(&lock));
-    lock
 }
 
 async fn remove(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> {

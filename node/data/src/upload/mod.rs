@@ -5,7 +5,7 @@
 //!
 //! 1. `begin_upload` makes the image `saving`. From then on nothing else writes under its key.
 //! 2. The data is received. The format inspection completes before anything is visible in the store.
-//! 3. The object and the manifest are made durable.
+//! 3. The object and the manifest are made durable, on other nodes too if the image needs several copies.
 //! 4. `finish_upload` makes the image active. This single command is the only commit point.
 //!
 //! After a failure before step 4, the object is removed first and the upload is aborted last. That way a second upload

@@ -86,6 +86,15 @@ pub trait QuotaReservation {
     fn reserve(&self, total: u64) -> impl Future<Output = Result<(), TransferError>> + Send;
 }
 
+/// A quota check that always passes, for data whose space is already reserved.
+pub struct PreReservedQuota;
+
+impl QuotaReservation for PreReservedQuota {
+    async fn reserve(&self, _total: u64) -> Result<(), TransferError> {
+        Ok(())
+    }
+}
+
 /// The result of an upload whose data arrived completely and passed all checks.
 #[derive(Debug)]
 pub struct Received {
@@ -168,6 +177,14 @@ pub enum TransferError {
     /// An internal error on this node.
     #[error("{0}")]
     Fault(String),
+    /// Too few nodes could store a copy (503).
+    #[error("the image needs {needed} copies on different nodes, but {causes}")]
+    TooFewCopies {
+        /// The number of copies that must be durable before the image becomes active.
+        needed: usize,
+        /// Why the other nodes have no copy.
+        causes: String,
+    },
 }
 
 /// Streams a whole body through the inspector and the hashers into `writer`. Cancelling `lost` aborts the transfer.

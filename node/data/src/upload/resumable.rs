@@ -373,9 +373,9 @@ impl AppendTask {
         };
         let allowed = self.plane.allowed(image.attributes.owner.as_deref()).await;
         let allowed = allowed.map_err(UploadError::Quota)?;
-        let mut lease = UploadLease::new(&self.plane, &image, row.id, row.reserved);
+        let lease = UploadLease::new(&self.plane, &image, row.id, row.reserved);
+        let mut lease = lease.with_owner_limits(&image, allowed.bytes, None);
         lease.duration = self.plane.config.limits.resumable_max_age;
-        lease.quota = allowed.bytes;
         lease.lost = lost;
         lease.renew().await?;
         Ok(Some((image, lease)))

@@ -28,8 +28,9 @@ use super::{
     lease::UploadLease,
 };
 use crate::{
+    copies::writer,
     plane::DataPlane,
-    stores::objects::{self, CommitFailure, CommitLeftover},
+    stores::objects::{CommitFailure, CommitLeftover},
     upload::pipeline::{self, TransferError, UploadLimits},
 };
 
@@ -201,7 +202,9 @@ impl UploadTask {
             true => Inspector::idle(),
             false => Inspector::new(rules(&self.job.image, config)),
         };
-        let mut writer = self.job.store.store.put(&key, self.job.declared).await?;
+        let (store, image, size) = (&self.job.store, &self.job.image, self.job.declared);
+        let (mut writer, copies) =
+            writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
         let received = pipeline::receive(
             &mut self.job.body,
             writer.as_mut(),
@@ -229,7 +232,7 @@ impl UploadTask {
             }
         };
         self.plane.data.counters.upload_bytes.add(received.size);
-        let finished = objects::finish(&self.plane, &self.job.store, writer, received).await;
+        let finished = writer::finish(&self.plane, &self.job.store, writer, copies, received).await;
         if let Err(CommitFailure { left, .. }) = &finished {
             match left {
                 CommitLeftover::Nothing => {}

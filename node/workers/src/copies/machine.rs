@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_data::{peers, services::Services};
+use glimpse_data::{copies::policy::CopyPolicy, peers, services::Services};
 use glimpse_registry::image::Image;
 use glimpse_store::{
     Store, StoreError,
@@ -33,7 +33,8 @@ impl StorageContext {
             node: services.cluster.as_ref().map(|_| config.node.name.clone()),
             deployment: DeploymentKind::from_config(config),
             config: config.workers.clone(),
-            placement: config.placement.clone(),
+            zone: config.node.zone.clone(),
+            placement: CopyPolicy::from_config(config),
             upload_lease: config.limits.upload_lease,
             counters: services.data.counters.clone(),
             metrics: Arc::clone(&services.metrics),

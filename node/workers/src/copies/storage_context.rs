@@ -14,9 +14,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_config::{Placement, WorkersConfig};
+use glimpse_config::WorkersConfig;
 use glimpse_data::{
     Counters,
+    copies::{
+        policy::CopyPolicy,
+        requirements::PlacementRequirement,
+        roster::{Member, Roster},
+    },
     stores::{
         named::{NamedStore, Stores},
         read_limiter::ReadPermit,
@@ -30,13 +35,7 @@ use glimpse_registry::{
 };
 use glimpse_store::{Store, StoreError};
 
-use crate::{
-    copies::{
-        placement_requirements::PlacementRequirement,
-        roster::{Member, Roster},
-    },
-    framework::singleton_lease::{DeploymentKind, SingletonLease},
-};
+use crate::framework::singleton_lease::{DeploymentKind, SingletonLease};
 
 /// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
 pub struct StorageContext {
@@ -48,10 +47,12 @@ pub struct StorageContext {
     pub staging: NamedStore,
     /// The value of `node.name`, or `None` on a standalone node.
     pub node: Option<String>,
+    /// The value of `node.zone`.
+    pub(crate) zone: String,
     pub(crate) deployment: DeploymentKind,
     /// The `[workers]` settings.
     pub config: WorkersConfig,
-    pub(crate) placement: Vec<Placement>,
+    pub(crate) placement: CopyPolicy,
     /// The value of `limits.upload_lease`.
     pub upload_lease: Duration,
     /// The data plane's counters.
@@ -136,22 +137,14 @@ impl StorageContext {
         named.filter(|named| named.store.capabilities().writable)
     }
 
-    /// Returns what the placement rules require for the image, by store.
-    pub(crate) fn placement_requirements(
-        &self,
-        image: &Image,
-    ) -> BTreeMap<&str, Vec<PlacementRequirement<'_>>> {
-        let (mut wanted, now) = (BTreeMap::<_, Vec<_>>::new(), self.registry.clock());
-        for rule in &self.placement {
-            // A deleted image keeps its copies, but is not copied to additional stores.
-            let may_enter = !image.is_deleted() || image.is_in(&rule.store);
-            if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
-                let (copies, nodes) = (rule.copies, rule.nodes.as_slice());
-                let requirements = wanted.entry(rule.store.as_str()).or_default();
-                requirements.push(PlacementRequirement { copies, nodes });
-            }
-        }
-        wanted
+    /// Returns what the placement rules and `cluster.copies` require for the image, by store.
+    pub(crate) fn placement_requirements<'a>(
+        &'a self,
+        roster: &Roster,
+        image: &'a Image,
+    ) -> BTreeMap<&'a str, Vec<PlacementRequirement<'a>>> {
+        self.placement
+            .requirements(roster, image, self.registry.clock())
     }
 
     /// Acquires a read permit for the copy's store, at lower priority than all clients.

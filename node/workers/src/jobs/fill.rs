@@ -8,7 +8,7 @@ use glimpse_data::{
     download::locations::Locations,
     upload::{
         self,
-        pipeline::{QuotaReservation, Received, TransferError},
+        pipeline::{PreReservedQuota, Received, TransferError},
     },
 };
 use glimpse_format::Inspector;
@@ -27,15 +27,6 @@ pub(super) enum DataOrigin {
     Staged(Arc<Image>, Staged),
     /// The stores that already hold the image's data.
     Image(Arc<Image>),
-}
-
-/// A quota check that always passes, because the task has already reserved the space.
-pub(super) struct PreReservedQuota;
-
-impl QuotaReservation for PreReservedQuota {
-    async fn reserve(&self, _total: u64) -> Result<(), TransferError> {
-        Ok(())
-    }
 }
 
 /// A store and the URL of an object to read from it.

@@ -119,6 +119,7 @@ impl From<TransferError> for JobFailure {
             | TransferError::Cut { .. }
             | TransferError::Idle(_)
             | TransferError::Store(_)
+            | TransferError::TooFewCopies { .. }
             | TransferError::Fault(_) => Self::Failed(error.to_string()),
             TransferError::NotSigned | TransferError::NotExpected => {
                 Self::Rejected(error.to_string())

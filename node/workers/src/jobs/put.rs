@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use glimpse_auth::signatures::Signature;
 use glimpse_data::{
+    copies::writer,
     stores::{named::NamedStore, objects},
     upload::pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
 };
@@ -53,7 +54,15 @@ impl ImportJob {
             return Err(StoreError::Exists.into());
         }
         objects::remove_key(to, key).await?;
-        let mut writer = to.store.put(key, size).await?;
+        let (mut writer, copies) = match to.name == STAGING {
+            true => (to.store.put(key, size).await?, None),
+            false => {
+                let image = self.services.registry.image_local(self.image)?;
+                let image = image.ok_or(TransferError::Lost)?;
+                let process = self.services.registry.incarnation();
+                writer::open(&self.services, to, &image, process, size).await?
+            }
+        };
         let limits = UploadLimits {
             declared: size,
             cap: spec.max_size,
@@ -82,7 +91,7 @@ impl ImportJob {
                 return Err(failure);
             }
         };
-        let finished = objects::finish(&self.services, to, writer, received).await;
+        let finished = writer::finish(&self.services, to, writer, copies, received).await;
         let (data, _) = finished.map_err(|unfinished| unfinished.broken)?;
         Ok(data)
     }

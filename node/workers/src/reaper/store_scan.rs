@@ -7,7 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_config::ReaperConfig;
-use glimpse_data::stores::{named::NamedStore, quarantine::Quarantined};
+use glimpse_data::{
+    copies::roster::Roster,
+    stores::{named::NamedStore, quarantine::Quarantined},
+};
 use glimpse_registry::{Error, View, image::ImageId, status::Status};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Attempt, Listed};
@@ -18,10 +21,7 @@ use super::{
     decide::{self, ObjectClass, OrphanAction},
     quarantined,
 };
-use crate::{
-    Finding, Report, StepError,
-    copies::{roster::Roster, storage_context::StorageContext},
-};
+use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
 /// An object or an unfinished upload found in a store.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

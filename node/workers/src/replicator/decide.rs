@@ -4,13 +4,12 @@
 //! copy. If it is not, it drops its own copy once all of them have theirs. Nodes that disagree temporarily may create
 //! too many copies, but never too few.
 
+use glimpse_data::copies::{
+    requirements::{self, HolderChoice, PlacementRequirement},
+    roster::Roster,
+};
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
-
-use crate::copies::{
-    placement_requirements::{self, HolderChoice, PlacementRequirement},
-    roster::{Member, Roster},
-};
 
 /// The inputs to the decision about one image in one store.
 pub(super) struct ReplicationFacts<'a> {
@@ -151,7 +150,7 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
 }
 
 /// Returns the nodes that should hold the image. Without a placement rule, it stays on its current holders, except
-/// those that are draining or gone.
+/// those that are draining or gone, and further nodes are added up to `cluster.copies`.
 pub(super) fn desired_holders<'a>(facts: &'a ReplicationFacts) -> HolderChoice<'a> {
     let roster = facts.roster;
     let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
@@ -164,21 +163,25 @@ pub(super) fn desired_holders<'a>(facts: &'a ReplicationFacts) -> HolderChoice<'
         };
     }
     let mut best = roster.candidates(facts.image, facts.store);
+    let copy_on = |node: &str| facts.copies.iter().find(|copy| copy.holder() == Some(node));
+    if facts.requirements.iter().any(|want| want.is_default) {
+        best.sort_by_key(|node| copy_on(node).is_none());
+    }
+    roster.spread_over_zones(&mut best);
     // Rank full nodes last, unless they already have a healthy copy.
     best.sort_by_key(|node| {
-        let has_it = |copy: &Location| copy.holder() == Some(node) && copy.defect().is_none();
-        let is_full = |one: &Member| one.full_stores.contains(facts.store);
-        roster.member(node).is_some_and(is_full) && !facts.copies.iter().any(has_it)
+        roster.is_full(node, facts.store)
+            && copy_on(node).is_none_or(|copy| copy.defect().is_some())
     });
-    placement_requirements::choose_holders(&facts.requirements, &best)
+    requirements::choose_holders(&facts.requirements, &best)
 }
 
 #[cfg(test)]
 mod tests {
+    use glimpse_data::copies::roster::roster;
     use glimpse_registry::copies::HOLDER;
 
     use super::*;
-    use crate::copies::roster::tests::roster;
 
     /// Parses a copy from its holder's name, or `-` for no holder. A trailing `*` marks it as defective.
     fn copy(word: &str) -> Location {
@@ -225,6 +228,28 @@ mod tests {
         wanted: Option<usize>,
         has: NodeContents,
     ) -> String {
+        describe_for(
+            nodes,
+            copies,
+            wanted.map(|copies| requirement(copies, false)),
+            has,
+        )
+    }
+
+    fn requirement(copies: usize, is_default: bool) -> PlacementRequirement<'static> {
+        PlacementRequirement {
+            copies,
+            nodes: &[],
+            is_default,
+        }
+    }
+
+    fn describe_for(
+        nodes: &str,
+        copies: &str,
+        wanted: Option<PlacementRequirement>,
+        has: NodeContents,
+    ) -> String {
         let all = roster("a", "a b c d");
         let mut images = (0_u128..).map(|number| ImageId(number.to_be_bytes()));
         let is_it =
@@ -236,9 +261,7 @@ mod tests {
                 image,
                 store: "local",
                 copies: copies.split_whitespace().map(copy).collect(),
-                requirements: Vec::from_iter(
-                    wanted.map(|copies| PlacementRequirement { copies, nodes: &[] }),
-                ),
+                requirements: Vec::from_iter(wanted),
                 unrecorded_copy: (has == NodeContents::Stray).then(|| copy(me)),
                 is_spooled: matches!(has, NodeContents::Spooled | NodeContents::SpooledLong),
             };
@@ -303,6 +326,29 @@ mod tests {
         for (nodes, copies, wanted, expected) in cases {
             let done = describe_all_nodes(nodes, copies, wanted, NodeContents::Nothing);
             assert_eq!(done, expected, "{nodes} with {copies}, {wanted:?}");
+        }
+    }
+
+    #[test]
+    fn the_default_number_of_copies_moves_a_copy_only_to_another_zone() {
+        for (nodes, copies, expected) in [
+            ("a b c", "c b", ""),
+            ("a b c", "c", "a makes"),
+            ("a b c", "c* b", "c mends c"),
+            ("a b c?", "c b", "a makes"),
+            ("a b c", "a b c", "c drops for ab"),
+            ("a1 b1 c2", "a", "c makes"),
+            ("a1 b1 c2", "a b", "c makes"),
+            ("a1 b1 c2", "a b c", "b drops for ac"),
+            ("a1 b1 c2#", "a b", ""),
+        ] {
+            let done = describe_for(
+                nodes,
+                copies,
+                Some(requirement(2, true)),
+                NodeContents::Nothing,
+            );
+            assert_eq!(done, expected, "{nodes} with {copies}");
         }
     }
 

@@ -2,27 +2,36 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_data::copies::roster::Roster;
 use glimpse_host::metrics::Metrics;
 use glimpse_registry::image::{Image, ImageId};
 
-use super::{decide::ReplicationFacts, survey};
+use super::{decide::ReplicationFacts, single_copies, survey};
 
-/// The images that have no healthy copy or too few copies. Each maps to the number of the replicator's latest pass over
-/// all images at the time when the image was last examined.
+/// The images that have no healthy copy, too few copies or only one. Each maps to the number of the replicator's latest
+/// pass over all images at the time when the image was last examined.
 #[derive(Default)]
 pub(super) struct ReplicaDeficits {
     lost: BTreeMap<ImageId, u64>,
     under_replicated: BTreeMap<ImageId, u64>,
+    single: BTreeMap<ImageId, u64>,
     forgotten_before: u64,
 }
 
 impl ReplicaDeficits {
-    pub(super) fn record(&mut self, image: &Image, facts: &[ReplicationFacts], pass: u64) {
+    pub(super) fn record(
+        &mut self,
+        roster: &Roster,
+        image: &Image,
+        facts: &[ReplicationFacts],
+        pass: u64,
+    ) {
         let is_lost = image.is_lost() && !image.is_deleted();
         let is_short = !is_lost && facts.iter().any(|one| survey::shortfall(one).is_some());
         for (those, is) in [
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),
+            (&mut self.single, single_copies::has_one_copy(roster, image)),
         ] {
             match is {
                 true => those.insert(image.id, pass),
@@ -32,16 +41,24 @@ impl ReplicaDeficits {
     }
 
     /// Forgets the images that were last examined before the completed pass number `pass`. That pass covered all
-    /// existing images, so these have been deleted.
-    pub(super) fn forget_before(&mut self, pass: u64) {
-        if std::mem::replace(&mut self.forgotten_before, pass) != pass {
-            self.lost.retain(|_, seen| *seen >= pass);
-            self.under_replicated.retain(|_, seen| *seen >= pass);
+    /// existing images, so these have been deleted. Returns true for the first call with that pass.
+    pub(super) fn forget_before(&mut self, pass: u64) -> bool {
+        let is_new = std::mem::replace(&mut self.forgotten_before, pass) != pass;
+        if is_new {
+            for images in [&mut self.lost, &mut self.under_replicated, &mut self.single] {
+                images.retain(|_, seen| *seen >= pass);
+            }
         }
+        is_new
+    }
+
+    pub(super) fn images_with_one_copy(&self) -> usize {
+        self.single.len()
     }
 
     pub(super) fn observe(&self, metrics: &Metrics) {
         metrics.images_lost.set(self.lost.len() as i64);
         metrics.images_short.set(self.under_replicated.len() as i64);
+        metrics.images_with_one_copy.set(self.single.len() as i64);
     }
 }

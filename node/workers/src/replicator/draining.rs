@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use glimpse_cluster::wire::DrainBacklog;
-use glimpse_data::services::Services;
+use glimpse_data::{
+    copies::{requirements::choose_holders, roster::read_heartbeat},
+    services::Services,
+};
 use glimpse_registry::{Error, image::Location};
 
 use crate::{
-    Worker as _,
-    copies::{placement_requirements, roster::spooled_count, storage_context::StorageContext},
-    framework::notes,
-    replicator::Replicator,
+    Worker as _, copies::storage_context::StorageContext, framework::notes, replicator::Replicator,
 };
 
 /// Number of image records that are read at a time.
@@ -43,10 +43,10 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
             let (id, member) = (image.id, roster.member(node));
-            let mut by_store = storage.placement_requirements(image);
+            let mut by_store = storage.placement_requirements(&roster, image);
             let requirements = by_store.remove(store.as_str()).unwrap_or_default();
             let candidates = roster.candidates(id, &store);
-            let choice = placement_requirements::choose_holders(&requirements, &candidates);
+            let choice = choose_holders(&requirements, &candidates);
             let (takers, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
             let obstacle = if is_suspended {
                 "the replicator is paused or in a dry run".to_owned()
@@ -63,7 +63,7 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
                 format!("image {id} has no healthy copy")
             } else if takers < wanted {
                 format!(
-                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `copies` or `nodes` in its rules"
+                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `cluster.copies` or the image's placement rules"
                 )
             } else {
                 continue;
@@ -73,7 +73,7 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
         tokio::task::yield_now().await;
     }
     if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
-        left.images = spooled_count(&view, member.raft_id)? as u64;
+        left.images = read_heartbeat(&view, member.raft_id)?.spooled as u64;
         left.obstacle = Some(
             "the images are still in the node's spool (workers.replicator.keep_spooled)".to_owned(),
         )

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use glimpse_data::stores::named::NamedStore;
+use glimpse_data::{copies::roster::Roster, stores::named::NamedStore};
 use glimpse_registry::{
     Error,
     image::{Image, Location},
@@ -16,7 +16,7 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 
 use super::{decide::ReplicationJob, stepped_task::StepMeter};
-use crate::copies::{roster::Roster, storage_context::StorageContext};
+use crate::copies::storage_context::StorageContext;
 
 /// Maximum number of attempts to write a job's result to an image record that clients keep changing.
 const RECORD_ATTEMPTS: usize = 5;

@@ -1,5 +1,5 @@
-//! The replicator keeps each image in the stores and on the nodes that `[[placement]]` requires, and rebuilds copies
-//! that an auditor has marked as defective.
+//! The replicator keeps each image in the stores and on the nodes that `cluster.copies` and `[[placement]]` require,
+//! and rebuilds copies that an auditor has marked as defective.
 //!
 //! Each node manages its own disks. For a store that all nodes use in common, the images are divided into shares by a
 //! hash of their ID. One node handles each share, and writes only while it holds that share's lease.
@@ -10,6 +10,7 @@ pub mod draining;
 mod execute;
 mod fetch;
 mod pick;
+mod single_copies;
 mod spool;
 mod stepped_task;
 mod survey;
@@ -21,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use glimpse_data::copies::roster::{Roster, share_of};
 use glimpse_registry::{
     Error, View,
     copies::KEPT_COPIES_CHANGED,
@@ -40,14 +42,11 @@ use self::{
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
-    copies::{
-        roster::{Roster, share_of},
-        storage_context::StorageContext,
-    },
+    copies::storage_context::StorageContext,
     framework::{notes, singleton_lease::SingletonLease},
 };
 
-pub use self::survey::diagnose_placement;
+pub use self::{single_copies::single_copy_warning, survey::diagnose_placement};
 
 /// The ID of an image and the name of a store in which its copies may need work.
 type WorkItem = (ImageId, String);
@@ -141,8 +140,11 @@ impl Replicator {
         let registry = &self.storage.registry;
         let images = self.picker.next_images(&registry.read_local())?;
         images.iter().for_each(|image| self.check_image(image));
-        if let (pass, true) = self.picker.pass() {
-            self.deficits.forget_before(pass);
+        if let (pass, true) = self.picker.pass()
+            && self.deficits.forget_before(pass)
+        {
+            let count = self.deficits.images_with_one_copy();
+            single_copies::log(&self.storage.placement, &self.roster, count);
         }
         self.deficits.observe(&self.storage.metrics);
         Ok(images.len() as u64)
@@ -198,7 +200,8 @@ impl Replicator {
 
     fn check_image(&mut self, image: &Image) {
         let facts = survey::gather_facts(&self.storage, &self.roster, image);
-        self.deficits.record(image, &facts, self.picker.pass().0);
+        self.deficits
+            .record(&self.roster, image, &facts, self.picker.pass().0);
         for (item, job) in self.jobs_for(image, &facts) {
             self.found += u64::from(self.enqueue(item) && job != ReplicationJob::Unspool);
         }

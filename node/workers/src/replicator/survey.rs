@@ -2,18 +2,21 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use glimpse_data::{services::Services, stores::location_repair::store_at};
+use glimpse_data::{
+    copies::{
+        requirements::{self, PlacementRequirement},
+        roster::Roster,
+    },
+    services::Services,
+    stores::location_repair::store_at,
+};
 use glimpse_registry::image::{Image, Location};
 
-use super::decide::{self, ReplicationFacts, ReplicationJob};
-use crate::{
-    Finding, Report, StepError,
-    copies::{
-        placement_requirements::{self, PlacementRequirement},
-        roster::Roster,
-        storage_context::StorageContext,
-    },
+use super::{
+    decide::{self, ReplicationFacts, ReplicationJob},
+    single_copies,
 };
+use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
 /// The number of records to read before yielding.
 const PAGE: usize = 256;
@@ -37,7 +40,7 @@ pub(super) fn gather_facts<'a>(
     if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
-    let wanted = storage.placement_requirements(image);
+    let wanted = storage.placement_requirements(roster, image);
     let stores = image.locations.iter().map(|at| at.store.as_str());
     let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
     let of_store = |store: &'a str| {
@@ -101,7 +104,7 @@ pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static st
             |copy: &&Location| !is_per_node || copy.holder().is_none_or(|at| want.admits(at));
         sound.clone().filter(counts).count()
     };
-    let want = placement_requirements::or_default_requirement(&facts.requirements)
+    let want = requirements::or_default_requirement(&facts.requirements)
         .iter()
         .find(|want| count(want) < want.copies)?;
     let (sound, wanted) = (count(want), want.copies);
@@ -140,7 +143,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         };
         lost.push(Finding::new(format!("node {}", node.name), wrong, remedy));
     }
-    for (index, rule) in storage.placement.iter().enumerate() {
+    for (index, rule) in storage.placement.rules.iter().enumerate() {
         for node in &rule.nodes {
             if storage.node.is_some() && roster.member(node).is_none() {
                 lost.push(Finding::new(
@@ -151,8 +154,10 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             }
         }
     }
+    let mut single = 0;
     for page in view.pages(PAGE) {
         for image in page? {
+            single += usize::from(single_copies::has_one_copy(&roster, &image));
             if image.is_lost() && !image.is_deleted() {
                 let remedy = "unless a cache still has the data, restore an object from a backup (docs/copies.md)";
                 lost.push(Finding::for_image(
@@ -174,6 +179,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
         tokio::task::yield_now().await;
     }
+    lost.extend(single_copies::finding(&storage.placement, &roster, single));
     lost.append(&mut short);
     Ok(lost)
 }

@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use glimpse_config::StoreAuditorConfig;
 use glimpse_data::{
+    copies::roster::Roster,
     services::Services,
     stores::{location_repair::has_no_driver, named::NamedStore},
 };
@@ -32,7 +33,6 @@ use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
     copies::{
         copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
-        roster::Roster,
         storage_context::StorageContext,
     },
     framework::{checkpoint::Checkpoint, notes},

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_cluster::Peer;
 use glimpse_data::{
+    copies::policy::CopyPolicy,
     peers::peer_server::serve_store,
     stores::{
         clustered::{self, ClusteredFileStore, Peers},
@@ -37,8 +38,8 @@ use super::{
 use crate::{
     Progress, StepError, Worker,
     copies::{
+        heartbeat::HeartbeatWorker,
         machine::chunk_digest,
-        roster::HeartbeatWorker,
         storage_context::{Machine, StorageContext},
     },
     reaper::{Collector, Reaper, SweepScope},
@@ -77,7 +78,12 @@ pub(crate) fn start(
         staging: node.local_store(STAGING, registry.node()),
         node: Some(name.to_owned()),
         config: time_limits::config(),
-        placement: placement(),
+        zone: String::new(),
+        placement: CopyPolicy {
+            rules: placement(),
+            copies: 1,
+            min_copies: 0,
+        },
         deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
         upload_lease: LEASE,
         counters: Default::default(),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_data::copies::roster::Roster;
 use glimpse_registry::{
     Registry, View,
     image::{Image, ImageId, Location},
@@ -15,10 +16,7 @@ use super::{
     sim_storage::{Disk, LOCAL, SimStorage, StorageState},
     time_limits,
 };
-use crate::{
-    copies::roster::Roster,
-    simulation::world::{Shared, World},
-};
+use crate::simulation::world::{Shared, World};
 
 /// The newest registry state on any running node, and the cluster's members according to it.
 pub(super) struct LatestState {

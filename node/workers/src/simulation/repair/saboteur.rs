@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_config::Placement;
+use glimpse_data::copies::roster;
 use glimpse_registry::{
     Registry,
     cluster::{ClusterCommand, Duty},
@@ -27,10 +28,7 @@ use super::{
     sim_storage::{Disk, LOCAL, MOUNTED, SERVER, SimObject, SimStorage, StorageState, flipped},
     time_limits::{self, MAX_IMAGE_BYTES},
 };
-use crate::{
-    copies::roster,
-    simulation::world::{Shared, pause},
-};
+use crate::simulation::world::{Shared, pause};
 
 /// A kind of inconsistency that the simulation introduces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,26 +2,31 @@
 
 /// How many copies of an image one placement rule requires, and on which nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PlacementRequirement<'a> {
-    pub(crate) copies: usize,
+pub struct PlacementRequirement<'a> {
+    /// The number of nodes that must hold a copy.
+    pub copies: usize,
     /// The nodes whose copies count towards the rule. If empty, all nodes count.
-    pub(crate) nodes: &'a [String],
+    pub nodes: &'a [String],
+    /// Whether the requirement comes from `cluster.copies`. If so, existing copies stay on their nodes.
+    pub is_default: bool,
 }
 
 impl PlacementRequirement<'_> {
-    pub(crate) fn admits(&self, node: &str) -> bool {
+    /// Returns true if a copy on `node` counts towards the requirement.
+    pub fn admits(&self, node: &str) -> bool {
         self.nodes.is_empty() || self.nodes.iter().any(|name| name == node)
     }
 }
 
 /// Returns `wants`, or the default of one copy on any node if it is empty.
-pub(crate) fn or_default_requirement<'a>(
+pub fn or_default_requirement<'a>(
     wants: &'a [PlacementRequirement<'a>],
 ) -> &'a [PlacementRequirement<'a>] {
     match wants {
         [] => &[PlacementRequirement {
             copies: 1,
             nodes: &[],
+            is_default: false,
         }],
         some => some,
     }
@@ -29,19 +34,16 @@ pub(crate) fn or_default_requirement<'a>(
 
 /// The nodes chosen to hold an image.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct HolderChoice<'a> {
+pub struct HolderChoice<'a> {
     /// The chosen nodes, in order of preference.
-    pub(crate) holders: Vec<&'a str>,
+    pub holders: Vec<&'a str>,
     /// The number of additional nodes needed to satisfy all rules.
-    pub(crate) missing: usize,
+    pub missing: usize,
 }
 
 /// Chooses the nodes that should hold an image from `ranked`, which is in order of preference. One copy counts for
 /// every rule that allows its node, so the rules that allow the fewest nodes are satisfied first.
-pub(crate) fn choose_holders<'a>(
-    wants: &[PlacementRequirement],
-    ranked: &[&'a str],
-) -> HolderChoice<'a> {
+pub fn choose_holders<'a>(wants: &[PlacementRequirement], ranked: &[&'a str]) -> HolderChoice<'a> {
     let mut wants = or_default_requirement(wants).to_vec();
     wants.sort_by_key(|want| (want.nodes.is_empty(), want.nodes.len()));
     let (mut chosen, mut missing) = (Vec::new(), 0);
@@ -85,6 +87,7 @@ mod tests {
             let wants = Vec::from_iter(wants.map(|(&(copies, _), among)| PlacementRequirement {
                 copies,
                 nodes: among,
+                is_default: false,
             }));
             let choice = choose_holders(&wants, &["a", "b", "c", "d"]);
             assert_eq!(

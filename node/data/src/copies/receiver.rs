@@ -1,0 +1,209 @@
+//! Stores a copy of another node's upload or import, and removes it again if the image does not get that data.
+//!
+//! The sender never asks for the removal, because a delayed request could remove the copy of a later upload. Instead
+//! this node holds a lock on the image's key until the registry shows the outcome. Every upload on this node waits for
+//! that lock.
+
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use futures_util::stream;
+use glimpse_registry::{Error as RegistryError, Registry, View, image::ImageId};
+use glimpse_store::{StoreError, Write};
+use tokio::{
+    sync::{OwnedMutexGuard, oneshot},
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::protocol::{CopyFailure, CopyReply, CopyRequest, StoredCopy};
+use crate::{
+    keyed_locks::KeyedLocks,
+    stores::{
+        named::NamedStore,
+        objects::{self, CommitFailure, CommitLeftover},
+        quarantine::quarantine_object,
+    },
+    upload::pipeline::TransferError,
+};
+
+/// How often to check in the local registry whether the upload has ended.
+const OUTCOME_POLL: Duration = Duration::from_millis(50);
+
+/// How long to wait for the lock on a key. Its holder normally releases it one poll after its upload has ended.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The locks on the keys that this node receives copies for, by store and image.
+pub type CopyLocks = KeyedLocks<(String, ImageId)>;
+
+/// Waits until no copy of an earlier upload is pending under the image's key, and locks the key.
+pub async fn lock_key(
+    locks: &CopyLocks,
+    store: &str,
+    image: ImageId,
+) -> Result<OwnedMutexGuard<()>, StoreError> {
+    let locked = timeout(LOCK_TIMEOUT, locks.lock((store.to_owned(), image))).await;
+    locked
+        .map_err(|_| StoreError::unavailable("an earlier upload of the image is being cleaned up"))
+}
+
+/// The state of the upload or import that a copy belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum UploadState {
+    Running,
+    /// The image has its data in the store.
+    Recorded,
+    /// The upload has ended, and the image has no data in the store.
+    Failed,
+}
+
+/// One copy that this node receives.
+pub struct IncomingCopy {
+    /// The registry.
+    pub registry: Registry,
+    /// The store that the request names.
+    pub store: NamedStore,
+    /// This node's locks.
+    pub locks: Arc<CopyLocks>,
+    /// The value of `workers.reaper.orphan_quarantine`.
+    pub quarantine: Duration,
+    /// The peer's request.
+    pub request: CopyRequest,
+}
+
+impl IncomingCopy {
+    /// Handles the request until the copy is recorded or removed. The response is sent to `respond` long before that,
+    /// so this must run in its own task.
+    ///
+    /// `write` must write the request's body and make it and its manifest durable. Its token is cancelled if the upload
+    /// ends first.
+    pub async fn run<F>(
+        self,
+        respond: oneshot::Sender<Response>,
+        write: impl FnOnce(Box<dyn Write>, CancellationToken) -> F,
+    ) where
+        F: Future<Output = Result<StoredCopy, CommitFailure>>,
+    {
+        let (_lock, writer) = match self.open().await {
+            Ok(opened) => opened,
+            Err(error) => {
+                let failure = self.log_failure(&error.into());
+                return drop(respond.send(failure.status().into_response()));
+            }
+        };
+        // Ignore failures to send: the sender then does not count this copy.
+        let (reply, body) = reply_channel();
+        drop(respond.send(Response::new(body)));
+        let ended = CancellationToken::new();
+        let mut writing = pin!(write(writer, ended.clone()));
+        let written = tokio::select! {
+            biased;
+            written = &mut writing => written,
+            _ = self.outcome() => {
+                ended.cancel();
+                writing.await
+            }
+        };
+        match written {
+            Ok(stored) => {
+                drop(reply.send(Ok(stored)));
+                if self.outcome().await == Some(UploadState::Failed) {
+                    self.remove().await;
+                }
+            }
+            Err(CommitFailure { broken, left }) => {
+                if !matches!(left, CommitLeftover::Nothing) {
+                    self.remove().await;
+                }
+                drop(reply.send(Err(self.log_failure(&broken))));
+            }
+        }
+    }
+
+    /// Locks the key, checks that the sender's upload owns it, and opens the object.
+    async fn open(&self) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
+        let (store, image) = (&self.store, self.request.image);
+        let lock = lock_key(&self.locks, &store.name, image).await?;
+        let view = self.registry.read().await;
+        let state = view.and_then(|view| self.state(&view));
+        if state.map_err(StoreError::unavailable)? != UploadState::Running {
+            return Err(StoreError::unavailable("the upload has ended"));
+        }
+        // An earlier upload may have left an object, if this node was killed before it saw the outcome.
+        if !quarantine_object(&self.registry, self.quarantine, store, image).await? {
+            return Err(StoreError::Exists);
+        }
+        let key = image.to_string();
+        objects::remove_key(store, &key).await?;
+        Ok((lock, store.own().put(&key, self.request.size).await?))
+    }
+
+    fn state(&self, view: &View) -> Result<UploadState, RegistryError> {
+        let Some(image) = view.image(self.request.image)? else {
+            return Ok(UploadState::Failed);
+        };
+        if image.is_in(&self.store.name) {
+            return Ok(UploadState::Recorded);
+        }
+        let writer = match image.import.as_ref().and_then(|import| import.task) {
+            Some(task) => view.task(task)?.map(|task| task.run.incarnation),
+            None => image.upload.as_ref().map(|upload| upload.id.0),
+        };
+        Ok(match writer == Some(self.request.writer) {
+            true => UploadState::Running,
+            false => UploadState::Failed,
+        })
+    }
+
+    /// Waits until the upload has ended. Returns `None` if the registry stops first; the orphan scan then finds an
+    /// unrecorded copy.
+    async fn outcome(&self) -> Option<UploadState> {
+        while self.registry.status().stopped.is_none() {
+            match self.state(&self.registry.read_local()).ok()? {
+                UploadState::Running => {}
+                ended @ (UploadState::Recorded | UploadState::Failed) => return Some(ended),
+            }
+            sleep(OUTCOME_POLL).await;
+        }
+        None
+    }
+
+    async fn remove(&self) {
+        let key = self.request.image.to_string();
+        if let Err(error) = objects::remove_key(&self.store, &key).await {
+            tracing::warn!(
+                image.id = key,
+                store = self.store.name,
+                %error,
+                "cannot remove the copy of a failed upload; the reaper will remove it"
+            );
+        }
+    }
+
+    /// Logs an error and returns what the sender is told about it.
+    fn log_failure(&self, error: &TransferError) -> CopyFailure {
+        let CopyRequest { store, image, .. } = &self.request;
+        if matches!(error, TransferError::Cut { .. } | TransferError::Lost) {
+            tracing::debug!(image.id = %image, store, %error, "a peer's upload ended early");
+        } else {
+            tracing::warn!(image.id = %image, store, %error, "cannot store a copy of a peer's upload");
+        }
+        if let TransferError::Store(error) = error {
+            return CopyFailure::of_store(error);
+        }
+        CopyFailure::Failed
+    }
+}
+
+/// Returns a response body that consists of the reply which is later sent to the channel.
+fn reply_channel() -> (oneshot::Sender<CopyReply>, Body) {
+    let (sender, reply) = oneshot::channel();
+    let body = stream::once(async move {
+        let reply = reply.await.unwrap_or(Err(CopyFailure::Failed));
+        Ok::<_, Infallible>(serde_json::to_vec(&reply).unwrap_or_default())
+    });
+    (sender, Body::from_stream(body))
+}

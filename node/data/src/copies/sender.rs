@@ -1,0 +1,241 @@
+//! Streams an upload to peers while it is written to this node's directory, and collects their copies.
+
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use axum::body::{Body, to_bytes};
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, stream};
+use glimpse_cluster::Peer;
+use glimpse_registry::{command::UploadedData, copies::HOLDER, image::Location};
+use glimpse_store::{StoreError, Stored, Write};
+use tokio::{sync::mpsc, time::timeout};
+
+use super::{
+    plan::CopyPlan,
+    protocol::{CopyFailure, CopyReply, CopyRequest},
+};
+use crate::{stores::clustered::ClusteredFileStore, upload::pipeline::TransferError};
+
+/// Maximum size of a peer's reply in bytes.
+const MAX_REPLY_BYTES: usize = 64 << 10;
+
+/// The copies of one upload on peers, from the first byte until they are durable.
+pub struct PeerCopies {
+    store: Arc<ClusteredFileStore>,
+    request: CopyRequest,
+    needed: usize,
+    /// The peers that receive the data as it arrives, each with the body of its response.
+    receiving: Vec<(Peer, ReplyBody)>,
+    /// The peers that have not been tried, best first.
+    spare: VecDeque<Peer>,
+    /// A message for each failed attempt.
+    failures: Vec<String>,
+}
+
+/// The body of a peer's response. The mutex only makes the body `Sync`.
+type ReplyBody = parking_lot::Mutex<Body>;
+
+impl PeerCopies {
+    /// Opens streams to as many peers as the plan needs, and returns a writer that writes to those and to `local`.
+    /// Fails if too few peers accept.
+    pub async fn start(
+        store: Arc<ClusteredFileStore>,
+        plan: CopyPlan,
+        request: CopyRequest,
+        local: Box<dyn Write>,
+    ) -> Result<(Box<dyn Write>, Self), TransferError> {
+        let mut copies = Self {
+            store,
+            request,
+            needed: plan.needed,
+            receiving: Vec::new(),
+            spare: plan.peers.into(),
+            failures: Vec::new(),
+        };
+        let mut streams = Vec::new();
+        while streams.len() < copies.needed {
+            let Some(peer) = copies.spare.pop_front() else {
+                // Ignore a failure: the store removes unfinished files later.
+                drop(local.abort().await);
+                return Err(copies.too_few());
+            };
+            match copies.open(&peer).await {
+                Ok((stream, reply)) => {
+                    streams.push(stream);
+                    copies.receiving.push((peer, reply));
+                }
+                Err(failure) => copies.record_failure(&peer, failure),
+            }
+        }
+        Ok((Box::new(FanOut { local, streams }), copies))
+    }
+
+    /// Waits until enough peers have a durable copy, and returns the location that lists all copies. `data` describes
+    /// this node's finished object. A peer that has failed is replaced by another, which gets the data from that object.
+    pub async fn complete(mut self, data: &UploadedData) -> Result<Location, TransferError> {
+        let mut copies = vec![data.location.clone()];
+        for (peer, reply) in std::mem::take(&mut self.receiving) {
+            match self.read_reply(&peer, reply, data).await {
+                Ok(copy) => copies.push(copy),
+                Err(failure) => {
+                    self.record_failure(&peer, failure);
+                    // The peer may only have restarted, so try it again if no other is left.
+                    self.spare.push_back(peer);
+                }
+            }
+        }
+        while copies.len() <= self.needed {
+            let peer = self.spare.pop_front().ok_or_else(|| self.too_few())?;
+            match self.send_object(&peer, data).await? {
+                Ok(copy) => copies.push(copy),
+                Err(failure) => self.record_failure(&peer, failure),
+            }
+        }
+        let location = Location::of_copies(&copies);
+        location.ok_or_else(|| TransferError::Fault("a copy names no node".to_owned()))
+    }
+
+    /// Sends this node's finished object to a peer. The outer error is a failure to read that object.
+    async fn send_object(
+        &self,
+        peer: &Peer,
+        data: &UploadedData,
+    ) -> Result<Result<Location, CopyFailure>, StoreError> {
+        let (stream, reply) = match self.open(peer).await {
+            Ok(opened) => opened,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        if data.size > 0 {
+            let local = self.store.local();
+            let mut pieces = local.get(&data.location.url, 0..data.size).await?;
+            while let Some(piece) = pieces.try_next().await? {
+                if !stream.send(Some(piece)).await {
+                    return Ok(Err(CopyFailure::Unreachable));
+                }
+            }
+        }
+        stream.end().await;
+        Ok(self.read_reply(peer, reply, data).await)
+    }
+
+    /// Sends the head of the request, and waits until the peer accepts the copy.
+    async fn open(&self, peer: &Peer) -> Result<(PeerStream, ReplyBody), CopyFailure> {
+        let (stream, body) = PeerStream::new(self.store.peer_timeout);
+        let request = self.request.to_http(body);
+        let request = request.map_err(|_| CopyFailure::Failed)?;
+        let call = self.store.cluster.call(peer.raft_id, request);
+        let response = timeout(self.store.peer_timeout, call).await;
+        match response.unwrap_or_else(|late| Err(late.into())) {
+            Ok(response) if response.status().is_success() => {
+                Ok((stream, response.into_body().into()))
+            }
+            Ok(response) => Err(CopyFailure::from_status(response.status())),
+            Err(error) => {
+                self.store.cluster.record_unreachable(peer, &error);
+                Err(CopyFailure::Unreachable)
+            }
+        }
+    }
+
+    /// Waits for a peer's reply, and returns the location of its copy if that has the same content as `data`.
+    async fn read_reply(
+        &self,
+        peer: &Peer,
+        reply: ReplyBody,
+        data: &UploadedData,
+    ) -> Result<Location, CopyFailure> {
+        let reply = to_bytes(reply.into_inner(), MAX_REPLY_BYTES);
+        let Ok(Ok(reply)) = timeout(self.store.timeout, reply).await else {
+            return Err(CopyFailure::Unreachable);
+        };
+        let reply: CopyReply = serde_json::from_slice(&reply).map_err(|_| CopyFailure::Failed)?;
+        let stored = reply?;
+        if stored.manifest != data.manifest.name {
+            return Err(CopyFailure::Differs);
+        }
+        let mut copy = data.location.clone();
+        copy.url = stored.url;
+        copy.metadata.insert(HOLDER.to_owned(), peer.name.clone());
+        Ok(copy)
+    }
+
+    fn record_failure(&mut self, peer: &Peer, failure: CopyFailure) {
+        let cause = format!("node {} {failure}", peer.name);
+        let CopyRequest { store, image, .. } = &self.request;
+        tracing::warn!(image.id = %image, store, cause, "cannot write a copy to a peer");
+        if !self.failures.contains(&cause) {
+            self.failures.push(cause);
+        }
+    }
+
+    fn too_few(&self) -> TransferError {
+        TransferError::TooFewCopies {
+            needed: self.needed + 1,
+            causes: self.failures.join(" and "),
+        }
+    }
+}
+
+/// The sending end of a request body. Dropping it without `end` breaks the request, so that the peer keeps nothing.
+struct PeerStream {
+    /// Carries the data, and then `None` to end the body.
+    pieces: mpsc::Sender<Option<Bytes>>,
+    timeout: Duration,
+}
+
+impl PeerStream {
+    fn new(timeout: Duration) -> (Self, Body) {
+        // The pieces are the upload's few buffers. A longer queue would let a stalled peer hold all of them.
+        let (pieces, queue) = mpsc::channel(1);
+        let body = stream::try_unfold(queue, |mut queue| async move {
+            match queue.recv().await {
+                Some(piece) => Ok(Option::zip(piece, Some(queue))),
+                None => Err(io::Error::other("the upload was aborted")),
+            }
+        });
+        (Self { pieces, timeout }, Body::from_stream(body))
+    }
+
+    /// Returns false if the peer has failed or accepts no data.
+    async fn send(&self, piece: Option<Bytes>) -> bool {
+        self.pieces.send_timeout(piece, self.timeout).await.is_ok()
+    }
+
+    /// Tells the peer that the data is complete. A failure shows in the peer's reply.
+    async fn end(self) {
+        self.send(None).await;
+    }
+}
+
+/// Writes to this node's directory and to the peers. It drops a peer that fails, which `complete` then replaces.
+struct FanOut {
+    local: Box<dyn Write>,
+    streams: Vec<PeerStream>,
+}
+
+#[async_trait]
+impl Write for FanOut {
+    async fn write(&mut self, data: Bytes) -> Result<(), StoreError> {
+        for stream in std::mem::take(&mut self.streams) {
+            if stream.send(Some(data.clone())).await {
+                self.streams.push(stream);
+            }
+        }
+        self.local.write(data).await
+    }
+
+    async fn finish(self: Box<Self>) -> Result<Stored, StoreError> {
+        let Self { local, streams } = *self;
+        for stream in streams {
+            stream.end().await;
+        }
+        local.finish().await
+    }
+
+    async fn abort(self: Box<Self>) -> Result<(), StoreError> {
+        let Self { local, streams } = *self;
+        drop(streams);
+        local.abort().await
+    }
+}

@@ -1,0 +1,175 @@
+//! Writes an image's data to a store of a real node, together with the copies that its peers must have.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_cache::Manifest;
+use glimpse_format::Inspector;
+use glimpse_registry::{command::UploadedData, image::Image};
+use glimpse_store::{StoreError, Write};
+use tokio::{sync::oneshot, time::timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    plan::plan,
+    policy::CopyPolicy,
+    protocol::{CopyFailure, CopyRequest, StoredCopy},
+    receiver::{IncomingCopy, lock_key},
+    sender::PeerCopies,
+};
+use crate::{
+    plane::DataPlane,
+    stores::{
+        named::NamedStore,
+        objects::{self, CommitFailure, CommitLeftover},
+    },
+    upload::pipeline::{self, PreReservedQuota, Received, TransferError, UploadLimits},
+};
+
+/// Opens the image's object in `store`, and its copies on peers if it needs any. `writer` identifies the upload or
+/// import that owns the image ([`CopyRequest::writer`]).
+pub async fn open(
+    plane: &DataPlane,
+    store: &NamedStore,
+    image: &Image,
+    writer: u128,
+    size: Option<u64>,
+) -> Result<(Box<dyn Write>, Option<PeerCopies>), TransferError> {
+    let policy = CopyPolicy::from_config(&plane.config);
+    let plan = plan(&plane.registry, &policy, store, image, size).await?;
+    // The lock need not be kept, because this node accepts no further copy from an earlier upload.
+    drop(lock_key(&plane.data.copy_locks, &store.name, image.id).await?);
+    let local = store.store.put(&image.id.to_string(), size).await?;
+    let Some((plan, clustered)) = plan.zip(store.elsewhere.clone()) else {
+        return Ok((local, None));
+    };
+    let request = CopyRequest {
+        store: store.name.clone(),
+        image: image.id,
+        writer,
+        size,
+    };
+    let (all, copies) = PeerCopies::start(clustered, plan, request, local).await?;
+    Ok((all, Some(copies)))
+}
+
+/// Makes the object, its manifest and its copies on peers durable. The returned location lists all copies.
+pub async fn finish(
+    plane: &DataPlane,
+    store: &NamedStore,
+    writer: Box<dyn Write>,
+    copies: Option<PeerCopies>,
+    received: Received,
+) -> Result<(UploadedData, Manifest), CommitFailure> {
+    let (mut data, manifest) = objects::finish(plane, store, writer, received).await?;
+    if let Some(copies) = copies {
+        let location = copies.complete(&data).await;
+        data.location = location.map_err(|broken| CommitFailure {
+            broken,
+            left: CommitLeftover::Object(data.location.url.clone()),
+        })?;
+    }
+    Ok((data, manifest))
+}
+
+/// Fails if too few peers respond for an import of `image` into `store`. An import that fails later loses its staged
+/// data, so the request that starts it checks this first.
+pub async fn check_peers(
+    plane: &DataPlane,
+    store: &NamedStore,
+    image: &Image,
+) -> Result<(), TransferError> {
+    let policy = CopyPolicy::from_config(&plane.config);
+    let plan = plan(&plane.registry, &policy, store, image, image.size).await?;
+    let Some((plan, clustered)) = plan.zip(store.elsewhere.as_ref()) else {
+        return Ok(());
+    };
+    let url = store
+        .own()
+        .urls(&image.id.to_string())?
+        .pop()
+        .unwrap_or_default();
+    let (mut missing, mut causes) = (plan.needed, Vec::new());
+    for peer in &plan.peers {
+        let directory = clustered.part_of(&peer.name);
+        match timeout(clustered.peer_timeout, directory.stat(&url)).await {
+            Ok(Ok(_) | Err(StoreError::NotFound)) => missing -= 1,
+            Ok(Err(_)) | Err(_) => {
+                causes.push(format!("node {} {}", peer.name, CopyFailure::Unreachable))
+            }
+        }
+        if missing == 0 {
+            return Ok(());
+        }
+    }
+    let (needed, causes) = (plan.needed + 1, causes.join(" and "));
+    Err(TransferError::TooFewCopies { needed, causes })
+}
+
+/// Answers a peer's request to store a copy, whose data is `body`.
+pub(crate) async fn receive_copy(
+    plane: &Arc<DataPlane>,
+    request: CopyRequest,
+    body: Body,
+) -> Response {
+    let refusal = || CopyFailure::Failed.status().into_response();
+    let store = plane.stores.get(&request.store);
+    let Some(store) = store.filter(|store| store.elsewhere.is_some()).cloned() else {
+        tracing::warn!(
+            store = request.store,
+            "a peer sent a copy for a file store that this node does not have"
+        );
+        return refusal();
+    };
+    let size = request.size;
+    let incoming = IncomingCopy {
+        registry: plane.registry.clone(),
+        store: store.clone(),
+        locks: Arc::clone(&plane.data.copy_locks),
+        quarantine: plane.config.workers.reaper.orphan_quarantine,
+        request,
+    };
+    let (plane, (respond, response)) = (Arc::clone(plane), oneshot::channel());
+    tokio::spawn(incoming.run(respond, move |writer, ended| {
+        write_copy(plane, store, body, size, writer, ended)
+    }));
+    response.await.unwrap_or_else(|_| refusal())
+}
+
+/// Writes a peer's copy and computes its manifest. The sender has inspected and hashed the data.
+async fn write_copy(
+    plane: Arc<DataPlane>,
+    store: NamedStore,
+    mut body: Body,
+    size: Option<u64>,
+    mut writer: Box<dyn Write>,
+    ended: CancellationToken,
+) -> Result<StoredCopy, CommitFailure> {
+    // The sender enforces the size and the rate. If it stalls, its upload ends, which cancels `ended`.
+    let limits = UploadLimits {
+        cap: u64::MAX,
+        idle: Duration::MAX,
+        min_rate: 0,
+        ..UploadLimits::from_config(&plane.config, size)
+    };
+    let (inspector, quota) = (Inspector::idle(), &PreReservedQuota);
+    let received = pipeline::receive(&mut body, writer.as_mut(), inspector, limits, quota, &ended);
+    match received.await {
+        Ok(received) => {
+            let (data, _) = objects::finish(&plane, &store, writer, received).await?;
+            Ok(StoredCopy {
+                url: data.location.url,
+                manifest: data.manifest.name,
+            })
+        }
+        Err(broken) => {
+            // Ignore a failure: the store removes unfinished files later.
+            drop(writer.abort().await);
+            let left = CommitLeftover::Nothing;
+            Err(CommitFailure { broken, left })
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The worker that tells the other nodes that this node is up, and which disks it has.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use glimpse_data::{
+    copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, heartbeat_key, read_heartbeat},
+    worker_state::MissedHeartbeats,
+};
+use glimpse_registry::Error;
+
+use crate::{
+    Progress, Report, StepError, Worker, copies::storage_context::StorageContext, framework::notes,
+};
+
+/// The worker that writes this node's heartbeat and tracks which other nodes are silent.
+pub(crate) struct HeartbeatWorker {
+    storage: Arc<StorageContext>,
+    has_written: bool,
+}
+
+impl HeartbeatWorker {
+    /// Creates the worker. Returns `None` on a standalone node.
+    pub(crate) fn new(storage: Arc<StorageContext>) -> Option<Self> {
+        storage.node.is_some().then_some(Self {
+            storage,
+            has_written: false,
+        })
+    }
+
+    async fn write_heartbeat(&self) -> Result<(), Error> {
+        let (registry, mut disks) = (&self.storage.registry, BTreeMap::new());
+        for (name, named) in &self.storage.stores.by_name {
+            if named.elsewhere.is_some() {
+                disks.insert(name.clone(), self.storage.machine.disks(name).await);
+            }
+        }
+        disks.retain(|_, ids| !ids.is_empty());
+        let full = {
+            let mut full = self.storage.worker_state.full_stores.lock();
+            full.retain(|_, at| at.elapsed() < self.storage.config.quarantine);
+            full.keys().cloned().collect()
+        };
+        let has_torn_write = self.storage.machine.has_torn_write().await;
+        let heartbeat = Heartbeat {
+            time: registry.time(),
+            disks,
+            full,
+            spooled: self.storage.worker_state.spooled.lock().len(),
+            has_torn_write,
+            zone: self.storage.zone.clone(),
+        };
+        notes::write(registry, &heartbeat_key(registry.node()), &heartbeat).await
+    }
+
+    fn track_heartbeats(&self) -> Result<(), Error> {
+        let view = self.storage.registry.read_local();
+        let mut missed = self.storage.worker_state.missed_heartbeats.lock();
+        let mut now = BTreeMap::new();
+        for node in view.cluster()?.live() {
+            let last = read_heartbeat(&view, node.raft_id)?.time;
+            let before = missed.get(&node.raft_id).filter(|was| was.last == last);
+            let beats = before.map_or(0, |was| was.beats.saturating_add(1));
+            if beats == HEARTBEATS_PER_TIMEOUT {
+                tracing::warn!(
+                    peer.name = node.name,
+                    "a node is down; other nodes take over its work"
+                );
+            }
+            now.insert(node.raft_id, MissedHeartbeats { last, beats });
+        }
+        *missed = now;
+        Ok(())
+    }
+}
+
+impl Worker for HeartbeatWorker {
+    const NAME: &'static str = "presence";
+    const CAN_PAUSE: bool = false;
+    const CAN_BE_BROKEN_OFF: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        self.has_written = false;
+        // Write and track heartbeats only once all nodes support them. Older nodes write none and would appear down.
+        if self.storage.registry.has_upkeep()? {
+            match self.write_heartbeat().await {
+                // The registry has no leader. That is reported elsewhere, so do not count it as a failed step.
+                Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
+                written => written?,
+            }
+            self.track_heartbeats()?;
+            self.has_written = true;
+        }
+        Ok(Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        let config = &self.storage.config;
+        let interval = config.absence / HEARTBEATS_PER_TIMEOUT;
+        let pause = match self.has_written {
+            true => interval,
+            false => config.first_backoff.min(interval),
+        };
+        tokio::time::sleep(pause).await;
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            details: serde_json::json!({"announced": self.has_written}),
+            ..Report::default()
+        }
+    }
+}

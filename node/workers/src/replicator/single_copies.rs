@@ -1,0 +1,55 @@
+//! Tells the operator of an upgraded cluster how many images have one copy, and which setting changes that.
+
+use glimpse_config::Problem;
+use glimpse_data::{
+    copies::{policy::CopyPolicy, roster::Roster},
+    services::Services,
+};
+use glimpse_registry::image::Image;
+
+use crate::Finding;
+
+const KEY: &str = "cluster.copies";
+const REMEDY: &str = "set cluster.copies = 2 on all nodes and restart them (docs/copies.md)";
+
+/// Returns true if the image exists only on the disk of one node, although the cluster has several.
+pub(super) fn has_one_copy(roster: &Roster, image: &Image) -> bool {
+    let [only] = image.locations.as_slice() else {
+        return false;
+    };
+    roster.members.len() > 1
+        && !image.is_deleted()
+        && only.is_one_copy()
+        && roster.is_per_node_store(&only.store)
+}
+
+/// Describes the problem, unless no image has it or the operator has chosen the number of copies.
+fn problem(policy: &CopyPolicy, roster: &Roster, count: usize) -> Option<String> {
+    let images = match count {
+        0 => return None,
+        1 => "1 image has".to_owned(),
+        _ => format!("{count} images have"),
+    };
+    let message = format!("{images} only one copy, which is lost with its node's disk");
+    policy.keeps_old_default(roster).then_some(message)
+}
+
+/// Returns the finding of `glimpse doctor` for `count` images with one copy.
+pub(super) fn finding(policy: &CopyPolicy, roster: &Roster, count: usize) -> Option<Finding> {
+    problem(policy, roster, count).map(|problem| Finding::new(KEY, problem, REMEDY))
+}
+
+/// Logs the warning for `count` images with one copy.
+pub(super) fn log(policy: &CopyPolicy, roster: &Roster, count: usize) {
+    if let Some(problem) = problem(policy, roster, count) {
+        tracing::warn!(images = count, "{problem}: {REMEDY}");
+    }
+}
+
+/// Returns the warning of `glimpse status`, with the number of images that the replicator has counted.
+pub fn single_copy_warning(services: &Services) -> Option<Problem> {
+    let count = usize::try_from(services.metrics.images_with_one_copy.get()).ok()?;
+    let roster = Roster::read(&services.registry.read_local(), None, &[].into()).ok()?;
+    let problem = problem(&CopyPolicy::from_config(&services.config), &roster, count)?;
+    Some(Problem::new(KEY, format!("{problem}: {REMEDY}")))
+}
