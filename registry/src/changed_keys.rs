@@ -25,12 +25,14 @@ impl ChangedKeys {
         self.keys.take_if(|all| all.len() > self.max_keys);
     }
 
-    /// Takes up to `most` keys, and returns whether more remain. The keys of metadata definitions are all taken in
-    /// addition, because a name can move from one namespace to another and both must then be in the same batch.
-    pub(crate) fn take(&mut self, most: usize) -> Option<(BTreeSet<Key>, bool)> {
+    /// Removes and returns a batch of keys, and whether more remain. Returns `None` if tracking has failed.
+    ///
+    /// The batch has all keys of metadata definitions and up to `limit` other keys. The definitions are not split
+    /// across batches, because a name can move from one namespace to another and both must be copied together.
+    pub(crate) fn take(&mut self, limit: usize) -> Option<(BTreeSet<Key>, bool)> {
         let all = self.keys.as_mut()?;
-        let mut some = all.split_off(&Key::ResourceType(String::new()));
-        some.extend(std::iter::from_fn(|| all.pop_first()).take(most));
-        Some((some, !all.is_empty()))
+        let mut batch = all.split_off(&Key::ResourceType(String::new()));
+        batch.extend(std::iter::from_fn(|| all.pop_first()).take(limit));
+        Some((batch, !all.is_empty()))
     }
 }

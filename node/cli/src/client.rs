@@ -62,11 +62,14 @@ impl ServerOptions {
             Ok(code) => *code != ExitCode::SUCCESS,
             Err(error) => matches!(error, CommandError::Failed(_)),
         };
+        if !has_failed {
+            return result;
+        }
         let mut endpoints = self.endpoint.iter().chain(edges);
-        match endpoints.find(|endpoint| has_failed && is_admin_listener(endpoint)) {
+        match endpoints.find(|endpoint| is_admin_listener(endpoint)) {
             Some(endpoint) => Err(CommandError::Usage(format!(
                 "{endpoint} is an admin listener. This command needs the Image API: the address in api.listen \
-                     (port 9292 by default)."
+                 (port 9292 by default)."
             ))),
             None => result,
         }

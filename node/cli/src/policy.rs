@@ -168,16 +168,18 @@ fn check(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
         problems,
         warnings,
     };
-    let mut text = String::new();
-    for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
-        for line in lines {
-            text += &format!("{kind}  {}\n", escape_inline(line));
+    output.print(&report, code, || {
+        let mut text = String::new();
+        for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
+            for line in lines {
+                text += &format!("{kind}  {}\n", escape_inline(line));
+            }
         }
-    }
-    if report.ok {
-        text.push_str("ok\n");
-    }
-    output.print(&report, code, || text)
+        if report.ok {
+            text.push_str("ok\n");
+        }
+        text
+    })
 }
 
 fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> CommandResult {

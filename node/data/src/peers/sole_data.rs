@@ -61,8 +61,8 @@ impl HolderClassifier {
     /// If no location of an image proves that, `find` asks the other nodes whether they have the object.
     fn is_elsewhere(&self, location: &Location) -> bool {
         match location.holder() {
-            // A copy that is marked as defective proves nothing. Neither does a copy that is tied to one node's disk
-            // (`is_exact`), because that node may have lost its disk too.
+            // Do not count a defective copy. Do not trust the record of a copy on one node's disk (`is_exact`) either,
+            // because that node may have lost its disk too.
             _ if location.defect().is_some() || location.is_exact() => false,
             Some(holder) => self.others.contains(holder),
             None => !self.per_node_stores.contains(&location.store),

@@ -187,7 +187,10 @@ impl AsyncImage {
 impl std::ops::Deref for AsyncImage {
     type Target = Image;
 
-    #[expect(clippy::expect_used, reason = "only its end takes it")]
+    #[expect(
+        clippy::expect_used,
+        reason = "the image is removed only when this wrapper is closed or dropped"
+    )]
     fn deref(&self) -> &Image {
         self.0.as_ref().expect("it is open")
     }

@@ -1,8 +1,9 @@
 //! The store auditors periodically compare every stored copy with its record, so that missing or corrupt data is found
 //! before a client needs it.
 //!
-//! One auditor reads every byte. The other runs far more often and checks only sizes. A defect confirmed by two checks
-//! is marked in the record, for the replicator and the image's owner. The auditors never modify a store.
+//! The worker `store-auditor` reads every byte. The worker `store-scanner` runs far more often and checks only sizes.
+//! When two checks have found the same defect, the worker marks the copy in the image's record. The replicator then
+//! rebuilds the copy, and the image's owner sees if no healthy copy is left. Neither worker modifies a store.
 //!
 //! Each node audits the copies in its own directories, and the copies in shared stores of the images that it is
 //! responsible for.

@@ -208,8 +208,8 @@ impl Project {
         )))
     }
 
-    /// Sends the request with each of the project's trusts that Swift denied last time (if `was_denied`) or did not
-    /// deny (otherwise). Returns the first result that is not a denial.
+    /// Tries the request with one of the project's trusts after another, and returns the first result that is not a
+    /// denial. `was_denied` selects the trusts to try: those whose last request Swift denied, or all the others.
     async fn send_with_trusts(
         &self,
         request: &Request,
