@@ -88,9 +88,11 @@ pub(crate) fn write(out: &mut Vec<u8>, app: &ApiState, context: &Context, image:
     out.extend_from_slice(b"\",\"file\":\"/v2/images/");
     out.extend_from_slice(id);
     out.extend_from_slice(b"/file\",\"schema\":\"/v2/schemas/image\"");
+    // Ask once per image, because each call to the policy costs two atomic operations.
+    let is_protected = !attributes.properties.is_empty() && app.policy.has_protections();
     for (name, value) in &attributes.properties {
         if HIDDEN_PROPERTIES.contains(&name.as_str())
-            || !app.policy.may(Action::Read, name, context)
+            || is_protected && !app.policy.may(Action::Read, name, context)
         {
             continue;
         }

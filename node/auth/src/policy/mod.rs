@@ -183,6 +183,11 @@ impl Policy {
         rules.allows(rule, context, target, self.remote.as_ref())
     }
 
+    /// Returns true if a property protection file is in effect. If not, [`Self::may`] allows everything.
+    pub fn has_protections(&self) -> bool {
+        self.rules.load().protections.is_some()
+    }
+
     /// Checks a property protection; see [`Rules::may`].
     pub fn may(&self, action: Action, property: &str, context: &Context) -> bool {
         let rules = self.rules.load();
