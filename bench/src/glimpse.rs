@@ -64,6 +64,11 @@ impl Glimpse {
         };
         glimpse.process.wait_port(port, Duration::from_secs(60))?;
         glimpse.process.wait_port(admin, Duration::from_secs(60))?;
+        // The node writes the token before it binds the admin port. An older baseline binary has no token.
+        if let Ok(token) = std::fs::read_to_string(data.join("ADMIN_TOKEN")) {
+            let header = format!("Authorization: Bearer {}\r\n", token.trim());
+            glimpse.admin = glimpse.admin.with_headers(header);
+        }
         Ok(glimpse)
     }
 

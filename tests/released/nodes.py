@@ -125,7 +125,9 @@ class Node:
         kill(self.process)
 
     def admin(self, path, method="GET"):
-        return send(self.admin_port, method, path)
+        token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if method == "POST" else None
+        headers = {"Authorization": f"Bearer {token.read_text().strip()}"} if token else None
+        return send(self.admin_port, method, path, headers=headers)
 
     def request(self, method, path, body=None, user="admin", headers=None):
         sent = {

@@ -28,7 +28,7 @@ const FULL_ROUNDS: usize = 10_000;
 
 /// The minimum number of rounds for a cluster, enough for every action on every kind of file. Cluster rounds are slow
 /// because they wait for elections.
-const MIN_CLUSTER_ROUNDS: usize = 70;
+const MIN_CLUSTER_ROUNDS: usize = 73;
 
 /// Runs the rounds of one scenario, and counts their outcomes.
 async fn run(

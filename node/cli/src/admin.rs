@@ -1,17 +1,22 @@
 //! Selects the admin listener of a running node or edge, and sends requests to it.
 
+mod token;
+
 use std::{
     fmt,
     io::{self, ErrorKind, Read as _, Write as _},
     net::{SocketAddr, TcpStream},
+    path::PathBuf,
     time::Duration,
 };
 
 use clap::Args;
 use glimpse_config::{Config, ConfigError};
+use glimpse_host::data_dir::admin_token::CHALLENGE_HEADER;
 use reqwest::Url;
 use serde_json::Value;
 
+use self::token::{Refusal, TokenSource};
 use crate::{
     arguments::{ConfigFile, OutputFormat},
     edge::status::is_edge_status,
@@ -38,6 +43,9 @@ pub struct AdminOptions {
     /// URL of the admin listener [default: `admin.listen` of the configuration]
     #[arg(long, value_name = "URL", global = true)]
     endpoint: Option<String>,
+    /// File with the admin token [default: `ADMIN_TOKEN` in the data directory]
+    #[arg(long, value_name = "FILE", global = true)]
+    token_file: Option<PathBuf>,
     #[command(flatten)]
     output: OutputFormat,
 }
@@ -63,10 +71,18 @@ impl AdminOptions {
         &self,
         load: fn(&ConfigFile) -> Result<Config, ConfigError>,
     ) -> Result<AdminListener, CommandError> {
-        match &self.endpoint {
-            Some(endpoint) => AdminListener::at(endpoint),
-            None => Ok(AdminListener::of(&load(&self.config)?)),
-        }
+        let config = load(&self.config);
+        let mut listener = match &self.endpoint {
+            Some(endpoint) => {
+                let mut listener = AdminListener::at(endpoint)?;
+                // The configuration is optional here: it only adds a place to look for the token.
+                listener.token.data_dir = config.ok().map(|config| config.node.data_dir);
+                listener
+            }
+            None => AdminListener::of(&config?),
+        };
+        listener.token.file.clone_from(&self.token_file);
+        Ok(listener)
     }
 }
 
@@ -79,6 +95,7 @@ pub struct AdminListener {
     pub(crate) is_edge: bool,
     /// How long the node may wait for its registry before it responds.
     pub(crate) registry_timeout: Duration,
+    token: TokenSource,
 }
 
 impl AdminListener {
@@ -90,6 +107,10 @@ impl AdminListener {
             name: format!("{listen} (admin.listen)"),
             is_edge: config.edge.is_on(),
             registry_timeout: config.registry.timeout,
+            token: TokenSource {
+                file: None,
+                data_dir: Some(config.node.data_dir.clone()),
+            },
         }
     }
 
@@ -104,12 +125,13 @@ impl AdminListener {
         let name = url.origin().ascii_serialization();
         let (address, stream) =
             connect(&url, ADMIN_TIMEOUT).map_err(|cause| no_response(&name, &cause))?;
-        match send(stream, "GET /status", ADMIN_TIMEOUT).and_then(parse_body) {
+        match send(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
             Ok((200, status)) if status["not_ready"].is_array() => Ok(Self {
                 address: Some(address),
                 name,
                 is_edge: is_edge_status(&status),
                 registry_timeout: ASSUMED_REGISTRY_TIMEOUT,
+                token: TokenSource::default(),
             }),
             Err(cause) if matches!(cause.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => {
                 Err(no_response(&name, &cause).into())
@@ -131,8 +153,8 @@ impl AdminListener {
         self.call_node_or_edge(request, timeout)
     }
 
-    /// Sends one request (method and path) to the listener, and returns the status code and the JSON body. Fails
-    /// without sending if the listener is disabled.
+    /// Sends one request (method and path) to the listener, and returns the status code and the JSON body. Repeats
+    /// the request with the admin token if the listener asks for it. Fails without sending if the listener is disabled.
     pub(crate) fn call_node_or_edge(
         &self,
         request: &str,
@@ -141,7 +163,29 @@ impl AdminListener {
         let address = self
             .address
             .ok_or("admin.listen is empty, but this command needs the node's admin listener")?;
-        exchange(address, request, timeout).map_err(|cause| no_response(&self.name, &cause))
+        let attempt = |header: String| -> io::Result<_> {
+            let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
+            let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
+            let (status, body) = send(stream, request, &header, timeout).and_then(parse_body)?;
+            Ok((status, body, local, peer))
+        };
+        let failed = |cause: io::Error| no_response(&self.name, &cause);
+        let challenge = format!("{:032x}", rand::random::<u128>());
+        let (status, body, local, peer) =
+            attempt(format!("{CHALLENGE_HEADER}: {challenge}\r\n")).map_err(failed)?;
+        if status != 401 {
+            return Ok((status, body));
+        }
+        let token = self.token.find(&Refusal {
+            challenge: &challenge,
+            body: &body,
+            local,
+            peer,
+        })?;
+        match attempt(format!("Authorization: Bearer {}\r\n", token.expose())).map_err(failed)? {
+            (401, ..) => Err(format!("{self} rejected the admin token")),
+            (status, body, ..) => Ok((status, body)),
+        }
     }
 }
 
@@ -168,7 +212,7 @@ pub(crate) fn is_admin_listener(endpoint: &str) -> bool {
     let base = endpoint.trim_end_matches('/').trim_end_matches("/v2");
     listener_url(base).is_some_and(|url| {
         connect(&url, PROBE_TIMEOUT)
-            .and_then(|(_, stream)| send(stream, "GET /live", PROBE_TIMEOUT))
+            .and_then(|(_, stream)| send(stream, "GET /live", "", PROBE_TIMEOUT))
             .is_ok_and(|(status, body)| status == 200 && body == "alive\n")
     })
 }
@@ -185,19 +229,25 @@ fn connect(url: &Url, timeout: Duration) -> io::Result<(SocketAddr, TcpStream)> 
     Err(last_error)
 }
 
-/// Sends one request (method and path), and returns the status code and the JSON body. `timeout` is the read timeout.
+/// Sends one request (method and path) without a token, and returns the status code and the JSON body. `timeout` is
+/// the read timeout.
 pub fn exchange(address: SocketAddr, request: &str, timeout: Duration) -> io::Result<(u16, Value)> {
     let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
-    send(stream, request, timeout).and_then(parse_body)
+    send(stream, request, "", timeout).and_then(parse_body)
 }
 
-/// Sends one request, and returns the status code and the body.
+/// Sends one request, and returns the status code and the body. Each line of `headers` ends with CRLF.
 ///
 /// It uses HTTP/1.0, where the response ends with the connection, so no HTTP client library is needed.
-fn send(mut stream: TcpStream, request: &str, timeout: Duration) -> io::Result<(u16, String)> {
+fn send(
+    mut stream: TcpStream,
+    request: &str,
+    headers: &str,
+    timeout: Duration,
+) -> io::Result<(u16, String)> {
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(ADMIN_TIMEOUT))?;
-    stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes())?;
+    stream.write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n").as_bytes())?;
     let mut response = String::new();
     stream
         .take(MAX_RESPONSE_BYTES)
@@ -226,6 +276,7 @@ mod tests {
             name: String::new(),
             is_edge: true,
             registry_timeout: Duration::ZERO,
+            token: TokenSource::default(),
         };
         let request = "GET /workers/status";
         let error = edge.call(request, ADMIN_TIMEOUT).unwrap_err();

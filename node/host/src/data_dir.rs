@@ -10,6 +10,7 @@
 //! JOINING       replaces DATABASE after the node has joined a Raft group, until it creates its registry
 //! SOCKET        the name of the socket on which the most recently started node serves `glimpse registry`
 //! STORES        every directory that each store has ever used, since image locations may still refer to them
+//! ADMIN_TOKEN   the secret that the admin listener requires for a POST; written when the listener starts
 //! registry/     the Raft log and the metadata tables
 //! cache/        the disk cache
 //! manifests/    the manifests (lists of chunk digests) of images
@@ -20,6 +21,7 @@
 //!
 //! The TOML files begin with a checksum (module `checksum`).
 
+pub mod admin_token;
 mod checksum;
 mod error;
 mod files;
@@ -406,6 +408,7 @@ fn create(
         is_founding: founder.is_founding,
         raft_id: founder.raft_id,
         created_at: now.as_secs(),
+        requires_admin_token: true,
         formats: formats(),
     };
     write(root, "FORMAT", &identity)?;

@@ -1,7 +1,9 @@
-//! The parts of the admin listener that nodes and edges share: binding it, the monitoring routes, the middleware around
-//! every route, and the response formats.
+//! The parts of the admin listener that nodes and edges share: binding it, the token check, the monitoring routes, the
+//! middleware around every route, and the response formats.
 
-use std::any::Any;
+mod auth;
+
+use std::{any::Any, sync::Arc};
 
 use axum::{
     Router,
@@ -23,22 +25,41 @@ use tower_http::{
     catch_panic::CatchPanicLayer, compression::CompressionLayer, limit::RequestBodyLimitLayer,
 };
 
+pub use self::auth::{RequiredToken, required_token};
 use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
 
 /// Maximum size of a request body. It is not configurable, because no admin route reads a body.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// Binds the admin listener, or returns `None` if `admin.listen` is empty.
-pub fn bind(config: &Config) -> Result<Option<Server>, ListenError> {
-    let settings = Settings::admin(&config.admin, &config.limits);
-    match config.admin.listen.as_str() {
-        "" => Ok(None),
-        listen => serve::bind("admin.listen", listen, settings, Counters::default()).map(Some),
-    }
+/// An admin listener that is bound but not started yet.
+pub struct AdminServer {
+    /// The bound socket.
+    pub server: Server,
+    token: Option<RequiredToken>,
 }
 
-/// Starts the admin listener with its own stop signal, so that it keeps responding while the API drains.
-pub fn spawn(server: Server, router: Router) -> RunningListener {
+/// Binds the admin listener, or returns `None` if `admin.listen` is empty. `token` is the result of [`required_token`].
+pub fn bind(
+    config: &Config,
+    token: Option<RequiredToken>,
+) -> Result<Option<AdminServer>, ListenError> {
+    let listen = config.admin.listen.as_str();
+    if listen.is_empty() {
+        return Ok(None);
+    }
+    let settings = Settings::admin(&config.admin, &config.limits);
+    let server = serve::bind("admin.listen", listen, settings, Counters::default())?;
+    Ok(Some(AdminServer { server, token }))
+}
+
+/// Starts the admin listener with its own stop signal, so that it keeps responding while the API drains. The token
+/// check wraps the whole router, so that no route can omit it.
+pub fn spawn(admin: AdminServer, mut router: Router) -> RunningListener {
+    let AdminServer { server, token } = admin;
+    if let Some(token) = token {
+        let state = (Arc::new(token), server.address());
+        router = router.layer(middleware::from_fn_with_state(state, auth::check_token));
+    }
     server.spawn(router, Mappings::default(), CancellationToken::new())
 }
 
@@ -112,10 +133,7 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    };
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use axum::body::Body;
     use tracing::{Event, Metadata, Subscriber, span};

@@ -1,8 +1,8 @@
 //! Admin endpoints for workers: `GET /workers`, `GET /workers/{name}`, and `POST /workers/{name}/` followed by `run`,
 //! `pause`, `resume`, `confirm` or `set?key=value&…`.
 //!
-//! The admin listener has no authentication and may be exposed to a metrics collector, so commands are accepted only
-//! from the local machine.
+//! The admin listener may be exposed to a metrics collector, and its token can be turned off, so commands are accepted
+//! only from the local machine.
 
 use std::{
     net::{IpAddr, SocketAddr},

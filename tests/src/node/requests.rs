@@ -46,9 +46,23 @@ impl Node {
         connection
     }
 
-    /// A client of the admin listener.
+    /// `host:port` of the admin listener.
+    pub fn admin_address(&self) -> String {
+        format!("127.0.0.1:{}", self.admin)
+    }
+
+    /// A client of the admin listener. It sends the admin token if the node has created one by now.
     pub fn admin(&self) -> Client {
-        Client::new(&format!("http://127.0.0.1:{}", self.admin))
+        let client = Client::new(&format!("http://{}", self.admin_address()));
+        let token =
+            std::fs::read_to_string(self.setup.data_dir().join("ADMIN_TOKEN")).unwrap_or_default();
+        // A test may have damaged the file.
+        match token.trim() {
+            token if token.len() == 64 && token.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                client.with_header("authorization", &format!("Bearer {token}"))
+            }
+            _ => client,
+        }
     }
 
     /// Returns the sum of a metric over all its series, or 0 if the metric is absent.

@@ -246,6 +246,13 @@ impl Setup {
         self.dir.path()
     }
 
+    /// Returns the configured `node.data_dir`.
+    pub(super) fn data_dir(&self) -> PathBuf {
+        let node = self.config.get("node");
+        let configured = node.and_then(|node| node.get("data_dir")?.as_str());
+        self.folder().join(configured.expect("node.data_dir"))
+    }
+
     /// Starts the node and waits until it is ready.
     pub async fn start(self) -> Node {
         let mut node = self.prepare();

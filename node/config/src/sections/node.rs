@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use glimpse_host::values;
+use glimpse_host::{data_dir::Identity, values};
 use serde::{Deserialize, Serialize};
 
 /// The `[node]` section of the configuration: the node's name and data directory.
@@ -40,6 +40,32 @@ pub struct AdminConfig {
     pub listen: String,
     /// Maximum number of connections to the admin listener.
     pub connections: usize,
+    /// Whether a `POST` needs the token in the data directory.
+    pub auth: AdminAuth,
+}
+
+/// The values of `admin.auth`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AdminAuth {
+    /// The token is required, unless an earlier version created the data directory.
+    Auto,
+    /// The token is required.
+    Token,
+    /// No token is required.
+    None,
+}
+
+impl AdminConfig {
+    /// Returns true if the listener is enabled and requires the token of the data directory with this identity.
+    pub fn requires_token(&self, identity: &Identity) -> bool {
+        match self.auth {
+            _ if self.listen.is_empty() => false,
+            AdminAuth::Auto => identity.requires_admin_token,
+            AdminAuth::Token => true,
+            AdminAuth::None => false,
+        }
+    }
 }
 
 impl Default for AdminConfig {
@@ -47,6 +73,7 @@ impl Default for AdminConfig {
         Self {
             listen: "127.0.0.1:9295".to_owned(),
             connections: 64,
+            auth: AdminAuth::Auto,
         }
     }
 }

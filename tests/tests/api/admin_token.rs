@@ -1,0 +1,301 @@
+//! Tests for the token that the admin listeners of nodes and edges require for every `POST`.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
+
+use glimpse_tests::{Client, Node, Output, Setup, glimpse};
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+
+const PAUSE: &str = "/workers/importer/pause";
+
+fn token_file(node: &Node) -> PathBuf {
+    node.data().join("ADMIN_TOKEN")
+}
+
+fn token(node: &Node) -> String {
+    fs::read_to_string(token_file(node))
+        .unwrap()
+        .trim()
+        .to_owned()
+}
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.admin_address())
+}
+
+async fn post_without_token(node: &Node, path: &str) -> u16 {
+    Client::new(&url(node))
+        .call("POST", path)
+        .send()
+        .await
+        .status
+}
+
+async fn is_paused(node: &Node) -> bool {
+    node.admin()
+        .get("/workers/importer")
+        .await
+        .expect(200)
+        .json()[0]["paused"]
+        == true
+}
+
+async fn has_warning(node: &Node) -> bool {
+    let status = node.admin().get("/status").await.expect(200).json();
+    let mut warnings = status["warnings"].as_array().unwrap().iter();
+    warnings.any(|warning| warning["key"] == "admin.auth")
+}
+
+/// Runs `glimpse worker pause importer` in an empty directory, without a configuration file.
+async fn pause(options: &[&str], environment: &[(&str, &str)]) -> Output {
+    let folder = tempfile::tempdir().unwrap();
+    let words = [&["worker", "pause", "importer"][..], options].concat();
+    glimpse(folder.path(), &words, environment).await
+}
+
+/// Makes `FORMAT` of a stopped node look as release 8c8fe7e writes it, and removes the token.
+fn make_data_dir_old(node: &Node) {
+    let path = node.data().join("FORMAT");
+    let text = fs::read_to_string(&path).unwrap();
+    let is_old = |line: &&str| !line.starts_with('#') && !line.starts_with("requires_admin_token");
+    fs::write(path, Vec::from_iter(text.lines().filter(is_old)).join("\n")).unwrap();
+    fs::remove_file(token_file(node)).unwrap();
+}
+
+/// Starts a proxy in front of the node's admin listener that applies `rewrite` to each response. Returns its URL and
+/// the requests that it has seen.
+async fn start_proxy(
+    node: &Node,
+    rewrite: impl Fn(String, &str) -> String + Send + 'static,
+) -> (String, Arc<Mutex<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (own, target) = (
+        listener.local_addr().unwrap().to_string(),
+        node.admin_address(),
+    );
+    let seen = Arc::new(Mutex::new(String::new()));
+    let result = (format!("http://{own}"), Arc::clone(&seen));
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let (mut request, mut response) = (String::new(), String::new());
+            while !request.ends_with("\r\n\r\n") {
+                request.push(char::from(client.read_u8().await.unwrap()));
+            }
+            seen.lock().unwrap().push_str(&request);
+            let mut server = TcpStream::connect(&target).await.unwrap();
+            server.write_all(request.as_bytes()).await.unwrap();
+            server.read_to_string(&mut response).await.unwrap();
+            let response = rewrite(response, &own);
+            client.write_all(response.as_bytes()).await.unwrap();
+        }
+    });
+    result
+}
+
+#[tokio::test]
+async fn a_new_node_accepts_a_post_only_with_its_token() {
+    let node = Node::start().await;
+    let (token, anonymous) = (token(&node), Client::new(&url(&node)));
+    let mode = token_file(&node).metadata().unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    for path in [
+        PAUSE,
+        "/workers/reaper/set?dry_run=true",
+        "/reload",
+        "/snapshot",
+        "/doctor/node",
+    ] {
+        let response = anonymous.call("POST", path).send().await.expect(401);
+        assert!(
+            response
+                .header("www-authenticate")
+                .unwrap()
+                .starts_with("Bearer")
+        );
+        assert!(!response.text().contains(&token));
+    }
+    for wrong in [
+        "Bearer".to_owned(),
+        format!("Bearer {}", "0".repeat(64)),
+        format!("Bearer {}", &token[..62]),
+        format!("Bearer {token}00"),
+        format!("Basic {token}"),
+    ] {
+        let client = anonymous.with_header("authorization", &wrong);
+        client.call("POST", PAUSE).send().await.expect(401);
+    }
+    for path in [
+        "/live", "/ready", "/metrics", "/status", "/workers", "/doctor",
+    ] {
+        assert!(
+            !anonymous
+                .get(path)
+                .await
+                .expect(200)
+                .text()
+                .contains(&token)
+        );
+    }
+    assert!(!is_paused(&node).await && !has_warning(&node).await);
+    let client = anonymous.with_header("authorization", &format!("bearer {token}"));
+    client.call("POST", PAUSE).send().await.expect(200);
+    assert!(is_paused(&node).await);
+    assert!(!node.log().contains(&token));
+}
+
+#[tokio::test]
+async fn an_edge_requires_its_token_unless_its_data_directory_is_old() {
+    let (upstream, path) = (Node::start().await, "/boot-sets/learn");
+    let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
+    let mut edge = edge.start().await;
+    assert_eq!(post_without_token(&edge, path).await, 401);
+    let output = edge.command(&["edge", "bootset", "learn"]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+
+    edge.stop().await;
+    make_data_dir_old(&edge);
+    edge.restart().await;
+    assert_eq!(post_without_token(&edge, path).await, 200);
+    assert!(has_warning(&edge).await);
+    edge.wait_for_log("admin.auth").await;
+}
+
+#[tokio::test]
+async fn a_restored_node_requires_a_token() {
+    let node = Node::start().await;
+    let file = node.folder().join("backup");
+    let file = file.to_str().unwrap();
+    let mut restored = Setup::new().prepare();
+    for (node, action) in [(&node, "save"), (&restored, "restore")] {
+        let output = node.command(&["cluster", "snapshot", action, file]).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    restored.restart().await;
+    assert_eq!(post_without_token(&restored, PAUSE).await, 401);
+    assert_ne!(token(&restored), token(&node));
+}
+
+#[tokio::test]
+async fn an_old_data_directory_warns_until_the_setting_requires_the_token() {
+    let mut node = Node::start().await;
+    node.stop().await;
+    make_data_dir_old(&node);
+    node.restart().await;
+    assert_eq!(post_without_token(&node, PAUSE).await, 200);
+    assert!(has_warning(&node).await);
+    node.wait_for_log("admin.auth").await;
+    let doctor = node.command(&["doctor", "configuration"]).await;
+    assert_eq!(doctor.code, Some(0), "{doctor:?}");
+    assert!(doctor.stdout.contains("set admin.auth = "), "{doctor:?}");
+
+    node.stop().await;
+    node.configure("admin.auth", "token");
+    node.restart().await;
+    assert_eq!(post_without_token(&node, PAUSE).await, 401);
+    node.admin().post(PAUSE, json!({})).await.expect(200);
+    assert!(!has_warning(&node).await);
+}
+
+#[tokio::test]
+async fn the_setting_turns_the_token_off() {
+    let node = Setup::new().set("admin.auth", "none").start().await;
+    assert_eq!(post_without_token(&node, PAUSE).await, 200);
+    assert!(has_warning(&node).await);
+}
+
+#[tokio::test]
+async fn a_restart_keeps_the_token_and_replaces_a_missing_or_damaged_one() {
+    let mut node = Node::start().await;
+    let first = token(&node);
+    node.stop().await;
+    node.restart().await;
+    assert_eq!(token(&node), first);
+    for content in [None, Some("")] {
+        node.stop().await;
+        match content {
+            None => fs::remove_file(token_file(&node)).unwrap(),
+            Some(content) => fs::write(token_file(&node), content).unwrap(),
+        }
+        node.restart().await;
+        assert_ne!(token(&node), first);
+        assert_eq!(post_without_token(&node, PAUSE).await, 401);
+        node.admin().call("POST", PAUSE).send().await.expect(200);
+    }
+}
+
+#[tokio::test]
+async fn commands_find_the_token_or_name_the_file_and_the_user() {
+    let node = Node::start().await;
+    let (url, address) = (url(&node), node.admin_address());
+    let (endpoint, listen) = (
+        ["--endpoint", url.as_str()],
+        ("GLIMPSE_ADMIN__LISTEN", address.as_str()),
+    );
+    for output in [
+        node.command(&["worker", "pause", "importer"]).await,
+        pause(&endpoint, &[]).await,
+        pause(&[], &[listen]).await,
+    ] {
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+
+    let elsewhere = tempfile::tempdir().unwrap();
+    let copy = elsewhere.path().join("ADMIN_TOKEN");
+    fs::copy(token_file(&node), &copy).unwrap();
+    fs::remove_file(token_file(&node)).unwrap();
+    let output = pause(&endpoint, &[]).await;
+    assert_eq!(output.code, Some(1), "{output:?}");
+    for part in [token_file(&node).to_str().unwrap(), "uid "] {
+        assert!(output.stderr.contains(part), "{output:?}");
+    }
+    let data_dir = ("GLIMPSE_NODE__DATA_DIR", elsewhere.path().to_str().unwrap());
+    let explicit = ["--token-file", copy.to_str().unwrap()];
+    for output in [
+        pause(&endpoint, &[data_dir]).await,
+        pause(&explicit, &[listen]).await,
+    ] {
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    fs::write(&copy, "0".repeat(64)).unwrap();
+    let output = pause(&explicit, &[listen]).await;
+    assert!(
+        output.stderr.contains("rejected the admin token"),
+        "{output:?}"
+    );
+}
+
+#[tokio::test]
+async fn commands_send_no_token_to_another_server_unless_the_user_names_the_file() {
+    let (node, other) = (Node::start().await, Node::start().await);
+    let [file, other_file] = [&node, &other].map(|node| token_file(node).display().to_string());
+    let (address, named) = (node.admin_address(), file.clone());
+    let proxies = [
+        start_proxy(&node, |response, _| response).await,
+        start_proxy(&node, move |response, own| response.replace(&address, own)).await,
+        start_proxy(&node, move |response, _| {
+            response.replace(&named, &other_file)
+        })
+        .await,
+    ];
+    for (url, seen) in &proxies {
+        let output = pause(&["--endpoint", url], &[]).await;
+        assert_eq!(output.code, Some(1), "{output:?}");
+        assert!(
+            output.stderr.contains("the token was not sent"),
+            "{output:?}"
+        );
+        assert!(!seen.lock().unwrap().contains("Bearer"));
+    }
+    assert!(!is_paused(&node).await);
+    let output = pause(&["--endpoint", &proxies[0].0, "--token-file", &file], &[]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(is_paused(&node).await);
+}
