@@ -169,18 +169,21 @@ async fn an_edge_requires_its_token_unless_its_data_directory_is_old() {
 }
 
 #[tokio::test]
-async fn a_restored_node_requires_a_token() {
-    let node = Node::start().await;
-    let file = node.folder().join("backup");
+async fn a_restored_node_requires_a_new_token() {
+    let mut node = Node::start().await;
+    let (old_token, file) = (token(&node), node.folder().join("backup"));
     let file = file.to_str().unwrap();
-    let mut restored = Setup::new().prepare();
-    for (node, action) in [(&node, "save"), (&restored, "restore")] {
-        let output = node.command(&["cluster", "snapshot", action, file]).await;
-        assert_eq!(output.code, Some(0), "{output:?}");
-    }
-    restored.restart().await;
-    assert_eq!(post_without_token(&restored, PAUSE).await, 401);
-    assert_ne!(token(&restored), token(&node));
+    let output = node.command(&["cluster", "snapshot", "save", file]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    node.stop().await;
+    fs::rename(node.data(), node.folder().join("old")).unwrap();
+    let output = node
+        .command(&["cluster", "snapshot", "restore", file])
+        .await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    node.restart().await;
+    assert_eq!(post_without_token(&node, PAUSE).await, 401);
+    assert_ne!(token(&node), old_token);
 }
 
 #[tokio::test]
