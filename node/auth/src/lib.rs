@@ -3,6 +3,7 @@
 //! [`Auth`] turns a request into a [`Context`] that describes the caller, in the configured auth mode. [`policy`] then
 //! decides what that caller may do. [`keystone`] and [`key_manager`] are the clients of Keystone and Barbican.
 //! [`quotas`] looks up a project's limits in Keystone, and [`signatures`] fetches signing certificates from Barbican.
+//! [`reload`] replaces the policy together with the configuration.
 
 mod context;
 mod encoding;
@@ -11,6 +12,7 @@ pub mod keystone;
 mod none;
 pub mod policy;
 pub mod quotas;
+pub mod reload;
 mod request;
 mod responses;
 pub mod signatures;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use glimpse_config::{Config, ConfigError};
 
-use crate::output::Output;
+use crate::output::{CommandError, Output};
 
 /// The exit code for invalid usage or configuration.
 pub const EXIT_USAGE: u8 = 2;
@@ -22,6 +22,17 @@ impl ConfigFile {
     /// Loads the configuration from the file, if one is given, and from the environment.
     pub fn load(&self) -> Result<Config, ConfigError> {
         Config::load(self.config.as_deref(), std::env::vars_os())
+    }
+
+    /// Loads the configuration for a command that needs a registry, stores or a cluster. Fails for an edge.
+    pub fn load_node(&self) -> Result<Config, CommandError> {
+        let config = self.load()?;
+        if config.edge.is_on() {
+            let message = "this is an edge, which has no registry, stores or cluster; \
+                use `glimpse edge status` or `glimpse doctor`, or run the command on a node of the upstream";
+            return Err(CommandError::Failed(message.to_owned()));
+        }
+        Ok(config)
     }
 
     /// Loads the configuration for an edge command. Without `--config`, uses the file that `glimpse edge up` wrote in

@@ -1,4 +1,4 @@
-//! `glimpse doctor`: runs a node's checks in parallel and prints their findings.
+//! `glimpse doctor`: runs the checks of a node or an edge in parallel and prints their findings.
 
 use std::{collections::BTreeMap, sync::mpsc, time::Duration};
 
@@ -29,7 +29,7 @@ pub struct DoctorCommand {
 /// Runs `glimpse doctor`.
 pub fn run(command: &DoctorCommand) -> CommandResult {
     let admin = command.common.listener()?;
-    let (_, names) = admin.call("GET /doctor", ADMIN_TIMEOUT)?;
+    let (_, names) = admin.call_node_or_edge("GET /doctor", ADMIN_TIMEOUT)?;
     let mut checks: Vec<String> = serde_json::from_value(names).map_err(|_| {
         format!("the node at {admin} returned no list of checks; see `glimpse status`")
     })?;
@@ -75,7 +75,7 @@ fn run_checks<'a>(
 }
 
 fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
-    let error = match admin.call(&format!("POST /doctor/{check}"), timeout) {
+    let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
         Ok((_, refusal)) => cell(&refusal["error"]),
         Err(cause) => cause,

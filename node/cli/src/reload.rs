@@ -1,5 +1,5 @@
-//! `glimpse reload`: makes a running node reload its configuration. It uses the admin listener, which, unlike a signal,
-//! can report which keys were applied.
+//! `glimpse reload`: makes a running node or edge reload its configuration. It uses the admin listener, which, unlike a
+//! signal, can report which keys were applied.
 
 use std::process::ExitCode;
 
@@ -31,20 +31,17 @@ pub fn run(options: &AdminOptions) -> ExitCode {
 /// Requests the reload. Returns the exit code and the node's response, or an object with an `error` field if the
 /// request failed.
 fn request_reload(admin: &AdminListener) -> (u8, Value) {
-    if admin.is_edge {
-        let error = "an edge cannot reload its configuration; restart it to apply changes";
-        return (1, json!({"error": error}));
-    }
     if admin.address.is_none() {
         let error =
             "admin.listen is empty, so this command cannot reach the node; send SIGHUP instead";
         return (1, json!({"error": error}));
     }
-    match admin.call("POST /reload", ADMIN_TIMEOUT) {
+    match admin.call_node_or_edge("POST /reload", ADMIN_TIMEOUT) {
         Ok((200, answer)) => (0, answer),
         // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
         // have changed since.
         Ok((400, answer)) => (EXIT_USAGE, answer),
+        Ok((_, answer)) if answer["error"].is_string() => (1, answer),
         Ok((status, _)) => {
             let error = format!("{admin} returned status {status}");
             (1, json!({"error": error}))

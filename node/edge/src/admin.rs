@@ -1,19 +1,23 @@
-//! The admin listener of an edge: `/live`, `/ready`, `/metrics`, `/status` and `/boot-sets`.
+//! The admin listener of an edge: `/live`, `/ready`, `/metrics`, `/status`, `/boot-sets`, `/doctor` and `/reload`.
 
 use std::sync::Arc;
 
 use axum::{
     Router,
-    extract::State,
+    extract::{Path, State},
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
-use glimpse_http::admin::{blocking, metrics_response};
+use glimpse_http::admin::{blocking, error_response, metrics_response};
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Edge, data::boots};
+use crate::{Edge, audit, data::boots, doctor, reload};
+
+/// The error for every other path, such as a node's `/workers` or `/snapshot`. Commands print it.
+const NO_SUCH_ROUTE: &str = "this is an edge, which has no registry and no workers; \
+    use `glimpse edge status` or `glimpse doctor`, or run the command on a node of the upstream";
 
 struct Admin {
     edge: Arc<Edge>,
@@ -24,6 +28,10 @@ pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
     let status = get(async |State(admin)| blocking_json_response(admin, Admin::status).await);
     let sets = get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await);
     let routes = Router::new()
+        .fallback(async || error_response(StatusCode::NOT_FOUND, NO_SUCH_ROUTE))
+        .route("/reload", post(reload_configuration))
+        .route("/doctor", get(list_checks))
+        .route("/doctor/{check}", post(run_check))
         .route("/boot-sets", sets)
         .route("/boot-sets/learn", post(learn_boot_sets));
     glimpse_http::admin::router(routes, get(ready), get(metrics), status)
@@ -65,6 +73,26 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
             .edge_right_bound
             .set(bound.as_millis().div_ceil(1000) as i64);
         metrics_response(metrics)
+    })
+    .await
+}
+
+async fn reload_configuration(State(admin): State<Arc<Admin>>) -> Response {
+    blocking(move || match reload::reload(&admin.edge) {
+        Ok(report) => glimpse_http::admin::json(StatusCode::OK, &report),
+        Err(cause) => error_response(StatusCode::BAD_REQUEST, cause),
+    })
+    .await
+}
+
+async fn list_checks() -> Response {
+    glimpse_http::admin::json(StatusCode::OK, &doctor::check_names())
+}
+
+async fn run_check(State(admin): State<Arc<Admin>>, Path(name): Path<String>) -> Response {
+    blocking(move || match doctor::run_check(&admin.edge, &name) {
+        Some(result) => glimpse_http::admin::json(StatusCode::OK, &result),
+        None => error_response(StatusCode::NOT_FOUND, "an edge has no such check"),
     })
     .await
 }
@@ -133,7 +161,10 @@ impl Admin {
                 "boot_sets": sets.len(),
                 "boot_sets_held": sets.iter().filter(|(_, is_held)| *is_held).count(),
                 "transfers": transfers.collect::<Vec<_>>(),
+                "cache_audit": audit::status(&self.edge),
+                "corrupt_chunks": self.edge.cache.stats().corrupt_slots,
             },
+            "warnings": reload::warnings(&self.edge),
         })
     }
 }

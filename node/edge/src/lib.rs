@@ -7,6 +7,8 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
+//! | `doctor` | The checks of `glimpse doctor`. |
+//! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
 //! | `persistence` | State that is persisted across restarts. |
@@ -19,10 +21,12 @@
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
 
 mod admin;
+mod audit;
 mod authorization;
 mod caller;
 mod clock;
 mod data;
+mod doctor;
 mod documents;
 mod download;
 mod error;
@@ -35,6 +39,7 @@ mod peer_service;
 mod persistence;
 mod prefetch;
 mod proxy;
+mod reload;
 mod run;
 mod service;
 mod state_file;
@@ -42,7 +47,8 @@ mod upstream;
 
 use std::{ops::Deref, sync::Arc};
 
-use glimpse_host::overload::OverloadDetector;
+use glimpse_host::{cache_audit::CacheAudit, overload::OverloadDetector, tls::Certificate};
+use parking_lot::Mutex;
 
 pub use self::run::{RunningEdge, StartError};
 use self::{authorization::Authorizer, data::DataPlane};
@@ -54,6 +60,12 @@ pub(crate) struct Edge {
     /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
     overload: OverloadDetector,
+    /// Held while the configuration is reloaded.
+    reloading: Mutex<()>,
+    /// The certificate of the API listener, if it uses TLS.
+    certificate: Option<Arc<Certificate>>,
+    /// The background audit of the cache, unless it is disabled.
+    audit: Option<Mutex<CacheAudit>>,
 }
 
 impl Deref for Edge {

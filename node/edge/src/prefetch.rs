@@ -112,14 +112,14 @@ async fn fetch(
     rate: u64,
     done: &AtomicU64,
 ) -> Result<(), EdgeError> {
-    let link = &reader.plane.config.edge.link;
+    let config = &reader.plane.config;
     // Disable read-ahead under a rate limit, because it would exceed the rate.
     let batch_size = if rate > 0 { 1 } else { usize::MAX };
     let mut next_allowed = Instant::now();
     for batch in indexes.chunks(batch_size) {
         let mut chunks = ChunkStream::new(reader.clone(), batch.to_vec());
         for _ in batch {
-            while !link.prefetch_window.is_open(clock::now()) {
+            while !config.edge.link.prefetch_window.is_open(clock::now()) {
                 sleep(PROGRESS_INTERVAL).await;
             }
             sleep_until(next_allowed).await;

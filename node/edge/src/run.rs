@@ -8,8 +8,9 @@ use glimpse_auth::{
     policy::{self, Policy},
 };
 use glimpse_cache::Cache;
-use glimpse_config::{AuthMode, Config};
+use glimpse_config::{AuthMode, Config, LiveConfig};
 use glimpse_host::{
+    cache_audit::CacheAudit,
     clock::SystemClock,
     data_dir::{DataDir, DataDirError},
     metrics::Metrics,
@@ -22,11 +23,12 @@ use glimpse_http::{
 };
 use glimpse_protocol::batch::Encoder;
 use glimpse_replication::Clock as _;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Edge, admin,
+    Edge, admin, audit,
     authorization::{self, Authorizer, OfflineAuthorizer},
     clock,
     data::{
@@ -38,6 +40,7 @@ use crate::{
     headers, nbd_exports,
     peer_service::PeerService,
     persistence::{self, StateSaver},
+    reload,
     service::Api,
     state_file,
     upstream::{self, Endpoint, Upstream},
@@ -92,8 +95,7 @@ impl RunningEdge {
             let certificate = Arc::new(Certificate::fixed(keys.server));
             site_server = Some(server.with_tls(certificate, tls.handshake_timeout));
         }
-        if let Some((cert, key)) = tls.files() {
-            let certificate = Arc::new(Certificate::open(cert, key)?);
+        if let Some(certificate) = edge.certificate.clone() {
             api = api.with_tls(Arc::clone(&certificate), tls.handshake_timeout);
             tasks.spawn(certificate.watch(tls.reload_interval, stopping.clone()));
         }
@@ -127,6 +129,7 @@ impl RunningEdge {
         tasks.spawn(authorization::listen(Arc::clone(&edge.plane)));
         tasks.spawn(boots::watch(Arc::clone(&edge.plane)));
         tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
+        tasks.spawn(audit::run(Arc::clone(&edge)));
         tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
         tracing::info!(
             api = %api.address(),
@@ -156,6 +159,12 @@ impl RunningEdge {
             tasks,
             _data_dir: data_dir,
         })
+    }
+
+    /// Returns a function that reloads the configuration and logs the result. The function blocks on disk I/O.
+    pub fn reloader(&self) -> impl Fn() + Clone + Send + use<> {
+        let edge = Arc::clone(&self.edge);
+        move || drop(reload::reload(&edge))
     }
 
     /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
@@ -203,6 +212,10 @@ fn build(
         }),
         AuthMode::None | AuthMode::TrustedHeaders => None,
     };
+    let certificate = match config.api.tls.files() {
+        Some((cert, key)) => Some(Arc::new(Certificate::open(cert, key)?)),
+        None => None,
+    };
     let plane = Arc::new(DataPlane {
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
             .map_err(StartError::Settings)?,
@@ -218,13 +231,18 @@ fn build(
         encoder: Encoder::default(),
         site,
         metrics,
-        config,
+        config: LiveConfig::new(config),
     });
+    let audit_settings = plane.config.cache.audit_settings();
+    let audit = CacheAudit::new(Arc::clone(&plane.cache), audit_settings, clock::now());
     let edge = Edge {
         authorizer: Authorizer::new(Arc::clone(&plane), offline),
         plane,
         pseudonym,
         overload: OverloadDetector::default(),
+        reloading: Mutex::new(()),
+        certificate,
+        audit: audit.map(Mutex::new),
     };
     Ok((Arc::new(edge), StateSaver::new(folder)))
 }

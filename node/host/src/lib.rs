@@ -1,7 +1,9 @@
 //! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
 //! detection. The crate also has the parsers for sizes, durations, timestamps and YAML, and small shared utilities:
 //! single flight, a priority semaphore, log throttling, a minimum transfer rate and terminal escaping.
+//! [`cache_audit`] schedules the background verification of the cache.
 
+pub mod cache_audit;
 pub mod clock;
 pub mod data_dir;
 pub mod log_throttle;

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use glimpse_config::Config;
 use glimpse_host::telemetry;
 use glimpse_http::serve::open_files;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
@@ -19,10 +20,9 @@ pub async fn serve(
     mut config: Config,
     log: Arc<telemetry::FlushGuard>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hangup = signal(SignalKind::hangup())?;
+    let hangup = signal(SignalKind::hangup())?;
     open_files::fit_connection_limits(&mut config);
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
@@ -45,13 +45,7 @@ pub async fn serve(
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
-        let _hangups = AbortOnDropHandle::new(tokio::spawn(async move {
-            while hangup.recv().await.is_some() {
-                tracing::warn!(
-                    "an edge cannot reload its configuration; restart it to apply changes"
-                );
-            }
-        }));
+        let _hangups = reload_on_hangup(hangup, edge.reloader());
         let part = "the cache";
         let stopped = edge.run(stop.cancelled()).await;
         return Ok(stopped.map_err(|cause| RunError::Stop { part, cause })?);
@@ -68,14 +62,20 @@ pub async fn serve(
         }
     };
     let app = Arc::clone(&node.app);
-    let hangups = tokio::spawn(async move {
+    let _hangups = reload_on_hangup(hangup, move || drop(reload::reload(&app)));
+    Ok(node.run(stop.cancelled()).await?)
+}
+
+/// Calls `reload` on a blocking thread after each SIGHUP, until the returned handle is dropped. The reload logs its own
+/// result.
+fn reload_on_hangup(
+    mut hangup: Signal,
+    reload: impl Fn() + Clone + Send + 'static,
+) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
         while hangup.recv().await.is_some() {
-            let app = Arc::clone(&app);
-            // The reload logs its own result.
-            drop(tokio::task::spawn_blocking(move || reload::reload(&app)).await);
+            let reloading = tokio::task::spawn_blocking(reload.clone());
+            drop(reloading.await);
         }
-    });
-    let ended = node.run(stop.cancelled()).await;
-    hangups.abort();
-    Ok(ended?)
+    }))
 }

@@ -91,9 +91,10 @@ async fn edge_commands_reach_an_edge_by_its_admin_endpoint() {
     for line in ["edge bootset show -o json", "edge bootset learn -o json"] {
         assert_eq!(document(&at(&url, line).await), json!([]));
     }
-    for line in ["worker list", "doctor", "reload"] {
-        assert_fails(&at(&url, line).await, 1, "an edge");
-    }
+    assert_eq!(document(&at(&url, "doctor -o json").await)["well"], true);
+    let report = document(&at(&url, "reload -o json").await);
+    assert_eq!(report["restart"], json!([]));
+    assert_fails(&at(&url, "worker list").await, 1, "an edge");
 }
 
 #[tokio::test]

@@ -64,6 +64,11 @@ pub(crate) fn table(status: &Value) -> String {
     row("authorizations", count(&edge["rights"]).to_string());
     let (held, known) = (count(&edge["boot_sets_held"]), count(&edge["boot_sets"]));
     row("boot sets", format!("{held} of {known} cached"));
+    row("cache audit", format_audit(&edge["cache_audit"]));
+    row(
+        "corrupt chunks",
+        format!("{} dropped", count(&edge["corrupt_chunks"])),
+    );
     for transfer in items(&edge["transfers"]) {
         let (held, size) = (bytes(&transfer["held_bytes"]), bytes(&transfer["size"]));
         let image = text(&transfer["image"]);
@@ -82,6 +87,25 @@ fn format_health(server: &Value) -> String {
         true => format!("{url} is up"),
         false => with_cause(&format!("{url} is down"), text(&server["cause"])),
     }
+}
+
+fn format_audit(audit: &Value) -> String {
+    if audit.is_null() {
+        return "off".to_owned();
+    }
+    let keys = ["next_slot", "slots", "verified_chunks", "passes"];
+    let [slot, slots, chunks, passes] = keys.map(|key| count(&audit[key]));
+    let mut line = format!(
+        "slot {slot} of {slots} in pass {}, {chunks} chunks verified",
+        passes.saturating_add(1)
+    );
+    if let Some(time) = audit["last_pass"].as_str() {
+        line += &format!("; the last pass ended at {time}");
+    }
+    if audit["too_slow"] == true {
+        line += "; too slow, raise cache.audit_rate";
+    }
+    line
 }
 
 fn format_offline(seconds: &Value) -> String {

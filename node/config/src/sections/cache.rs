@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_host::{cache_audit::AuditSettings, values};
 use serde::{Deserialize, Serialize};
 
 /// The `[cache]` section of the configuration: the node's cache of image data.
@@ -109,6 +109,15 @@ impl CacheConfig {
     /// room for other images.
     pub fn most_pinned(&self) -> u64 {
         self.pinned_size.min(self.size / 4 * 3)
+    }
+
+    /// Returns the settings of the cache's background audit.
+    pub fn audit_settings(&self) -> AuditSettings {
+        AuditSettings {
+            interval: self.audit_interval,
+            cold_interval: self.cold_audit_interval,
+            rate: self.audit_rate,
+        }
     }
 
     /// Returns the settings of a chunk cache in `dir`, for a listener without TLS.

@@ -18,7 +18,8 @@ const INTRODUCTION: &str = "\
 # Configuration keys
 
 This page lists every key with its default. A key with \"yes\" under Reloads takes effect on `glimpse reload`; the
-others need a restart. [configure.md](../configure.md) explains values, environment variables and old key names.
+others need a restart. An edge reloads only [some keys](../edge.md#reload) outside `[edge]`.
+[configure.md](../configure.md) explains values, environment variables and old key names.
 
 The page is generated from [glimpse.example.toml](../../ops/glimpse.example.toml). To change it, edit that file and run
 ";

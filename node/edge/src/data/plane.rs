@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use glimpse_cache::Cache;
-use glimpse_config::Config;
+use glimpse_config::LiveConfig;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::slots::Slots;
 use glimpse_protocol::batch::Encoder;
@@ -14,7 +14,8 @@ use crate::{caller::Caller, documents::Documents, grants::AuthorizationCache, up
 
 /// The part of an edge's state that all its modules share.
 pub(crate) struct DataPlane {
-    pub(crate) config: Config,
+    /// A reference into the configuration keeps the old values after a reload, so loops must read it in each round.
+    pub(crate) config: LiveConfig,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) upstream: Upstream,

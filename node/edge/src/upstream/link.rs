@@ -6,6 +6,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use glimpse_config::LinkConfig;
 use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
 use http::{HeaderMap, HeaderValue};
@@ -54,7 +55,7 @@ impl Priority {
 
 /// A priority semaphore with an adaptive limit, and a rate limiter, for fetches from the upstream.
 pub(crate) struct Link {
-    config: LinkConfig,
+    config: ArcSwap<LinkConfig>,
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
     /// The earliest time at which more bytes may be read from the upstream without exceeding the rate limit.
@@ -128,7 +129,7 @@ pub(crate) type LinkPermit = Permit<LinkPolicy>;
 impl Link {
     pub(super) fn new(config: &LinkConfig, bytes: Counter) -> Arc<Self> {
         Arc::new(Self {
-            config: config.clone(),
+            config: ArcSwap::from_pointee(config.clone()),
             bytes,
             permits: PrioritySemaphore::new(LinkPolicy {
                 concurrency: MIN_CONCURRENCY,
@@ -140,6 +141,15 @@ impl Link {
         })
     }
 
+    /// Applies a reloaded rate, rate window and target delay, also to running transfers.
+    pub(crate) fn reconfigure(&self, config: &LinkConfig) {
+        let old = self.config.swap(Arc::new(config.clone()));
+        if old.rate != config.rate {
+            // Discard any delay that accrued at the old rate.
+            *self.next_allowed.lock() = Instant::now();
+        }
+    }
+
     /// Waits for a permit to fetch one chunk.
     pub(crate) async fn acquire(&self, priority: Priority) -> LinkPermit {
         self.permits.acquire(&priority).await
@@ -147,7 +157,7 @@ impl Link {
 
     /// Records how long a chunk took to fetch, and adjusts the concurrency limit.
     pub(crate) fn record_fetch(&self, took: Duration) {
-        let target_delay = self.config.target_delay;
+        let target_delay = self.config.load().target_delay;
         self.permits
             .with_policy(|policy, in_use| policy.record_fetch(took, target_delay, in_use));
     }
@@ -173,8 +183,9 @@ impl Link {
 
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
     fn rate(&self) -> u64 {
-        match self.config.rate > 0 && self.config.rate_window.is_open(crate::clock::now()) {
-            true => self.config.rate,
+        let config = self.config.load();
+        match config.rate > 0 && config.rate_window.is_open(crate::clock::now()) {
+            true => config.rate,
             false => 0,
         }
     }
@@ -232,7 +243,10 @@ mod tests {
     fn a_long_link_is_filled_and_a_queue_in_it_is_not() {
         let link = link();
         let after = |millis, chunks| {
-            let (took, target_delay) = (Duration::from_millis(millis), link.config.target_delay);
+            let (took, target_delay) = (
+                Duration::from_millis(millis),
+                link.config.load().target_delay,
+            );
             for _ in 0..chunks {
                 link.permits
                     .with_policy(|policy, _| policy.record_fetch(took, target_delay, 100));
@@ -264,5 +278,18 @@ mod tests {
             Some(Instant::now() + Duration::from_secs(2))
         );
         assert_eq!(bounded("0 0 29 2 *").throttle(500), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_rate_applies_at_once_without_the_delay_from_the_old_one() {
+        let link = link();
+        for (rate, seconds) in [(1, 1000), (500, 2)] {
+            link.reconfigure(&LinkConfig {
+                rate,
+                ..LinkConfig::default()
+            });
+            let expected = Instant::now() + Duration::from_secs(seconds);
+            assert_eq!(link.throttle(1000), Some(expected));
+        }
     }
 }

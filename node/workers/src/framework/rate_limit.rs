@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use glimpse_config::{Window, WorkersConfig};
+use glimpse_config::Window;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -76,14 +76,6 @@ pub(crate) fn next_step_at(before: Instant, begun: Instant, time: Duration) -> I
     before.max(begun.checked_sub(MAX_CATCH_UP).unwrap_or(begun)) + time
 }
 
-/// Returns how long a worker waits after a step that lasted `took`, to leave capacity for clients. `load` is the client
-/// load from 0 to 1. The delay is capped, so the worker always makes progress.
-pub(crate) fn throttle_delay(took: Duration, load: f64, config: &WorkersConfig) -> Duration {
-    let times = f64::from(config.rest) + f64::from(config.rest_under_load) * load;
-    let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
-    rest.map_or(config.max_rest, |rest| rest.min(config.max_rest))
-}
-
 /// Measures a worker's total work and its recent rate.
 pub struct RateMeter {
     pub(crate) total: Work,
@@ -121,6 +113,8 @@ impl RateMeter {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_config::WorkersConfig;
+
     use super::*;
 
     #[test]
@@ -154,7 +148,7 @@ mod tests {
             (u64::MAX, 1.0, 5000),
         ] {
             assert_eq!(
-                throttle_delay(ms(took), load, &config),
+                config.throttle_delay(ms(took), load),
                 ms(expected),
                 "{took} {load}"
             );

@@ -94,7 +94,7 @@ pub(crate) async fn run<W: Worker>(
         is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
         let load = if W::CAN_PAUSE { found.load } else { 0.0 };
-        let rest = rate_limit::throttle_delay(begun.elapsed().saturating_sub(held), load, config);
+        let rest = config.throttle_delay(begun.elapsed().saturating_sub(held), load);
         control.status.lock().report = capped_report(&worker);
         let pause = record_step(&mut control.status.lock(), &result, rest, config);
         if let Err(error) = &result {

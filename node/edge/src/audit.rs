@@ -1,0 +1,61 @@
+//! Runs an edge's background audit of the cache. [`glimpse_host::cache_audit`] decides what it verifies. A corrupt
+//! chunk is dropped, and the edge fetches it again when a client needs it.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_host::{
+    cache_audit::{Audited, MIN_BATCH_INTERVAL},
+    timestamp,
+};
+use serde_json::{Value, json};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use crate::{Edge, clock};
+
+/// Audits the cache for as long as the edge runs. Like a node's worker, it stays within `cache.audit_rate` and pauses
+/// longer while clients keep the edge busy.
+pub(crate) async fn run(edge: Arc<Edge>) {
+    let Some(audit) = &edge.audit else {
+        return;
+    };
+    loop {
+        let started_at = Instant::now();
+        let batch = audit.lock().next_batch(clock::now());
+        let audited = match batch {
+            // The blocking task can fail if the runtime is shutting down. No slot then counts as audited.
+            Some(batch) => spawn_blocking(batch).await.unwrap_or_default(),
+            None => Audited::default(),
+        };
+        audit.lock().record(audited, &edge.metrics);
+        let took = started_at.elapsed();
+        // The rate is above zero, because a rate of zero disables the audit.
+        let min_duration = match audited.bytes {
+            0 => MIN_BATCH_INTERVAL,
+            bytes => Duration::from_secs_f64(bytes as f64 / edge.config.cache.audit_rate as f64),
+        };
+        let for_clients = edge
+            .config
+            .workers
+            .throttle_delay(took, edge.overload.load());
+        sleep(min_duration.saturating_sub(took).max(for_clients)).await;
+    }
+}
+
+/// Describes the audit for `/status`. Returns null if auditing is disabled.
+pub(crate) fn status(edge: &Edge) -> Value {
+    let Some(audit) = &edge.audit else {
+        return Value::Null;
+    };
+    let progress = audit.lock().progress();
+    json!({
+        "passes": progress.passes,
+        "last_pass": progress.last_pass.map(timestamp::text),
+        "next_slot": progress.next_slot,
+        "slots": edge.cache.places(),
+        "verified_chunks": edge.cache.stats().audits,
+        "too_slow": progress.is_too_slow,
+    })
+}

@@ -1,0 +1,122 @@
+//! The checks that `glimpse doctor` runs on an edge. They read only state that the edge already has in memory, and
+//! their results have the same form as those of a node.
+
+use serde_json::{Value, json};
+
+use crate::{Edge, reload, upstream::Endpoint};
+
+type CheckFn = fn(&Edge) -> Vec<Value>;
+
+/// The name of the check that only gives configuration advice. Its findings do not mark the edge as unhealthy.
+const ADVICE: &str = "configuration";
+
+/// All checks, by name.
+const CHECKS: &[(&str, CheckFn)] = &[
+    (ADVICE, check_configuration),
+    ("upstream", check_upstream),
+    ("site", check_site),
+    ("cache", check_cache),
+];
+
+/// Returns the names of all checks.
+pub(crate) fn check_names() -> Vec<&'static str> {
+    CHECKS.iter().map(|(name, _)| *name).collect()
+}
+
+/// Runs a check and returns its result, or `None` if there is no check with this name.
+pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<Value> {
+    let (_, check) = CHECKS.iter().find(|(known, _)| *known == name)?;
+    let findings = check(edge);
+    let is_healthy = findings.is_empty() || name == ADVICE;
+    Some(json!({"well": is_healthy, "found": findings.len(), "findings": findings}))
+}
+
+fn finding(subject: &str, problem: &str, remedy: &str) -> Value {
+    json!({"subject": subject, "wrong": problem, "remedy": remedy})
+}
+
+fn check_configuration(edge: &Edge) -> Vec<Value> {
+    let (warnings, remedy) = (
+        reload::warnings(edge),
+        "change the setting, unless it is intentional",
+    );
+    let mut found = Vec::from_iter(
+        warnings
+            .iter()
+            .map(|warning| finding(&warning.key, &warning.message, remedy)),
+    );
+    if edge.metrics.config_stale.get() > 0 {
+        let problem = "rejected its last reload, and still uses the previous configuration";
+        found.push(finding(
+            "this edge",
+            problem,
+            "run `glimpse reload` to see why",
+        ));
+    } else if edge.metrics.config_pending_restart.get() > 0 {
+        let problem = "has changed keys that need a restart; `glimpse reload` lists them";
+        found.push(finding("this edge", problem, "restart the edge"));
+    }
+    found
+}
+
+fn check_upstream(edge: &Edge) -> Vec<Value> {
+    let remedy = "check the upstream and the link to it; the edge retries automatically";
+    let down = edge
+        .upstream
+        .endpoints
+        .iter()
+        .filter(|endpoint| !endpoint.is_up());
+    let mut found = Vec::from_iter(down.map(|endpoint| down_finding(endpoint, remedy)));
+    if edge.upstream.is_offline() {
+        let problem = "is offline, and serves only cached images within edge.offline_grace";
+        found.push(finding(
+            "this edge",
+            problem,
+            "make one address of the upstream reachable",
+        ));
+    }
+    found
+}
+
+fn check_site(edge: &Edge) -> Vec<Value> {
+    let remedy = "start that edge and check its certificate, or remove it from edge.site.peers";
+    let peers = edge.site.iter().flat_map(|site| site.others());
+    let down = peers.filter(|(_, is_up)| !is_up);
+    down.map(|(peer, _)| down_finding(&peer.endpoint, remedy))
+        .collect()
+}
+
+fn down_finding(endpoint: &Endpoint, remedy: &str) -> Value {
+    let problem = match endpoint.down_reason() {
+        Some(cause) => format!("is down: {cause}"),
+        None => "has not responded yet".to_owned(),
+    };
+    finding(&endpoint.url, &problem, remedy)
+}
+
+/// Reports a missing disk cache and an audit that is too slow. Corrupt chunks are not reported, because the edge has
+/// already dropped them.
+fn check_cache(edge: &Edge) -> Vec<Value> {
+    let mut found = Vec::new();
+    if let Some(cause) = edge.cache.no_pool() {
+        let problem = format!("the edge started without its disk cache: {cause}");
+        found.push(finding(
+            "node.data_dir",
+            &problem,
+            "repair that disk, and restart the edge",
+        ));
+    }
+    if edge
+        .audit
+        .as_ref()
+        .is_some_and(|audit| audit.lock().progress().is_too_slow)
+    {
+        let problem = "the cache cannot be verified within cache.audit_interval";
+        found.push(finding(
+            "cache.audit_rate",
+            problem,
+            "raise the rate, and restart the edge",
+        ));
+    }
+    found
+}

@@ -1,0 +1,38 @@
+//! Reloads an edge's configuration on `SIGHUP`, `glimpse reload` or `POST /reload`. Nodes and edges share the steps,
+//! which are in [`glimpse_auth::reload`].
+
+use glimpse_auth::{
+    policy::Policy,
+    reload::{ReloadError, ReloadTargets, Reloaded},
+};
+use glimpse_config::Problem;
+
+use crate::Edge;
+
+/// Reloads the configuration, the policy and the TLS certificate, and logs the result. Blocks on disk I/O.
+pub(crate) fn reload(edge: &Edge) -> Result<Reloaded, ReloadError> {
+    let _reloading = edge.reloading.lock();
+    let targets = ReloadTargets {
+        config: &edge.config,
+        metrics: &edge.metrics,
+        policy: policy(edge),
+        certificate: edge.certificate.as_deref(),
+    };
+    let result = targets.reload(|| warnings(edge));
+    edge.upstream.link.reconfigure(&edge.config.edge.link);
+    result
+}
+
+/// Returns warnings about the configuration and the policy that are in effect.
+pub(crate) fn warnings(edge: &Edge) -> Vec<Problem> {
+    let mut found = edge.config.warnings();
+    found.extend(policy(edge).into_iter().flat_map(Policy::warnings));
+    found
+}
+
+fn policy(edge: &Edge) -> Option<&Policy> {
+    edge.authorizer
+        .offline
+        .as_ref()
+        .map(|offline| &offline.policy)
+}
