@@ -185,7 +185,7 @@ impl Policy {
 
     /// Returns true if a property protection file is in effect. If not, [`Self::may`] allows everything.
     pub fn has_protections(&self) -> bool {
-        self.rules.load().protections.is_some()
+        self.rules.load().protects()
     }
 
     /// Checks a property protection; see [`Rules::may`].
