@@ -51,7 +51,8 @@ pub(crate) async fn route_request(
         ));
     }
     if matches!(resource, Resource::File(_))
-        && chunks::tickets::is_requested(&api.app, request.headers())
+        && (chunks::tickets::is_requested(&api.app, request.headers())
+            || chunks::continuation::is_requested(&api.app, request.headers()))
     {
         Box::pin(chunks::tickets::ensure_key(&api.app.registry, &api.edges)).await;
     }
@@ -124,7 +125,7 @@ async fn dispatch_request(
         (R::BootSet(id), POST) => {
             Box::pin(chunks::boot_sets::add(app, &api.edges, caller, id, request)).await
         }
-        (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request.into_body())).await,
+        (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request)).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,
         (R::Import(id), POST) => Box::pin(import::start(app, caller, id, request)).await,
         (R::ImageTasks(id), GET) => tasks::list_for_image(app, caller, id).await,

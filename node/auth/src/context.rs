@@ -1,9 +1,10 @@
 //! The description of a request's caller, which authentication produces and the policy evaluates.
 
 use glimpse_http::access::Principal;
+use serde::{Deserialize, Serialize};
 
 /// The identity and roles of a request's caller.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Context {
     /// The user's ID.
     pub user_id: Option<String>,

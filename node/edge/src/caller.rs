@@ -4,13 +4,16 @@
 //! A request that the edge makes on a client's behalf carries these headers and no others from the client. Two clients
 //! with the same hash therefore get the same response from the upstream, whatever other headers they send.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+};
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 use serde_json::Value;
 
-use crate::headers::via_edges;
+use crate::headers::{copy_secret, via_edges};
 
 const CREDENTIALS: [&str; 4] = [
     "x-auth-token",
@@ -29,6 +32,9 @@ const MAX_HOPS: usize = 8;
 /// The salted hash of a client's credential headers.
 pub(crate) type CallerKey = [u8; 32];
 
+/// The id of a client's project. It is empty for anonymous clients and for tokens that are not scoped to a project.
+pub(crate) type Project = Arc<str>;
+
 /// A client's credential headers, their hash and its address. The credentials are secret, so this type is never
 /// persisted and does not implement `Debug`.
 pub(crate) struct Caller {
@@ -36,6 +42,10 @@ pub(crate) struct Caller {
     pub(crate) address: IpAddr,
     /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.
     pub(crate) is_oversized: bool,
+    /// The client's project. An authorization sets it, if the project is known.
+    pub(crate) project: OnceLock<Project>,
+    /// The continuation token of the download that the client started with this request.
+    pub(crate) continuation: OnceLock<HeaderValue>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -53,11 +63,7 @@ impl Caller {
             for part in [text.as_bytes(), b"\n", value.as_bytes(), b"\n"] {
                 hash.update(part);
             }
-            // Copy the value, because the original keeps the whole read buffer alive.
-            if let Ok(mut value) = HeaderValue::from_bytes(value.as_bytes()) {
-                value.set_sensitive(true);
-                kept.push((name.clone(), value));
-            }
+            kept.extend(copy_secret(value, usize::MAX).map(|value| (name.clone(), value)));
         }
         let hops = via_edges(headers).take(MAX_HOPS);
         let hops = hops.filter_map(|hop| HeaderValue::try_from(format!("1.1 {hop}")).ok());
@@ -66,8 +72,17 @@ impl Caller {
             key: hash.finalize().into(),
             is_oversized: hash.count() > MAX_CREDENTIAL_BYTES as u64,
             address,
+            project: OnceLock::new(),
+            continuation: OnceLock::new(),
             headers: kept,
         })
+    }
+
+    /// Returns true if both clients count against the same limits: they are in one project, or have the same
+    /// credentials.
+    pub(crate) fn shares_limits_with(&self, other: &Self) -> bool {
+        let project = self.project.get();
+        self.key == other.key || (project.is_some() && project == other.project.get())
     }
 
     /// Builds a request with the client's credentials.

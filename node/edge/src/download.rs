@@ -19,7 +19,10 @@ use futures_util::{
 };
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
-use glimpse_protocol::{batch, tickets::HEADER as TICKET};
+use glimpse_protocol::{
+    batch,
+    tickets::{HEADER as TICKET, PROJECT, SUBSCRIBER},
+};
 use http::{HeaderValue, Method, header, request::Parts};
 use http_body::{Frame, SizeHint};
 
@@ -99,6 +102,15 @@ pub(crate) async fn file(
         if let Some(Ok(ticket)) = granted.ticket.as_deref().map(HeaderValue::from_str) {
             out.insert(TICKET, ticket);
         }
+        if let Some(Ok(project)) = granted.project.as_deref().map(HeaderValue::from_str) {
+            // Anonymous callers have an empty project, and must not get the subscriber key.
+            let key = plane.authorizations.subscriber_key.lock().clone();
+            out.extend(
+                key.filter(|_| !project.is_empty())
+                    .map(|key| (SUBSCRIBER, key)),
+            );
+            out.insert(PROJECT, project);
+        }
     }
     Ok(response)
 }
@@ -135,10 +147,14 @@ impl Reader {
         }
     }
 
-    /// Takes a download slot without waiting. Each client may use only a share of the slots.
+    /// Takes a download slot without waiting. Each project may use only a share of the slots. A client whose project
+    /// is unknown counts as a project of its own.
     pub(crate) fn slot(&self) -> Result<Slot, EdgeError> {
-        let client = hex::encode(&self.caller.key[..8]);
-        self.plane.downloads.take(Some(&client)).map_err(|_| {
+        let project = match self.caller.project.get() {
+            Some(project) => project.to_string(),
+            None => hex::encode(&self.caller.key[..8]),
+        };
+        self.plane.downloads.take(Some(&project)).map_err(|_| {
             self.plane.metrics.refuse_download("slots");
             EdgeError::Busy
         })
@@ -152,7 +168,8 @@ async fn streaming_body(
     part: Range<u64>,
 ) -> Result<(Body, &'static str), EdgeError> {
     let (slot, indexes) = (reader.slot()?, overlapping_chunks(&part));
-    let status = match reader.count_cached(indexes.clone()) {
+    let cached = reader.count_cached(indexes.clone());
+    let status = match cached {
         all if all == indexes.len() => "edge; hit",
         _ if reader.plane.upstream.is_offline() && reader.plane.site.is_none() => {
             return Err(EdgeError::Offline);
@@ -164,8 +181,10 @@ async fn streaming_body(
         .then(|| DownloadVerifier::new(&reader))
         .transpose()?;
     let (remaining, last) = (part.end - part.start, indexes.end - 1);
+    let may_outlive_token =
+        cached < indexes.len() && indexes.len() > 1 && reader.priority != Priority::Boot;
     let chunks = ChunkStream::new(reader.clone(), indexes);
-    let state = (chunks, reader, part, verifier, Duration::ZERO);
+    let state = (chunks, reader.clone(), part, verifier, Duration::ZERO);
     let pieces = stream::try_unfold(
         state,
         move |(mut chunks, reader, part, mut verifier, patience)| async move {
@@ -184,7 +203,13 @@ async fn streaming_body(
             Ok(Some((piece, (chunks, reader, part, verifier, patience))))
         },
     );
-    let pieces = await_first_item(pieces.boxed()).await?;
+    let continuation = async {
+        match may_outlive_token {
+            true => reader.request_continuation().await,
+            false => Ok(()),
+        }
+    };
+    let (pieces, ()) = tokio::try_join!(await_first_item(pieces.boxed()), continuation)?;
     let body = DownloadBody {
         pieces,
         remaining,

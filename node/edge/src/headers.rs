@@ -1,6 +1,6 @@
 //! The header fields that an edge adds to messages, and reads from other edges.
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 /// Response header that says what the data was verified against.
 pub(crate) const VERIFIED: HeaderName = HeaderName::from_static("glimpse-verified");
@@ -28,4 +28,13 @@ pub(crate) fn via_edges(headers: &HeaderMap) -> impl Iterator<Item = &str> {
         word.strip_prefix(PSEUDONYM)
             .is_some_and(|number| number.len() == 16)
     })
+}
+
+/// Copies a secret header value for keeping, because the original keeps the whole read buffer alive. Returns `None` if
+/// the value is longer than `max_bytes`.
+pub(crate) fn copy_secret(value: &HeaderValue, max_bytes: usize) -> Option<HeaderValue> {
+    let bytes = Some(value.as_bytes()).filter(|bytes| bytes.len() <= max_bytes)?;
+    let mut copy = HeaderValue::from_bytes(bytes).ok()?;
+    copy.set_sensitive(true);
+    Some(copy)
 }

@@ -18,6 +18,7 @@ use glimpse_http::{
     request_id::{REQUEST_ID, adopt_or_generate},
     serve::{Client, Service},
 };
+use glimpse_protocol::tickets::CONTINUATION;
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use http_body::Body as _;
@@ -49,6 +50,8 @@ impl LocalRoute {
     fn from_request(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
         let (id, rest) = image_path(head)?;
         let local = match (&head.method, rest) {
+            // Only a node can issue the continuation token that a downstream edge asks for.
+            (&Method::HEAD, "file") if head.headers.contains_key(CONTINUATION) => return None,
             // Leave a download with a query to the upstream, because the query selects stores. Requests with `Origin`
             // are excluded below, because the upstream decides about CORS.
             (&Method::GET | &Method::HEAD, "file") if head.uri.query().is_none() => Self::File,
@@ -152,7 +155,8 @@ async fn handle_request(
         served => return Ok(served?),
     }
     let mut response = Box::pin(proxy::proxy_request(edge, &head, body, None)).await?;
-    if response.status().is_success() {
+    // A request that succeeds with a continuation token does not show that its auth token is valid.
+    if response.status().is_success() && !head.headers.contains_key(CONTINUATION) {
         edge.authorizations.clear_denial(id, &caller);
     }
     response

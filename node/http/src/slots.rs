@@ -51,8 +51,8 @@ impl Slots {
         Self::new(mode, limits.concurrent_downloads, per_project)
     }
 
-    /// Creates the download slots of an edge. An edge does not know about projects, so each caller counts as its own
-    /// project.
+    /// Creates the download slots of an edge. The limit per project applies in every auth mode, because the edge learns
+    /// projects from its upstream. A caller whose project is unknown counts as its own project.
     pub fn for_edge(config: &Config) -> Arc<Self> {
         let limits = &config.limits;
         let per_caller = limits.concurrent_downloads_per_project;

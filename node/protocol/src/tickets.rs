@@ -1,11 +1,23 @@
 //! The protocol constants for tickets, by which an edge learns that an authorization it cached may have become invalid.
 //!
-//! A node gives an edge a ticket with each authorization, and later reports which tickets a change has revoked.
+//! A node gives an edge a ticket with each authorization, and later reports which tickets a change has revoked. The
+//! other headers here also accompany an authorized download, and serve only edges.
 
 use http::HeaderName;
 
 /// The header that requests a ticket (with the value `?1`) and carries it in the response.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
+
+/// The header that requests a continuation token (with the value `?1`), carries it in the response, and presents it in
+/// a chunk request. The token lets a download continue after the caller's auth token has expired.
+pub const CONTINUATION: HeaderName = HeaderName::from_static("glimpse-continuation");
+
+/// The response header that names the caller's project beside a ticket. It is empty for a caller without a project.
+pub const PROJECT: HeaderName = HeaderName::from_static("glimpse-project");
+
+/// The header that carries a subscriber key beside a ticket, and presents it in a request for an event stream. Only
+/// authenticated callers get the key.
+pub const SUBSCRIBER: HeaderName = HeaderName::from_static("glimpse-subscriber");
 
 /// Maximum number of tickets that an edge may submit for one event stream. Edges rely on it, so it is not configurable.
 pub const MAX_TICKETS: usize = 1024;

@@ -7,9 +7,11 @@ mod data;
 mod link;
 mod mock_upstream;
 mod offline;
+mod projects;
 mod proxy;
 mod site;
 mod third_party_upstreams;
+mod token_expiry;
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, eventually, random_bytes};

@@ -190,10 +190,13 @@ const OPERATIONS: &[Operation] = &[
             "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros), \
              length (u32) and bytes, little-endian",
         )
-        .with_parameters(&[Query(
-            "at",
-            "1 to 64 chunk indexes, such as 3,4,9; required",
-        )])
+        .with_parameters(&[
+            Query("at", "1 to 64 chunk indexes, such as 3,4,9; required"),
+            Header(
+                "Glimpse-Continuation",
+                "The continuation token of a running download",
+            ),
+        ])
         .with_response(200, Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
@@ -211,6 +214,10 @@ const OPERATIONS: &[Operation] = &[
             "Stream the ID of each image whose ticket (Glimpse-Ticket: ?1 on a download) is \
              outdated, until no ticket is left; needs no auth token",
         )
+        .with_parameters(&[Header(
+            "Glimpse-Subscriber",
+            "The subscriber key that came with a ticket",
+        )])
         .with_body(Json("tickets"))
         .with_response(200, Lines)
         .with_errors(&[400, 408]),
@@ -450,6 +457,10 @@ const DOWNLOAD: &[Parameter] = &[
     Header(
         "Glimpse-Ticket",
         "?1: return an invalidation token (ticket) for /v2/glimpse/v1/events",
+    ),
+    Header(
+        "Glimpse-Continuation",
+        "?1: return a continuation token for the chunk requests of this download",
     ),
     Query("prefer", "Stores to read from first, such as a,b"),
     Header("Range", "A single byte range"),

@@ -20,14 +20,14 @@ use glimpse_http::{
     serve::Client,
     slots::{Slot, SlotsExhausted},
 };
-use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_protocol::{chunk_use::ChunkUse, tickets::CONTINUATION};
 use glimpse_registry::{
     Registry,
     image::{Image, MemberStatus},
     outcome::Rejection,
     status::Status,
 };
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
     ApiResult, authorize,
@@ -36,7 +36,10 @@ use crate::{
     state::ApiState,
     transfer::{
         cache_status,
-        chunks::tickets::{self, TicketIssuer},
+        chunks::{
+            continuation,
+            tickets::{self, TicketIssuer},
+        },
     },
 };
 
@@ -207,7 +210,7 @@ pub async fn download(
     // Dropping the body is safe, because the router has already rejected downloads that have one.
     let (request, _) = request.into_parts();
     let prefer = preferred_stores(request.uri.query().unwrap_or_default());
-    let (image, age, ticket) =
+    let (image, age, edge_headers) =
         authorize_download(app, context, id, &request.headers, &prefer).await?;
 
     let options = DownloadOptions {
@@ -248,24 +251,22 @@ pub async fn download(
             response
         }
     };
-    if let Some(ticket) = ticket {
-        response
-            .headers_mut()
-            .insert(glimpse_protocol::tickets::HEADER, ticket);
+    if !edge_headers.is_empty() {
+        response.headers_mut().extend(edge_headers);
     }
     Ok(age.add_header(response))
 }
 
 /// Runs the checks that precede a download. Their order matters, because it decides which error the client sees.
-/// Returns the image with its locations repaired, how stale its record may be, and an invalidation ticket if an edge
-/// asked for one.
+/// Returns the image with its locations repaired, how stale its record may be, and the response headers that an edge
+/// asked for.
 async fn authorize_download(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
     prefer: &[String],
-) -> ApiResult<(Arc<Image>, staleness::Age, Option<HeaderValue>)> {
+) -> ApiResult<(Arc<Image>, staleness::Age, HeaderMap)> {
     let (view, age) = staleness::read(app, headers).await?;
     let image = authorize::find(&view, context, id)?;
     let issuer = tickets::is_requested(app, headers).then(|| TicketIssuer::new(app, view));
@@ -273,9 +274,9 @@ async fn authorize_download(
     if !prefer.is_empty() {
         authorize::check(&app.policy, "download_from_store", context, &image)?;
     }
-    let ticket = match issuer {
-        Some(issuer) => issuer?.header(image.id)?,
-        None => None,
+    let mut edge_headers = match issuer {
+        Some(issuer) => issuer?.headers(app, context, image.id)?,
+        None => HeaderMap::new(),
     };
     let image = location_repair::repair_and_save(app, image).await;
     check_not_deactivated(context, &image)?;
@@ -283,7 +284,10 @@ async fn authorize_download(
         return Err(unknown_store(unknown));
     }
     log_rejected_member(app, context, &image)?;
-    Ok((image, age, ticket))
+    if let Some(token) = continuation::issue(app, context, &image, headers) {
+        edge_headers.insert(CONTINUATION, token);
+    }
+    Ok((image, age, edge_headers))
 }
 
 /// Fails with 403 if the image is deactivated and the caller is not an admin.

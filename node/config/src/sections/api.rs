@@ -44,6 +44,10 @@ pub struct ApiConfig {
     pub hashing_algorithm: Algorithm,
     /// Enable the extension routes under `glimpse/v1/`, which edges and other sites use.
     pub chunks: bool,
+    /// How long a download through an edge may continue without a valid auth token, counted from its start. 0 means
+    /// that the download ends when its token expires.
+    #[serde(with = "values::duration_or_zero")]
+    pub continuation_ttl: Duration,
     /// The `[api.events]` section of the configuration: the event streams that notify edges of changes.
     pub events: EventsConfig,
 }
@@ -62,7 +66,7 @@ pub enum NameMatch {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventsConfig {
-    /// Maximum number of concurrent event streams.
+    /// Maximum number of concurrent event streams. Anonymous clients may use at most half of them.
     pub max_streams: usize,
     /// How often the registry is polled for changes.
     #[serde(with = "values::duration")]
@@ -101,6 +105,7 @@ impl Default for ApiConfig {
             name_match: NameMatch::Exact,
             hashing_algorithm: Algorithm::Sha512,
             chunks: true,
+            continuation_ttl: Duration::from_secs(24 * 3600),
             events: EventsConfig::default(),
         }
     }

@@ -126,7 +126,7 @@ pub struct BootSetsConfig {
     /// (the chunks that a machine reads while booting). 0 disables the recording.
     #[serde(with = "values::duration_or_zero")]
     pub window: Duration,
-    /// Maximum number of booting clients whose reads are recorded at the same time.
+    /// Maximum number of booting clients whose reads are recorded at the same time. One project may use at most half.
     pub max_boots: usize,
 }
 

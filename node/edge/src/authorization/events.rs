@@ -6,7 +6,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use glimpse_protocol::tickets::MAX_TICKETS;
+use glimpse_protocol::tickets::{MAX_TICKETS, SUBSCRIBER};
 use glimpse_registry::image::ImageId;
 use http::Method;
 use serde_json::json;
@@ -51,7 +51,14 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
         .map(|(id, ticket)| (id.to_string(), ticket))
         .collect();
     let body = json!({ "tickets": by_id });
-    let request = || caller::with_json(caller::anonymous(Method::POST, EVENTS_PATH), &body);
+    let key = plane.authorizations.subscriber_key.lock().clone();
+    let request = || {
+        let mut request = caller::anonymous(Method::POST, EVENTS_PATH);
+        request
+            .headers_mut()
+            .extend(key.clone().map(|key| (SUBSCRIBER, key)));
+        caller::with_json(request, &body)
+    };
     let mut events = plane.upstream.request_ok(request).await?.into_body();
     let (mut line, mut has_reported) = (String::new(), false);
     let mut outdated = std::pin::pin!(wait_for_new_tickets(plane));

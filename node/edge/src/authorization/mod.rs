@@ -12,10 +12,11 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_host::single_flight::SingleFlight;
+use glimpse_http::slots::Slots;
 use glimpse_registry::image::ImageId;
 
 use crate::{
-    caller::Caller,
+    caller::{Caller, Project},
     data::{DataPlane, Image},
     error::EdgeError,
     grants::{Grant, Ticket},
@@ -38,15 +39,23 @@ pub(crate) struct Authorization {
     pub(crate) offline_seconds: Option<u64>,
     /// The invalidation token that a Glimpse upstream sent with the authorization.
     pub(crate) ticket: Option<Ticket>,
+    /// The client's project, if it is known.
+    pub(crate) project: Option<Project>,
 }
 
 impl Authorization {
-    fn cached(image: Arc<Image>, age: Duration, ticket: Option<Ticket>) -> Self {
+    fn cached(
+        image: Arc<Image>,
+        age: Duration,
+        ticket: Option<Ticket>,
+        project: Option<Project>,
+    ) -> Self {
         Self {
             image,
             age,
             offline_seconds: None,
             ticket,
+            project,
         }
     }
 }
@@ -60,6 +69,8 @@ pub(crate) struct Authorizer {
     /// authorization and index 1 for those with one. Each has its own limit on concurrent requests, so that a flood of
     /// invented tokens cannot keep known clients from renewing their authorizations.
     flights: [SingleFlight<Result<Authorization, EdgeError>>; 2],
+    /// Limits the concurrent renewals of each project, so that one project cannot keep others from renewing.
+    renewals: Arc<Slots>,
 }
 
 impl Authorizer {
@@ -67,6 +78,7 @@ impl Authorizer {
         let max_in_flight = plane.config.limits.concurrent_downloads;
         let flights = [(); 2].map(|()| SingleFlight::new(max_in_flight));
         Arc::new(Self {
+            renewals: Slots::for_edge(&plane.config),
             plane,
             offline,
             flights,
@@ -74,23 +86,28 @@ impl Authorizer {
     }
 
     /// Checks whether a client may download an image. While the cached result is fresh, this is only a table lookup.
+    /// Also sets the client's project, if it is known.
     pub(crate) async fn authorize(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
         id: ImageId,
     ) -> Result<Authorization, EdgeError> {
         let result = match self.cached_authorization(caller, id) {
-            Some(cached) => return cached,
+            Some(cached) => cached,
             None if self.plane.upstream.is_offline() => Err(EdgeError::Offline),
             None if caller.is_oversized => {
                 Err(EdgeError::Uncacheable("the credentials are too long"))
             }
             None => Box::pin(self.authorize_upstream(caller, id)).await,
         };
-        match result {
-            Err(EdgeError::Offline) => Ok(Box::pin(self.authorize_offline(caller, id)).await?.0),
-            result => result,
+        let authorization = match result {
+            Err(EdgeError::Offline) => Box::pin(self.authorize_offline(caller, id)).await?.0,
+            result => result?,
+        };
+        if let Some(project) = &authorization.project {
+            caller.project.get_or_init(|| Arc::clone(project));
         }
+        Ok(authorization)
     }
 
     /// Authorizes a client while the edge is offline. Also returns the image record, with the fields the client may
@@ -110,12 +127,20 @@ impl Authorizer {
             && let Some(latest) = plane.authorizations.cached_grant(id, caller, grace, true)
         {
             let record = offline.authorize(&context, id, &latest.record);
-            grant = record.map(|record| Grant { record, ..latest });
+            let project = Some(context.project_id.as_deref().unwrap_or_default().into());
+            grant = record.map(|record| Grant {
+                record,
+                project,
+                ..latest
+            });
         }
         let grant = grant.ok_or(EdgeError::Offline)?;
         let image = plane.images.get(id, &grant.tag).ok_or(EdgeError::Offline)?;
         let age = grant.requested_at.elapsed();
-        Ok((Authorization::cached(image, age, ticket), grant.record))
+        Ok((
+            Authorization::cached(image, age, ticket, grant.project),
+            grant.record,
+        ))
     }
 
     /// Returns the cached authorization or denial, or `None` if there is no valid one.
@@ -139,6 +164,7 @@ impl Authorizer {
             return None;
         }
         let (tag, age) = (grant.tag, grant.requested_at.elapsed());
+        let project = grant.project.clone();
         // Renew in the background before expiry, so that a running boot never waits for the upstream.
         let renews = reach.offline_since.is_none()
             && age > ttl / 4 * 3
@@ -150,7 +176,7 @@ impl Authorizer {
             tokio::spawn(async move { this.authorize_upstream(&caller, id).await.map(drop) });
         }
         let image = plane.images.get(id, &tag)?;
-        Some(Ok(Authorization::cached(image, age, ticket)))
+        Some(Ok(Authorization::cached(image, age, ticket, project)))
     }
 
     /// Asks the upstream for an authorization. Concurrent calls for the same client and image share one request, unless
@@ -160,13 +186,21 @@ impl Authorizer {
         caller: &Arc<Caller>,
         id: ImageId,
     ) -> Result<Authorization, EdgeError> {
-        let (changes, is_known) = {
+        let (changes, is_known, project) = {
             let table = self.plane.authorizations.table.lock();
-            (table.changes(id), table.grant(id, &caller.key).is_some())
+            let grant = table.grant(id, &caller.key);
+            let project = grant.and_then(|grant| grant.project.clone());
+            (table.changes(id), grant.is_some(), project)
         };
         let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
-        let check =
-            || upstream_check::check_and_cache(Arc::clone(self), Arc::clone(caller), id, changes);
+        let check = || {
+            let slot = project.map(|project| self.renewals.take(Some(&*project)));
+            let (this, caller) = (Arc::clone(self), Arc::clone(caller));
+            async move {
+                let _slot = slot.transpose().or(Err(EdgeError::Busy))?;
+                upstream_check::check_and_cache(this, caller, id, changes).await
+            }
+        };
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);
         flight.await.unwrap_or(Err(match is_known {
             true => EdgeError::Busy,

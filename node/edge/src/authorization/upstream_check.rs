@@ -5,22 +5,28 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_client::header_text;
-use glimpse_protocol::tickets::HEADER as TICKET;
+use glimpse_protocol::tickets::{HEADER as TICKET, PROJECT, SUBSCRIBER};
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{Authorization, Authorizer};
 use crate::{
-    caller::Caller,
+    caller::{Caller, Project},
     data::{self, DataPlane, DownloadHeaders, FetchMethod},
     error::EdgeError,
     grants::Grant,
-    headers::OFFLINE,
+    headers::{OFFLINE, copy_secret},
 };
 
-/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`).
+/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`) or of a subscriber key.
 const MAX_TICKET_BYTES: usize = 128;
+
+/// Maximum length in bytes of a project id. A longer one counts as unknown.
+const MAX_PROJECT_BYTES: usize = 255;
+
+/// How long an authorization waits for the site's Keystone to name the client's project.
+const PROJECT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the upstream whether `caller` may download the image, and caches the answer. `changes` is the image's change
 /// counter from before the request. If the image has changed since, the authorization is returned but not cached.
@@ -67,6 +73,7 @@ async fn request_authorization(
     // other clients are authorized from that record, so it must be refetched every time.
     let table = &plane.authorizations.table;
     let previous = table.lock().grant(id, &caller.key).cloned();
+    let known_project = previous.as_ref().and_then(|grant| grant.project.clone());
     let previous = previous
         .filter(|grant| !grant.invalidated && authorizer.offline.is_none())
         .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
@@ -109,11 +116,23 @@ async fn request_authorization(
     let age = Duration::from_secs(age.unwrap_or(0));
     let requested_at = began.checked_sub(age).filter(|_| age < plane.grace());
     let requested_at = requested_at.ok_or(EdgeError::Offline)?;
+    // Prefer the project that the upstream names. It changes if the upstream treats an expired token as anonymous.
+    let named = header_text(&download.headers, PROJECT.as_str()).map(Project::from);
+    let project = match named.or(known_project) {
+        Some(project) => Some(project),
+        None => look_up_project(authorizer, caller, id).await,
+    };
+    let project = project.filter(|project| project.len() <= MAX_PROJECT_BYTES);
+    let subscriber_key = download.headers.get(SUBSCRIBER);
+    if let Some(key) = subscriber_key.and_then(|key| copy_secret(key, MAX_TICKET_BYTES)) {
+        *plane.authorizations.subscriber_key.lock() = Some(key);
+    }
     let grant = Grant {
         requested_at,
         tag: image.tag,
         fingerprint: data_fingerprint(&download.headers),
         record,
+        project: project.clone(),
         caller: Some(Arc::clone(caller)),
         invalidated: false,
         renewing: false,
@@ -130,8 +149,20 @@ async fn request_authorization(
         age: requested_at.elapsed(),
         offline_seconds: header_text(&download.headers, OFFLINE).and_then(|text| text.parse().ok()),
         ticket: ticket.map(Arc::from),
+        project,
     };
     Ok((authorization, grant))
+}
+
+/// Finds the project of a client that the upstream has authorized without naming its project. Asks the site's Keystone
+/// if `auth.mode` is `keystone`. Otherwise reads `X-Project-Id`, which the edge keeps only with `trusted-headers`.
+async fn look_up_project(authorizer: &Authorizer, caller: &Caller, id: ImageId) -> Option<Project> {
+    let Some(keystone) = &authorizer.offline else {
+        return header_text(&caller.headers(), "x-project-id").map(Project::from);
+    };
+    let lookup = timeout(PROJECT_LOOKUP_TIMEOUT, keystone.authenticate(caller, id));
+    let context = lookup.await.ok()??;
+    Some(context.project_id.as_deref().unwrap_or_default().into())
 }
 
 /// Returns a hash of the response headers that identify the image's data.

@@ -95,10 +95,10 @@ impl Reader {
     pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
         let mut recordings = self.plane.boots.recordings.lock();
-        let has_room = recordings.len() < self.plane.config.edge.boot_sets.max_boots;
+        let has_room = bytes.start == 0 && self.may_start_recording(recordings.values());
         let boot = match recordings.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
-            Entry::Vacant(entry) if bytes.start == 0 && has_room => {
+            Entry::Vacant(entry) if has_room => {
                 tokio::spawn(self.with_priority(Priority::Interactive).fetch_boot_set());
                 entry.insert(BootRecording {
                     started_at: Instant::now(),
@@ -114,6 +114,18 @@ impl Reader {
             boot.order
                 .extend(indexes.filter(|index| boot.seen.insert(*index)));
         }
+    }
+
+    /// Returns true if there is room for another recording beside `running`. One project may use at most half of
+    /// `edge.boot_sets.max_boots`.
+    fn may_start_recording<'r>(
+        &self,
+        running: impl ExactSizeIterator<Item = &'r BootRecording>,
+    ) -> bool {
+        let max_boots = self.plane.config.edge.boot_sets.max_boots;
+        let total = running.len();
+        let own = running.filter(|boot| boot.reader.caller.shares_limits_with(&self.caller));
+        total < max_boots && own.count() < max_boots.div_ceil(2)
     }
 
     async fn fetch_boot_set(self) {

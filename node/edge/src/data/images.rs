@@ -16,7 +16,7 @@ use glimpse_client::header_text;
 use glimpse_config::Config;
 use glimpse_host::single_flight::SingleFlight;
 use glimpse_registry::image::ImageId;
-use http::{HeaderMap, Method};
+use http::{HeaderMap, HeaderValue, Method};
 use parking_lot::RwLock;
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -45,6 +45,8 @@ pub(crate) struct ImageTable {
     /// True if `folder` may still contain the state files of images that are no longer in the table.
     has_leftovers: AtomicBool,
     manifests: SingleFlight<Result<Arc<Manifest>, EdgeError>>,
+    /// Merges concurrent requests for a continuation token with the same image and credentials.
+    pub(super) continuations: SingleFlight<Result<Option<HeaderValue>, EdgeError>>,
     /// Merges concurrent fetches of a chunk whose digest is not known yet. The cache itself does that for known
     /// digests.
     pub(super) fills: SingleFlight<Result<Bytes, EdgeError>>,
@@ -65,6 +67,7 @@ impl ImageTable {
             folder,
             has_leftovers: true.into(),
             manifests: SingleFlight::new(config.limits.concurrent_downloads),
+            continuations: SingleFlight::new(config.limits.concurrent_downloads),
             fills: SingleFlight::new(
                 config.limits.concurrent_downloads * config.edge.link.max_parallel,
             ),

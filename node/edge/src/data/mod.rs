@@ -5,6 +5,7 @@
 //! its record (see `verification`).
 
 pub(crate) mod boots;
+mod continuation;
 mod image;
 mod images;
 mod origin;

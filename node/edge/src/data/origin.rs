@@ -5,7 +5,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use glimpse_cache::chunk_offset;
 use glimpse_http::range::content_range;
-use glimpse_protocol::batch;
+use glimpse_protocol::{batch, tickets::CONTINUATION};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
@@ -70,7 +70,13 @@ async fn fetch_by_index(
 ) -> Result<Bytes, EdgeError> {
     let id = reader.image.id;
     let path = format!("/v2/images/{id}/glimpse/v1/chunks?at={index}");
-    let make = || reader.request(&path);
+    let make = || {
+        let mut request = reader.request(&path);
+        if let Some(token) = reader.caller.continuation.get() {
+            request.headers_mut().insert(CONTINUATION, token.clone());
+        }
+        request
+    };
     let len = reader.image.chunk_len(index);
     let (head, body) = send_upstream(reader, make, permit).await?.into_parts();
     if head.status != StatusCode::OK {

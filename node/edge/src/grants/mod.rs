@@ -6,6 +6,7 @@ mod table;
 use std::{sync::Arc, time::Duration};
 
 use glimpse_registry::image::ImageId;
+use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -21,6 +22,8 @@ pub(crate) struct AuthorizationCache {
     /// Salt for the hashes that identify clients.
     pub(crate) salt: [u8; 32],
     pub(crate) table: Mutex<GrantTable>,
+    /// The latest subscriber key from a Glimpse upstream. It shows that this edge's event stream is not anonymous.
+    pub(crate) subscriber_key: Mutex<Option<HeaderValue>>,
     /// Notified when the set of invalidation tokens changes.
     pub(crate) tickets_changed: Notify,
     /// Notified when an authorization is revoked. The cache is then saved at once, so that a restart cannot restore it.
@@ -35,6 +38,7 @@ impl AuthorizationCache {
         Self {
             salt,
             table: Mutex::new(table),
+            subscriber_key: Mutex::default(),
             tickets_changed: Notify::new(),
             revoked: Notify::new(),
         }

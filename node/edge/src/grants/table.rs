@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     hash::{BuildHasher as _, RandomState},
     sync::Arc,
     time::Duration,
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Ticket;
 use crate::{
-    caller::{Caller, CallerKey},
+    caller::{Caller, CallerKey, Project},
     clock,
     error::EdgeError,
 };
@@ -35,6 +35,8 @@ pub(crate) struct Grant {
     pub(crate) fingerprint: [u8; 32],
     /// The image record as this client saw it.
     pub(crate) record: Bytes,
+    /// The client's project, if it is known.
+    pub(crate) project: Option<Project>,
     /// The client's credentials, for revalidation. `None` after a restart.
     pub(crate) caller: Option<Arc<Caller>>,
     /// True if the authorization has been invalidated, for example because the image has changed.
@@ -50,6 +52,7 @@ impl Grant {
             tag,
             fingerprint: [0; 32],
             record,
+            project: None,
             caller: None,
             invalidated: false,
             renewing: false,
@@ -98,6 +101,8 @@ struct SavedGrant {
     age: Duration,
     tag: [u8; 32],
     record: usize,
+    #[serde(default)]
+    project: Option<Project>,
 }
 
 impl GrantTable {
@@ -165,7 +170,7 @@ impl GrantTable {
         ticket: Option<Ticket>,
     ) -> bool {
         if self.count >= self.capacity {
-            self.drop_oldest();
+            self.evict();
         }
         self.clear_denial(id, &caller);
         let entry = self.images.entry(id).or_default();
@@ -183,18 +188,38 @@ impl GrantTable {
         is_new
     }
 
-    /// Evicts the oldest eighth of the authorizations.
-    fn drop_oldest(&mut self) {
-        let grants = self.images.values().flat_map(|entry| entry.grants.values());
-        let mut times: Vec<_> = grants.map(|grant| grant.requested_at).collect();
-        times.sort_unstable();
-        let last = times.get(times.len() / 8).copied();
-        self.retain(|_, grant| Some(grant.requested_at) > last);
+    /// Evicts an eighth of the authorizations: the oldest ones of the projects that have the most. A project with many
+    /// tokens therefore evicts only its own. Clients whose project is unknown count as one project.
+    fn evict(&mut self) {
+        let mut all = Vec::with_capacity(self.count);
+        for (id, entry) in &self.images {
+            all.extend(
+                entry
+                    .grants
+                    .iter()
+                    .map(|(caller, grant)| ((*id, *caller), grant)),
+            );
+        }
+        all.sort_unstable_by_key(|(_, grant)| Reverse(grant.requested_at));
+        // Rank each authorization within its project, starting with 1 for the newest.
+        let (mut counts, mut ranked) = (HashMap::new(), Vec::with_capacity(all.len()));
+        for (key, grant) in all {
+            let rank = counts.entry(grant.project.clone()).or_insert(0_usize);
+            *rank += 1;
+            ranked.push((*rank, key));
+        }
+        // The sort is stable, so the older of two authorizations with the same rank is evicted first.
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let last = ranked.iter().rev().take(ranked.len() / 8 + 1);
+        let evicted: HashSet<_> = last.map(|(_, key)| *key).collect();
+        self.retain(|id, caller, _| !evicted.contains(&(id, *caller)));
     }
 
-    fn retain(&mut self, keeps: impl Fn(&CallerKey, &Grant) -> bool) {
-        self.images.retain(|_, entry| {
-            entry.grants.retain(|caller, grant| keeps(caller, grant));
+    fn retain(&mut self, keeps: impl Fn(ImageId, &CallerKey, &Grant) -> bool) {
+        self.images.retain(|id, entry| {
+            entry
+                .grants
+                .retain(|caller, grant| keeps(*id, caller, grant));
             !entry.grants.is_empty()
         });
         let left = self.images.values().map(|entry| entry.grants.len()).sum();
@@ -222,7 +247,7 @@ impl GrantTable {
         self.count -= 1;
         self.unsaved = true;
         if is_token_invalid {
-            self.retain(|key, _| *key != caller);
+            self.retain(|_, key, _| *key != caller);
         } else if !revoked.invalidated {
             self.invalidate_image(id);
         }
@@ -281,7 +306,7 @@ impl GrantTable {
     }
 
     pub(super) fn save(&mut self, salt: [u8; 32], grace: Duration) -> Option<SavedGrants> {
-        self.retain(|_, grant| grant.requested_at.elapsed() < grace);
+        self.retain(|_, _, grant| grant.requested_at.elapsed() < grace);
         if !std::mem::take(&mut self.unsaved) {
             return None;
         }
@@ -299,6 +324,7 @@ impl GrantTable {
                     age,
                     tag,
                     record,
+                    project: grant.project.clone(),
                 });
             }
         }
@@ -328,7 +354,10 @@ impl GrantTable {
             if let Some(requested_at) = Instant::now().checked_sub(age)
                 && let Some(record) = records.get(stored.record)
             {
-                let grant = Grant::restored(requested_at, stored.tag, record.clone());
+                let grant = Grant {
+                    project: stored.project,
+                    ..Grant::restored(requested_at, stored.tag, record.clone())
+                };
                 let ticket = tickets.get(&stored.image).cloned();
                 self.put(stored.image, stored.caller, grant, ticket);
             }

@@ -15,6 +15,11 @@ pub(crate) struct EdgeApiState {
     /// Cancelled at shutdown to end the event streams.
     pub(crate) stopping: CancellationToken,
     pub(super) streams: Arc<Semaphore>,
+    /// The permits that a stream without a subscriber key needs in addition. There are half as many as of `streams`.
+    pub(super) anonymous_streams: Arc<Semaphore>,
+    /// Lets only one stream without a subscriber key at a time wait for the shared snapshot, so that such streams
+    /// cannot delay the checks of the others until they time out.
+    pub(super) anonymous_check_lock: Mutex<()>,
     /// The registry snapshot against which all event streams check their tickets. It keeps the registry's tables alive,
     /// so this reference is weak and the snapshot is freed when the last stream ends.
     snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
@@ -30,6 +35,8 @@ impl EdgeApiState {
             config: config.api.events.clone(),
             stopping: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(max_streams)),
+            anonymous_streams: Arc::new(Semaphore::new(max_streams.div_ceil(2))),
+            anonymous_check_lock: Mutex::default(),
             snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::new(config.cache.compressed_memory),
             boot_set_lock: Mutex::default(),

@@ -4,7 +4,8 @@
 //!
 //! No token is required: unknown images and wrong tickets are reported immediately and identically, and the stream ends
 //! once no valid ticket remains. It also ends if this node shuts down or cannot be sure that it has seen all changes,
-//! so an empty line (a heartbeat) guarantees that nothing changed.
+//! so an empty line (a heartbeat) guarantees that nothing changed. Requests without a subscriber key (see
+//! `subscribers`) may use at most half of the stream slots.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,14 +20,14 @@ use futures_util::{StreamExt as _, stream};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, Request, StatusCode};
 use serde::Deserialize;
 use tokio::{
-    sync::{Mutex, OwnedSemaphorePermit},
+    sync::{Mutex, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, timeout},
 };
 
-use super::{edges::EdgeApiState, tickets::TicketIssuer};
+use super::{edges::EdgeApiState, subscribers, tickets::TicketIssuer};
 use crate::{
     ApiResult, concurrency,
     responses::{self, with_connection_close},
@@ -76,12 +77,15 @@ impl TicketSnapshot {
 pub(crate) async fn events(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
-    body: Body,
+    request: Request<Body>,
 ) -> ApiResult {
-    // Take the permit before reading the body, because this endpoint is unauthenticated.
-    let permit = Arc::clone(&edges.streams).try_acquire_owned();
-    let permit = permit.map_err(|_| with_connection_close(ApiError::busy("event streams")))?;
-    let tickets = parse_tickets(app, body).await?;
+    // Take the permits before reading the body, because this endpoint is unauthenticated.
+    let has_key = subscribers::has_valid_key(&app.registry.read_local(), request.headers());
+    let anonymous_permit = (!has_key)
+        .then(|| take_permit(&edges.anonymous_streams, "anonymous event streams"))
+        .transpose()?;
+    let permit = take_permit(&edges.streams, "event streams")?;
+    let tickets = parse_tickets(app, request.into_body()).await?;
     app.metrics.http_event_streams.inc();
     let mut watch = EventStream {
         app: Arc::clone(app),
@@ -89,6 +93,7 @@ pub(crate) async fn events(
         snapshot: edges.shared_snapshot(),
         tickets,
         seen: None,
+        anonymous_permit,
         _permit: permit,
     };
     let first = watch.remove_outdated(Instant::now()).await?;
@@ -108,6 +113,11 @@ pub(crate) async fn events(
     let buffering = HeaderName::from_static("x-accel-buffering");
     let off = HeaderValue::from_static("no");
     Ok(responses::with_header(response, buffering, off))
+}
+
+fn take_permit(permits: &Arc<Semaphore>, what: &'static str) -> ApiResult<OwnedSemaphorePermit> {
+    let permit = Arc::clone(permits).try_acquire_owned();
+    permit.map_err(|_| with_connection_close(ApiError::busy(what)))
 }
 
 /// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
@@ -142,6 +152,8 @@ struct EventStream {
     tickets: Vec<(ImageId, Hash)>,
     /// The ID of the snapshot used in the last check. While it is unchanged, no ticket needs checking again.
     seen: Option<(u64, Hash)>,
+    /// Set if the request had no valid subscriber key.
+    anonymous_permit: Option<OwnedSemaphorePermit>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -175,6 +187,11 @@ impl EventStream {
     }
 
     async fn check_tickets(&mut self, since: Instant) -> ApiResult<String> {
+        let edges = Arc::clone(&self.edges);
+        let _turn = match self.anonymous_permit.is_some() {
+            true => Some(edges.anonymous_check_lock.lock().await),
+            false => None,
+        };
         let mut last = Arc::clone(&self.snapshot).lock_owned().await;
         let mut snapshot = match last.take().filter(|snapshot| snapshot.taken_at > since) {
             Some(snapshot) => snapshot,

@@ -2,13 +2,16 @@
 //!
 //! Knowing a chunk's digest never grants access to it. No endpoint looks up a chunk by digest alone: the caller must
 //! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boot_sets`), and
-//! learn when a cached authorization may have become invalid (`tickets`, `events`).
+//! learn when a cached authorization may have become invalid (`tickets`, `events`, `subscribers`). With
+//! `continuation`, a download through an edge outlives its auth token.
 
 mod batch;
 pub(crate) mod boot_sets;
+pub(crate) mod continuation;
 pub(crate) mod edges;
 mod events;
 mod expansion;
+mod subscribers;
 pub(crate) mod tickets;
 
 use std::sync::Arc;

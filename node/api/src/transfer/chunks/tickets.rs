@@ -5,12 +5,16 @@
 //! (see `events`). The key is stored in the registry, so any node can check a ticket and no node has to track the
 //! tickets it issued.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use blake3::{Hash, Hasher};
-use glimpse_protocol::tickets::HEADER;
+use glimpse_auth::Context;
+use glimpse_config::AuthMode;
+use glimpse_protocol::tickets::{HEADER, PROJECT, SUBSCRIBER};
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use http::{HeaderMap, HeaderValue};
 
-use super::edges::EdgeApiState;
+use super::{edges::EdgeApiState, subscribers};
 use crate::state::ApiState;
 
 const KEY_NOTE: &str = "tickets/key";
@@ -39,6 +43,19 @@ pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
     if !matches!(made, Ok(Ok(()))) {
         tracing::debug!(?made, "cannot create the key for invalidation tokens yet");
     }
+}
+
+/// Derives a key for `purpose` from the cluster's secret key. Returns `None` if that key does not exist yet or
+/// cannot be read.
+pub(super) fn signing_key(view: &View, purpose: &'static str) -> Option<[u8; 32]> {
+    let secret = view.note(KEY_NOTE).ok()??;
+    Some(blake3::derive_key(purpose, secret.as_bytes()))
+}
+
+/// Returns the wall-clock time in Unix seconds.
+pub(super) fn unix_seconds() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch.unwrap_or_default().as_secs()
 }
 
 /// Computes tickets from one snapshot of the registry and the policy.
@@ -83,9 +100,28 @@ impl TicketIssuer {
         Ok(Some(digest.finalize()))
     }
 
-    /// Returns an image's ticket as a hex header value.
-    pub(crate) fn header(self, id: ImageId) -> Result<Option<HeaderValue>> {
+    /// Returns the headers that an edge gets with an authorized download: the image's ticket, the caller's project
+    /// and a subscriber key.
+    pub(crate) fn headers(
+        self,
+        app: &ApiState,
+        context: &Context,
+        id: ImageId,
+    ) -> Result<HeaderMap> {
         let ticket = self.ticket(id)?;
-        Ok(ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok()))
+        let ticket = ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok());
+        // Without authentication all callers are in one project, to which no limit per project applies.
+        let has_projects = app.config.auth.mode != AuthMode::None;
+        let project = HeaderValue::from_str(context.project_id.as_deref().unwrap_or_default());
+        let subscriber = subscribers::issue(&self.view);
+        let fields = [
+            (HEADER, ticket),
+            (PROJECT, project.ok().filter(|_| has_projects)),
+            (SUBSCRIBER, subscriber.filter(|_| !context.read_only)),
+        ];
+        let present = fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
+        Ok(present.collect())
     }
 }

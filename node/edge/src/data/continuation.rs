@@ -1,0 +1,63 @@
+//! Lets a long download outlive the caller's auth token, with a continuation token from a Glimpse upstream.
+//!
+//! The edge requests the continuation token when a download starts, and never caches it with an authorization. An auth
+//! token that has expired therefore cannot start a download that fetches from the upstream.
+
+use std::sync::Arc;
+
+use glimpse_protocol::tickets::CONTINUATION;
+use http::{HeaderValue, Method};
+use tokio::time::timeout;
+
+use super::{FetchMethod, Reader};
+use crate::{error::EdgeError, headers};
+
+/// Maximum length of a continuation token in bytes. A longer one could make the upstream reject a chunk request.
+const MAX_CONTINUATION_BYTES: usize = 4 << 10;
+
+impl Reader {
+    /// Requests a continuation token for this client's later chunk requests, and waits for it for at most
+    /// `edge.health_timeout`. Fails only if the upstream denies the client access. After any other failure the download
+    /// depends on the auth token alone.
+    pub(crate) async fn request_continuation(&self) -> Result<(), EdgeError> {
+        if self.image.fetch_method() != FetchMethod::Chunks || self.plane.upstream.is_offline() {
+            return Ok(());
+        }
+        // Use a task, so that a token that arrives after the timeout is still stored.
+        let task = tokio::spawn(store_continuation(self.clone()));
+        match timeout(self.plane.config.edge.health_timeout, task).await {
+            Ok(Ok(Err(failure))) if failure.is_denial() => {
+                let authorizations = &self.plane.authorizations;
+                authorizations.invalidate_caller(self.image.id, &self.caller);
+                Err(failure)
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+/// Fetches a continuation token and stores it in the reader's `Caller`. Concurrent downloads of one image with the same
+/// credentials share one request.
+async fn store_continuation(reader: Reader) -> Result<(), EdgeError> {
+    let (plane, caller) = (Arc::clone(&reader.plane), Arc::clone(&reader.caller));
+    let key = blake3::keyed_hash(&caller.key, &reader.image.tag);
+    let fetch = || fetch_continuation(reader);
+    let flight = plane.images.continuations.run(key.into(), || None, fetch);
+    if let Some(token) = flight.await.or(Err(EdgeError::Busy))?? {
+        caller.continuation.get_or_init(|| token);
+    }
+    Ok(())
+}
+
+async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeError> {
+    let path = format!("/v2/images/{}/file", reader.image.id);
+    let make = || {
+        let mut request = reader.caller.request(Method::HEAD, &path);
+        let requested = HeaderValue::from_static("?1");
+        request.headers_mut().insert(CONTINUATION, requested);
+        request
+    };
+    let response = reader.plane.upstream.request_ok(make).await?;
+    let token = response.headers().get(CONTINUATION);
+    Ok(token.and_then(|token| headers::copy_secret(token, MAX_CONTINUATION_BYTES)))
+}

@@ -1,0 +1,157 @@
+//! Tests that neither one project with many tokens nor anonymous clients can use up what other callers of an edge need.
+
+use glimpse_tests::{Client, Node, Persona, RawConnection, Setup, random_bytes};
+use serde_json::json;
+
+use super::{
+    MIB, UpstreamNode, chunk_start_range, owner,
+    token_expiry::{LARGE, small_edge, start_download},
+    wait_for_download_status,
+};
+use crate::keystone::{MockKeystone, client_with_new_token, token};
+
+const EVENTS: &str = "/v2/glimpse/v1/events";
+
+/// A range that spans two chunks, and so always needs a download slot.
+const TWO_CHUNKS: &str = "bytes=1048575-1048576";
+
+/// Returns a client of the project `busy` with a token of its own.
+fn busy_client(node: &Node) -> Client {
+    let client = node.client_of(&Persona::member("busy"));
+    client.with_header("x-auth-token", &uuid::Uuid::new_v4().to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_tokens_of_a_project_share_its_download_slots() {
+    // The edge learns the project from a Glimpse upstream, or else from the site's Keystone.
+    for has_chunk_api in [true, false] {
+        let keystone = MockKeystone::start().await;
+        keystone.respond_with("200 OK", &token(json!({})).to_string());
+        let upstream = keystone.setup().set("api.chunks", has_chunk_api);
+        let upstream = upstream.start().await;
+        let (uploader, data) = (client_with_new_token(&upstream), random_bytes(LARGE, 1));
+        let id = uploader.create_active(json!({}), data).await;
+        let edge = match has_chunk_api {
+            true => small_edge(&upstream),
+            false => keystone
+                .setup()
+                .set("edge.upstream", super::url(&upstream))
+                .set("cache.size", "8MiB"),
+        };
+        let edge = edge.set("limits.concurrent_downloads_per_project", 1);
+        let edge = edge.start().await;
+        let _running = start_download(&client_with_new_token(&edge), &id).await;
+        client_with_new_token(&edge)
+            .range(&id, TWO_CHUNKS)
+            .await
+            .expect(503);
+        let project = json!({"id": "q", "name": "q", "domain": {"id": "default"}});
+        keystone.respond_with("200 OK", &token(json!({"project": project})).to_string());
+        client_with_new_token(&edge)
+            .range(&id, TWO_CHUNKS)
+            .await
+            .expect(206);
+    }
+}
+
+#[tokio::test]
+async fn a_project_with_many_tokens_evicts_only_its_own_authorizations() {
+    let centre = UpstreamNode::without_chunk_api().await;
+    let edge = centre
+        .edge()
+        .set("edge.max_authorizations", 8)
+        .start()
+        .await;
+    let (id, _) = centre.image(1000, 2).await;
+    centre.admin().share(&id, "busy").await.expect(200);
+    owner(&edge).download(&id).await.expect(200);
+    for _ in 0..30 {
+        busy_client(&edge).download(&id).await.expect(200);
+    }
+    owner(&edge).download(&id).await.expect(200);
+    assert_eq!(edge.metric("edge_right_questions_total").await, 31.0);
+}
+
+#[tokio::test]
+async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() {
+    let centre = UpstreamNode::start().await;
+    let edge = centre
+        .edge()
+        .set("edge.boot_sets.max_boots", 2)
+        .start()
+        .await;
+    let (id, _) = centre.image(4 * MIB, 3).await;
+    centre.admin().share(&id, "busy").await.expect(200);
+    for _ in 0..3 {
+        busy_client(&edge)
+            .range(&id, &chunk_start_range(0))
+            .await
+            .expect(206);
+    }
+    for chunk in [0, 3, 1] {
+        owner(&edge)
+            .range(&id, &chunk_start_range(chunk))
+            .await
+            .expect(206);
+    }
+    let admin = edge.admin();
+    admin
+        .call("POST", "/boot-sets/learn")
+        .send()
+        .await
+        .expect(200);
+    let sets = admin.get("/boot-sets").await.json();
+    assert_eq!(sets["boot_sets"][0]["chunks"], json!([0, 3, 1]));
+}
+
+#[tokio::test]
+async fn anonymous_clients_leave_event_streams_for_edges() {
+    let setup = Setup::trusted()
+        .set("auth.allow_anonymous", true)
+        .set("api.events.max_streams", 4)
+        .set("api.events.timeout", "30s")
+        .set("limits.json_timeout", "10m");
+    let centre = UpstreamNode::from_setup(setup).await;
+    let edge = centre.edge().start().await;
+    let (id, _) = centre.image(1000, 4).await;
+    let public = json!({"visibility": "public"});
+    let public = centre.admin().create_active(public, "data").await;
+    let asking = |client: Client| client.with_header("glimpse-ticket", "?1");
+    let anonymous = centre.node.client();
+    let download = asking(anonymous.clone())
+        .download(&public)
+        .await
+        .expect(200);
+    assert_eq!(download.header("glimpse-subscriber"), None);
+
+    // One anonymous client subscribes through the edge with a valid ticket, and another never sends its body.
+    let tickets = json!({"tickets": {&public: download.header("glimpse-ticket").unwrap()}});
+    let stream = edge
+        .client()
+        .call("POST", EVENTS)
+        .json(&tickets)
+        .open()
+        .await;
+    assert_eq!(stream.status(), 200);
+    let mut silent = RawConnection::connect(&centre.node.address()).await;
+    let fields = "host: node\r\ncontent-length: 9\r\nexpect: 100-continue";
+    silent
+        .send(format!("POST {EVENTS} HTTP/1.1\r\n{fields}\r\n\r\n"))
+        .await;
+    assert!(silent.head().await.unwrap().starts_with("HTTP/1.1 100"));
+    let forger = anonymous.with_header("glimpse-subscriber", &"0".repeat(64));
+    for client in [anonymous, forger] {
+        client.post(EVENTS, tickets.clone()).await.expect(503);
+    }
+
+    // The edge caches authorizations for ten minutes, so only an event can end this one.
+    owner(&edge).download(&id).await.expect(200);
+    centre.admin().remove(&id).await.expect(204);
+    wait_for_download_status(&owner(&edge), &id, 404).await;
+
+    // The edge passes its subscriber key on, but not to anonymous callers.
+    for (client, gets_key) in [(owner(&edge), true), (edge.client(), false)] {
+        let download = asking(client).download(&public).await.expect(200);
+        assert_eq!(download.header("glimpse-subscriber").is_some(), gets_key);
+    }
+}
