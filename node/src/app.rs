@@ -22,17 +22,35 @@ pub struct App {
 }
 
 impl App {
-    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log and about images with
-    /// one copy. Blocks briefly.
+    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log, the cluster and the
+    /// images' copies. Blocks briefly.
     pub fn warnings(&self) -> Vec<Problem> {
         let copies = Vec::from_iter(replicator::single_copy_warning(self));
         [
             self.advice(),
             self.outages(),
             self.torn_write_warnings(),
+            self.cluster_warnings(),
             copies,
         ]
         .concat()
+    }
+
+    /// Returns a warning for each problem with a peer or the quorum, and one if images lack copies.
+    fn cluster_warnings(&self) -> Vec<Problem> {
+        let Some(cluster) = &self.cluster else {
+            return Vec::new();
+        };
+        let problems = cluster.health(&self.registry).problems().into_iter();
+        let mut messages =
+            Vec::from_iter(problems.map(|it| format!("{} {}", it.subject, it.description)));
+        if let count @ 1.. = self.metrics.images_short_reachable.get() {
+            messages.push(format!(
+                "images with too few reachable copies: {count}; see `glimpse doctor copies`"
+            ));
+        }
+        let warning = |message: String| Problem::new("cluster", message);
+        messages.into_iter().map(warning).collect()
     }
 
     /// Returns a warning for each saved torn write: an incomplete or damaged write that was found at the end of the

@@ -148,7 +148,8 @@ async fn handle_request(
         }
         let client = line.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
-        return healthcheck::handle_request(method, headers, client, &api.app.config.api).await;
+        let (config, failure) = (&api.app.config.api, healthcheck::node_failure(&api.app));
+        return healthcheck::handle_request(method, headers, client, config, failure).await;
     }
     if path == openapi::PATH {
         line.route = openapi::PATH;

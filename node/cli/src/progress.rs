@@ -1,9 +1,20 @@
-//! Progress bars and spinners, shown on standard error if it is a terminal.
+//! Progress bars and spinners, shown on standard error if it is a terminal, and the lines in which a command says what
+//! it is waiting for.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::{Duration, Instant},
+};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use crate::output::{print_message, with_cause};
+
+/// How long a command waits before it says for what.
+const FIRST_NOTICE: Duration = Duration::from_secs(2);
+/// How often a waiting command repeats that.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval for polling an operation and for redrawing the spinner.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long polls may keep failing before the command gives up.
@@ -24,10 +35,52 @@ pub(crate) fn bytes_bar(total: Option<u64>) -> ProgressBar {
     with_template(bar, template)
 }
 
-/// Creates a spinner for work that reports its progress only as a message.
-pub fn spinner() -> ProgressBar {
-    let bar = with_template(ProgressBar::no_length(), "{spinner} {elapsed} {msg}");
+/// Says on standard error what a command is waiting for, if that takes more than a moment. Dropping it ends the wait.
+#[must_use]
+pub struct WaitNotice {
+    _ends: mpsc::Sender<()>,
+}
+
+impl WaitNotice {
+    /// Starts a wait. `subject` follows the words "waiting for".
+    pub fn start(subject: impl Into<String>) -> Self {
+        let (subject, (sender, receiver)) = (subject.into(), mpsc::channel::<()>());
+        print_notices(move |delay| {
+            let is_waiting = receiver.recv_timeout(delay) == Err(RecvTimeoutError::Timeout);
+            is_waiting.then(|| subject.clone())
+        });
+        Self { _ends: sender }
+    }
+}
+
+/// Prints notices from a new thread. `wait` blocks for the given time, and returns the subject if the wait goes on.
+fn print_notices(wait: impl Fn(Duration) -> Option<String> + Send + 'static) {
+    let started = Instant::now();
+    // If no thread can be started, the command works without notices.
+    drop(thread::Builder::new().spawn(move || {
+        let mut delay = FIRST_NOTICE;
+        while let Some(subject) = wait(delay) {
+            let seconds = started.elapsed().as_secs();
+            print_message(&format!("waiting for {subject} ({seconds} s)"));
+            delay = NOTICE_INTERVAL;
+        }
+    }));
+}
+
+/// Creates a spinner for work that reports its progress only as a message. Without a terminal, it prints lines like
+/// those of a [`WaitNotice`] for `subject`.
+pub fn spinner(subject: &'static str) -> ProgressBar {
+    let template = format!("{{spinner}} {{elapsed}} waiting for {subject} {{msg}}");
+    let bar = with_template(ProgressBar::no_length(), &template);
     bar.enable_steady_tick(POLL_INTERVAL);
+    if bar.is_hidden() {
+        let weak = bar.downgrade();
+        print_notices(move |delay| {
+            thread::sleep(delay);
+            let bar = weak.upgrade().filter(|bar| !bar.is_finished())?;
+            Some(with_cause(subject, &bar.message()))
+        });
+    }
     bar
 }
 
@@ -36,7 +89,7 @@ pub fn spinner() -> ProgressBar {
 pub(crate) async fn poll_until_done<T>(
     poll: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
 ) -> Result<T, String> {
-    let bar = spinner();
+    let bar = spinner("the server to finish");
     let mut answered = Instant::now();
     loop {
         match poll(&bar).await {

@@ -6,6 +6,7 @@ use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     edge::status as edge_status,
     output::{CommandError, CommandResult, Output, print_json, table},
+    progress::WaitNotice,
 };
 
 /// Runs `glimpse status`.
@@ -47,6 +48,7 @@ fn show(status: Result<Value, CommandError>, output: Output) -> CommandResult {
 
 /// Fetches the node's status and adds a `ready` field to it.
 fn fetch_status(admin: &AdminListener) -> Result<Value, CommandError> {
+    let _notice = WaitNotice::start(format!("the status from {admin}"));
     let mut status = match admin.call_node_or_edge("GET /status", ADMIN_TIMEOUT)? {
         (200, status) => status,
         (other, _) => return Err(format!("{admin} returned status {other}").into()),

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminOptions},
     output::{CommandError, CommandResult, columns_with_header, table},
+    progress::WaitNotice,
 };
 
 /// The arguments of `glimpse worker`.
@@ -88,7 +89,12 @@ impl Action {
 pub fn run(command: &WorkerCommand) -> CommandResult {
     let admin = command.common.listener()?;
     let timeout = ADMIN_TIMEOUT + admin.registry_timeout;
-    let workers = match admin.call(&command.action.request(), timeout)? {
+    let notice = WaitNotice::start(format!(
+        "the node at {admin}; in a cluster, a change needs a quorum"
+    ));
+    let response = admin.call(&command.action.request(), timeout)?;
+    drop(notice);
+    let workers = match response {
         (200, Value::Array(workers)) => workers,
         (400 | 404, answer) => return Err(CommandError::Usage(cell(&answer["error"]))),
         (_, answer) => return Err(CommandError::Failed(cell(&answer["error"]))),

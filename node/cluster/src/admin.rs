@@ -26,6 +26,7 @@ use crate::{
     connection::{self, PeerIdentity},
     founders,
     handler::PeerHandler,
+    health::{CopyCounts, Quorum},
     wire::{ConnectionPurpose, DrainBacklog, Reply, UNEXPECTED_REPLY},
 };
 
@@ -84,6 +85,10 @@ pub struct ClusterStatus {
     pub committed: u64,
     /// All nodes, sorted by name.
     pub nodes: Vec<NodeStatus>,
+    /// The quorum as the contacted node sees it. `None` with a database backend.
+    pub quorum: Option<Quorum>,
+    /// The numbers of images that lack copies. `None` if the contacted node is too old to report them.
+    pub images: Option<CopyCounts>,
 }
 
 /// The status of one node.
@@ -108,6 +113,17 @@ pub struct NodeStatus {
     pub sync_ms: Option<u64>,
     /// The ways in which this node slows the cluster down.
     pub slow: Vec<SlowReason>,
+    /// The registry feature level of the node's version, if it is known.
+    pub feature_level: Option<u32>,
+    /// Whether the contacted node cannot reach this node.
+    #[serde(default)]
+    pub unreachable: bool,
+    /// Whether the node has lacked a committed entry for longer than `cluster.timeout`.
+    #[serde(default)]
+    pub far_behind: bool,
+    /// Whether the node is being drained.
+    #[serde(default)]
+    pub draining: bool,
 }
 
 /// A reason why a node is slow.
@@ -188,7 +204,10 @@ pub(crate) async fn handle_admin_request(
             relayed: true,
         };
         let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
-        let reply = exchange(&leader.name, &leader.address, tls, limit, wants).await;
+        let mut reply = exchange(&leader.name, &leader.address, tls, limit, wants).await;
+        if let Ok(Reply::Status(status)) = &mut reply {
+            add_health(status, cluster, registry, handler, &known);
+        }
         if reply.is_ok() || question != AdminRequest::Status {
             return Ok(reply?);
         }
@@ -201,7 +220,8 @@ pub(crate) async fn handle_admin_request(
     match question {
         AdminRequest::Status => {
             let latencies = measure_latencies(cluster, registry, &known).await;
-            let status = build_status(cluster, registry, &known, &latencies);
+            let mut status = build_status(cluster, registry, &known, &latencies);
+            add_health(&mut status, cluster, registry, handler, &known);
             Ok(Reply::Status(status))
         }
         AdminRequest::Pace => Ok(Reply::Pace(disk_latency(registry))),
@@ -359,6 +379,10 @@ fn build_status(
             silent_ms: member.and_then(|member| member.silent).map(millis),
             sync_ms: latencies.get(&raft_id).map(|(latency, _)| latency.sync_ms),
             slow: slow_reasons(latencies.get(&raft_id)),
+            feature_level: None,
+            unreachable: false,
+            far_behind: false,
+            draining: false,
         })
     });
     let mut nodes: Vec<NodeStatus> = nodes.collect();
@@ -374,6 +398,33 @@ fn build_status(
         term: status.term,
         committed: status.committed,
         nodes,
+        quorum: None,
+        images: None,
+    }
+}
+
+/// Adds what this node knows about the health of the cluster. The status may come from an older leader that reports
+/// none of it.
+fn add_health(
+    status: &mut ClusterStatus,
+    cluster: &Cluster,
+    registry: &Registry,
+    handler: &dyn PeerHandler,
+    known: &Known,
+) {
+    let (health, draining) = (cluster.health(registry), handler.draining_nodes());
+    let unreachable = cluster.unreachable_peers();
+    (status.quorum, status.images) = (health.quorum, Some(handler.copy_counts()));
+    for node in &mut status.nodes {
+        let record = known.nodes.iter().find(|one| one.raft_id == node.raft_id);
+        let record = record.filter(|one| !one.version.is_empty());
+        node.feature_level = record.map(|one| one.features);
+        node.unreachable = unreachable.contains(&node.name);
+        node.far_behind = health
+            .peers
+            .get(&node.name)
+            .is_some_and(|peer| peer.far_behind);
+        node.draining = draining.contains(&node.name);
     }
 }
 
@@ -404,7 +455,9 @@ pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainB
 async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply, String> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
-        return Err("cluster.listen is empty: this node is not part of a cluster".to_owned());
+        let message = "this command needs cluster.listen, which is not set: pass the configuration file of a cluster \
+            member with --config";
+        return Err(message.to_owned());
     }
     let wants = ConnectionPurpose::Ask {
         question,

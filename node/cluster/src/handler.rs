@@ -1,5 +1,5 @@
-//! Serves the HTTP requests of other nodes. The cluster handles snapshots itself and passes everything else to the
-//! node's [`PeerHandler`].
+//! Serves the HTTP requests of other nodes. The cluster handles snapshots and probes itself, and passes everything else
+//! to the node's [`PeerHandler`].
 
 use std::{convert::Infallible, io, sync::Arc};
 
@@ -17,6 +17,8 @@ use tokio::sync::SetOnce;
 use crate::{
     Cluster,
     connection::Io,
+    health::CopyCounts,
+    probes,
     wire::{DrainBacklog, SoleData},
 };
 
@@ -33,6 +35,10 @@ pub trait PeerHandler: Send + Sync {
     async fn copies_left(&self, node: &str) -> Result<DrainBacklog, String>;
     /// Starts or stops draining a node.
     async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()>;
+    /// Returns the names of the nodes that are being drained.
+    fn draining_nodes(&self) -> Vec<String>;
+    /// Returns the numbers of images that lack copies.
+    fn copy_counts(&self) -> CopyCounts;
 }
 
 /// Holds the `PeerHandler` once the node has fully started. It is empty at first, because a founding node must accept
@@ -55,6 +61,8 @@ pub(crate) async fn serve(
                 "received a request from a node that is no longer a member"
             );
             StatusCode::SERVICE_UNAVAILABLE.into_response()
+        } else if request.uri().path() == "/" {
+            probes::respond(registry)
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {

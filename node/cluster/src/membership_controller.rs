@@ -11,6 +11,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::{
     Cluster, Refusal,
+    leader_log::LeaderLog,
     plan::{self, MembershipStep},
 };
 
@@ -25,10 +26,11 @@ pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut last_error = None;
+    let (mut last_error, mut leader_log) = (None, LeaderLog::new());
     loop {
         cluster.peers.sync_members(&cluster);
         interval.tick().await;
+        leader_log.update(&cluster);
         let failed = step(&cluster, &registry).await.err();
         // Log only when the error changes.
         if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
@@ -99,7 +101,20 @@ pub async fn reconcile(
             Ok(())
         }
         MembershipStep::Change(change) => {
-            tracing::info!(?change, "changing the cluster membership");
+            let names = |ids: &[u64]| {
+                let nodes = known
+                    .nodes
+                    .iter()
+                    .filter(|node| ids.contains(&node.raft_id));
+                Vec::from_iter(nodes.map(|node| node.name.as_str())).join(", ")
+            };
+            tracing::info!(
+                ?change,
+                voters = names(&change.voters),
+                learners = names(&change.learners),
+                removed = names(&change.removed),
+                "changing the cluster membership"
+            );
             match registry.change_members(&change).await {
                 Ok(()) | Err(Error::Unavailable(_)) => Ok(()),
                 Err(error) => Err(error.to_string()),

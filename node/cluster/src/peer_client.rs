@@ -43,11 +43,13 @@ pub enum RequestPurpose {
     Reading,
     /// Streams a copy of an upload or import to the peer. The request lasts as long as the upload.
     Copy,
+    /// Checks that the peer is reachable.
+    Probe,
 }
 
 impl RequestPurpose {
     /// The number of purposes that `cluster.requests` limits, which are all but `Copy`.
-    pub(crate) const COUNT: usize = 5;
+    pub(crate) const COUNT: usize = 6;
 
     /// Returns true if the peer sends the response headers immediately, however long the body takes.
     fn responds_immediately(self) -> bool {

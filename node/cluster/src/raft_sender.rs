@@ -17,7 +17,7 @@ use crate::{
     Cluster,
     connection::{self, Io, PeerIdentity},
     members::Member,
-    snapshots,
+    probes, snapshots,
     wire::{self, ConnectionPurpose, Greeting, Reply},
 };
 
@@ -43,7 +43,7 @@ struct Queues {
 }
 
 impl PeerQueues {
-    /// Starts sender tasks for new members, and closes the queues of nodes that are no longer members.
+    /// Starts sender and probe tasks for new members, and closes the queues of nodes that are no longer members.
     pub(crate) fn sync_members(&self, cluster: &Arc<Cluster>) {
         let mut members = cluster.members.all();
         let own = cluster.config.advertised();
@@ -63,6 +63,7 @@ impl PeerQueues {
                             deliver(raft_id, Arc::clone(&cluster), first),
                             deliver(raft_id, Arc::clone(&cluster), waiting),
                             snapshots::deliver(raft_id, Arc::clone(&cluster), large),
+                            probes::watch(raft_id, Arc::clone(&cluster)),
                         )
                     };
                     ended.run_until_cancelled(sending).await;

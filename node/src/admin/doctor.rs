@@ -34,6 +34,9 @@ const CHECKS: &[(&str, CheckFn)] = &[
         Box::pin(async { Ok(check_configuration(admin)) })
     }),
     ("node", |admin| Box::pin(check_node(admin))),
+    ("cluster", |admin| {
+        Box::pin(async { Ok(super::cluster::diagnose(&admin.app).await) })
+    }),
     ("workers", |admin| {
         Box::pin(async { Ok(check_workers(admin)) })
     }),

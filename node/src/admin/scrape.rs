@@ -11,11 +11,16 @@ use glimpse_host::{
 };
 use glimpse_registry::{Registry, task::TaskKind};
 use glimpse_workers::{WorkerControl, framework::notes};
+use parking_lot::Mutex;
 
 use crate::app::App;
 
 /// The most pending deletions that a scrape counts. A larger backlog is reported as this value.
 const MAX_PENDING: usize = 10_000;
+
+/// Held during a scrape. A scrape removes the series of all peers and adds those of the current ones, and another
+/// scrape must not see the gap.
+pub(super) static SCRAPING: Mutex<()> = Mutex::new(());
 
 impl MetricsSource for App {
     fn report(&self, metrics: &Metrics) {
@@ -91,6 +96,7 @@ impl MetricsSource for App {
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
         observe_stores(metrics, &self.stores);
+        super::cluster::observe(self);
         let version = env!("CARGO_PKG_VERSION");
         let label = BuildLabel {
             version,

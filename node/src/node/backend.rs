@@ -39,6 +39,7 @@ impl MetadataBackend {
         let Some(database) = database.map_err(|it| StartError::Home(it.to_string()))? else {
             return Ok(Self::Replicated);
         };
+        tracing::info!(database = %database.target, "connecting to the database");
         let cluster_id = glimpse_sql::identify(&database).await;
         let cluster_id = cluster_id.map_err(database_error(&database))?;
         Ok(Self::Database(Box::new(database), cluster_id))

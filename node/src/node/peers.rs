@@ -7,6 +7,7 @@ use axum::{body::Body, response::Response};
 use glimpse_api::ImageApi;
 use glimpse_cluster::{
     handler::PeerHandler,
+    health::CopyCounts,
     wire::{DrainBacklog, Relayed, SoleData},
 };
 use glimpse_data::{
@@ -49,5 +50,13 @@ impl PeerHandler for NodePeerHandler {
 
     async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()> {
         roster::set_draining(&self.app.registry, raft_id, draining).await
+    }
+
+    fn draining_nodes(&self) -> Vec<String> {
+        roster::draining_nodes(&self.app.registry.read_local()).unwrap_or_default()
+    }
+
+    fn copy_counts(&self) -> CopyCounts {
+        CopyCounts::from_metrics(&self.app.metrics)
     }
 }

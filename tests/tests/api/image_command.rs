@@ -64,7 +64,12 @@ impl ImageCli {
 
 fn json_output(output: &Output) -> Value {
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
-    assert_eq!(output.stderr, "");
+    let is_wait_notice = |line: &str| line.starts_with("glimpse: waiting for ");
+    assert!(
+        output.stderr.lines().all(is_wait_notice),
+        "{}",
+        output.stderr
+    );
     serde_json::from_str(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}", output.stdout))
 }

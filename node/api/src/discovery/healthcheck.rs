@@ -1,10 +1,13 @@
-//! `GET` and `HEAD /healthcheck`, which need no token. Readiness is reported separately, by `/ready` on the admin
-//! listener.
+//! `GET` and `HEAD /healthcheck`, which need no token. The check fails if the node cannot use its registry, and so can
+//! serve nothing. Unlike `/ready` on the admin listener, it ignores an ordinary election, a panic and the state of the
+//! stores, which could take all nodes out of a load balancer at once.
 
 use std::net::IpAddr;
 
 use axum::response::IntoResponse as _;
+use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_config::{ApiConfig, Network};
+use glimpse_data::plane::DataPlane;
 use glimpse_http::error::{ApiError, ErrorFormat, preferred_format};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
@@ -22,13 +25,63 @@ const PROXY_HEADERS: [&str; 5] = [
     "x-forwarded-prefix",
 ];
 
+/// The number of election timeouts that a node may go without a leader. An election takes up to two, and a split vote
+/// repeats it.
+const MAX_ELECTION_TIMEOUTS: u32 = 4;
+
+/// Returns why the node cannot serve requests. It reads only local state. The reasons name no details, because the
+/// caller has no token.
+pub(crate) fn node_failure(plane: &DataPlane) -> Option<&'static str> {
+    let (registry, config) = (&plane.registry, &plane.config.registry);
+    let status = registry.status();
+    let ticks = u32::try_from(config.election_ticks).unwrap_or(u32::MAX);
+    let election = config
+        .tick
+        .saturating_mul(ticks.saturating_mul(MAX_ELECTION_TIMEOUTS));
+    // While there is a leader, slow reads mean overload, which gets worse for the other nodes if this one drops out.
+    let max_wait = match status.leader == 0 || status.away.is_some() {
+        true => election,
+        false => election.max(config.timeout),
+    };
+    let max_age = max_wait.saturating_add(FRESHNESS_INTERVAL * 2);
+    let is_stale = registry
+        .last_read()
+        .is_none_or(|read| read.elapsed() > max_age);
+    if status.stopped.is_some() {
+        return Some("REGISTRY STOPPED");
+    }
+    // A lost connection to a database is usually restored at once.
+    if status.away.is_some() && (is_stale || !config.is_database()) {
+        return Some("REGISTRY UNAVAILABLE");
+    }
+    // Only a member of a cluster reads its registry periodically, so `is_stale` says nothing about an idle single node.
+    let cluster = plane.cluster.as_ref()?;
+    let known = registry.read_local().cluster().unwrap_or_default();
+    let own = known
+        .nodes
+        .iter()
+        .find(|node| node.raft_id == registry.node());
+    if own.is_some_and(|node| node.removed) {
+        return Some("REMOVED FROM CLUSTER");
+    }
+    if cluster.has_lost_data_dir() {
+        return Some("DATA DIRECTORY LOST");
+    }
+    is_stale.then_some(match config.is_database() {
+        true => "REGISTRY UNAVAILABLE",
+        false => "NO QUORUM",
+    })
+}
+
 /// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 while the
-/// configured marker files disable the node. Clients that the configuration excludes get 404.
+/// configured marker files disable the node, or if `failure` says why it cannot serve. Clients that the configuration
+/// excludes get 404.
 pub(crate) async fn handle_request(
     method: &Method,
     headers: &HeaderMap,
     client: Option<IpAddr>,
     config: &ApiConfig,
+    failure: Option<&'static str>,
 ) -> ApiResult {
     let accept = headers.get(header::ACCEPT);
     let networks = &config.healthcheck_allowed_sources;
@@ -42,7 +95,7 @@ pub(crate) async fn handle_request(
         return Err(ApiError::not_found("The resource could not be found."));
     }
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
-    let (reason, get, head) = match failure_reason(config).await {
+    let (reason, get, head) = match failure_reason(config).await.or(failure) {
         Some(reason) => (reason, unavailable, unavailable),
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
@@ -108,7 +161,7 @@ mod tests {
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
         }
-        handle_request(&method, &headers, None, &ApiConfig::default()).await
+        handle_request(&method, &headers, None, &ApiConfig::default(), None).await
     }
 
     async fn body(accept: Option<&'static str>) -> String {

@@ -9,6 +9,7 @@ use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     json::{count, items, text},
     output::{CommandResult, columns_with_header},
+    progress::WaitNotice,
 };
 
 /// The subcommands of `glimpse edge bootset`.
@@ -58,6 +59,7 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
 }
 
 fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, String> {
+    let _notice = WaitNotice::start(format!("the edge at {admin}"));
     match admin.call_node_or_edge(request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
         (404, _) => Err(format!("the server at {admin} is not an edge")),

@@ -16,7 +16,7 @@ use http::HeaderValue;
 
 use super::{ChunkBody, locations::Locations, trusted::TrustedBody};
 use crate::{
-    manifests::pass_progress::ChunkDigests,
+    manifests::{ManifestError, pass_progress::ChunkDigests},
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
@@ -61,6 +61,13 @@ impl Services {
                 .map(ChunkDigests::Known),
         };
         let names = names.inspect_err(|error| {
+            if matches!(error, ManifestError::Away) {
+                self.metrics.refuse_download("unreadable");
+                if self.data.said.first(image.id, "unreachable") {
+                    tracing::warn!(image.id = %image.id, "cannot reach the data of an image");
+                }
+                return;
+            }
             self.metrics.refuse_download("manifest");
             if self.data.said.first(image.id, "no manifest") {
                 tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");

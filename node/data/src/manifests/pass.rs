@@ -84,34 +84,27 @@ impl ManifestPass {
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
         }
         let length = progress.length();
-        match reference {
-            Some(_) => tracing::warn!(
-                image.id = %image.id,
-                bytes = length,
-                "the manifest is not available on this node or from a peer; computing it from the data"
-            ),
-            None => tracing::info!(
-                image.id = %image.id,
-                bytes = length,
-                "the image has no manifest yet; computing it from the data"
-            ),
-        }
         let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
         // Stays true only if every location could be read and its data was rejected, as mismatching or unsafe.
         let mut differs = !locations.is_empty();
         let mut unavailable = false;
         for location in locations.iter() {
             let url = location.url.as_str();
-            let read = match location.store.stat(url).await {
+            let stat = location.store.stat(url).await;
+            let mut is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
+            let read = match stat {
                 Ok(stat) if stat.size == length => {
+                    self.log_start();
                     self.read(&locations, location, &stat, algorithm).await
                 }
                 Ok(Stat { size, .. }) => Err(format!("{size} bytes instead of {length}")),
-                Err(error) => {
-                    unavailable |= matches!(error, StoreError::Unavailable(_));
-                    Err(error.to_string())
-                }
+                Err(error) => Err(error.to_string()),
             };
+            // The peer that has the file may have failed during the read.
+            if read.is_err() && !is_unreachable && !location.store.capabilities().is_remote() {
+                let stat = location.store.stat(url).await;
+                is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
+            }
             let failure = match read {
                 Ok(Some(digests))
                     if matches_record(image, *reference, length, &digests, algorithm) =>
@@ -127,6 +120,20 @@ impl ManifestPass {
                 }
                 Ok(Some(_)) => "the data does not match the image record".to_owned(),
                 Ok(None) => "the data is unsafe".to_owned(),
+                // Nothing is known to be wrong with the data.
+                Err(failure) if is_unreachable => {
+                    (differs, unavailable) = (false, true);
+                    if plane.data.said.first(image.id, "unreachable location") {
+                        tracing::warn!(
+                            image.id = %image.id,
+                            store = location.name,
+                            location = redact_url(url),
+                            failure,
+                            "cannot reach a location of an image"
+                        );
+                    }
+                    continue;
+                }
                 Err(failure) => {
                     differs = false;
                     failure
@@ -145,6 +152,22 @@ impl ManifestPass {
             (false, true) => ManifestError::Away,
             (false, false) => ManifestError::Lost,
         })
+    }
+
+    fn log_start(&self) {
+        let (id, bytes) = (self.image.id, self.progress.length());
+        match self.reference {
+            Some(_) => tracing::warn!(
+                image.id = %id,
+                bytes,
+                "the manifest is not available on this node or from a peer; computing it from the data"
+            ),
+            None => tracing::info!(
+                image.id = %id,
+                bytes,
+                "the image has no manifest yet; computing it from the data"
+            ),
+        }
     }
 
     /// Reads and hashes an object whose size the caller has checked. Returns `None` if the data is unsafe.

@@ -9,6 +9,13 @@ pub struct StoreLabel {
     pub store: String,
 }
 
+/// The label of metrics about another node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct PeerLabel {
+    /// The peer's `node.name`.
+    pub peer: String,
+}
+
 /// The labels of metrics about calls to a store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct CallLabels {

@@ -192,7 +192,7 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
     if !mismatch.is_empty() {
         return Err(CommandError::Usage(format!("registry.type is {mismatch}")));
     }
-    let (timeout, bar) = (command.timeout, progress::spinner());
+    let (timeout, bar) = (command.timeout, progress::spinner("the registry"));
     let context = CommandContext {
         config,
         timeout,

@@ -103,6 +103,25 @@ impl CopyVerifier {
         read.await.unwrap_or_else(|error| Some(failed(&error)))
     }
 
+    /// Returns true if the check failed only because a peer did not answer, which says nothing about the copy. That is
+    /// the case if a file store is unreadable although this node's own directory answers that it lacks the object.
+    pub(crate) async fn failed_at_peer(
+        &self,
+        storage: &StorageContext,
+        seen: &VerifyOutcome,
+    ) -> bool {
+        let named = storage.stores.get(&self.copy.store);
+        let Some(named) = named.filter(|named| named.elsewhere.is_some()) else {
+            return false;
+        };
+        matches!(seen, VerifyOutcome::Defect(Defect::Unreadable, _))
+            && self.copy.holder() != storage.node.as_deref()
+            && matches!(
+                named.own().stat(&self.copy.url).await,
+                Err(StoreError::NotFound | StoreError::BadLocation)
+            )
+    }
+
     fn wrong_size(&self, stat: &Stat) -> Option<VerifyOutcome> {
         let size = self.image.size.filter(|size| *size != stat.size)?;
         let cause = format!("{} bytes instead of {size}", stat.size);

@@ -53,6 +53,11 @@ pub(crate) fn chunk_digest(chunk: &[Bytes]) -> ChunkRef {
 
 #[async_trait]
 impl Machine for Arc<Services> {
+    fn unreachable_nodes(&self) -> Vec<String> {
+        let cluster = self.cluster.as_ref();
+        cluster.map_or_else(Vec::new, |cluster| cluster.unreachable_peers())
+    }
+
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         let hashing = cpu_throttle::spawn_charged(move || chunk_digest(&chunk));
         Box::pin(async { hashing.await.map_err(StoreError::unavailable) })

@@ -83,6 +83,11 @@ pub(crate) trait Machine: Send + Sync {
     async fn has_torn_write(&self) -> bool {
         false
     }
+    /// Returns the names of the nodes that this node cannot reach now. They are only reported: decisions about copies
+    /// wait for `workers.node_down_timeout`.
+    fn unreachable_nodes(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
     /// not exist yet and `is_needed` is false.
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;

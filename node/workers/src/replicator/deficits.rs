@@ -14,11 +14,20 @@ use super::{decide::ReplicationFacts, single_copies, survey};
 pub(super) struct ReplicaDeficits {
     lost: BTreeMap<ImageId, u64>,
     under_replicated: BTreeMap<ImageId, u64>,
+    short_of_reachable: BTreeMap<ImageId, u64>,
     single: BTreeMap<ImageId, u64>,
+    /// The nodes whose copies do not count for `short_of_reachable`.
+    unreachable: Vec<String>,
     forgotten_before: u64,
 }
 
 impl ReplicaDeficits {
+    /// Sets the nodes that are unreachable. Returns true if they have changed, so that all images must be examined
+    /// again.
+    pub(super) fn set_unreachable(&mut self, nodes: Vec<String>) -> bool {
+        std::mem::replace(&mut self.unreachable, nodes) != self.unreachable
+    }
+
     pub(super) fn record(
         &mut self,
         roster: &Roster,
@@ -27,10 +36,17 @@ impl ReplicaDeficits {
         pass: u64,
     ) {
         let is_lost = image.is_lost() && !image.is_deleted();
-        let is_short = !is_lost && facts.iter().any(|one| survey::shortfall(one).is_some());
+        let is_short_without = |nodes: &[String]| {
+            !is_lost
+                && facts
+                    .iter()
+                    .any(|one| survey::shortfall(one, nodes).is_some())
+        };
+        let (is_short, is_short_now) = (is_short_without(&[]), is_short_without(&self.unreachable));
         for (those, is) in [
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),
+            (&mut self.short_of_reachable, is_short_now),
             (&mut self.single, single_copies::has_one_copy(roster, image)),
         ] {
             match is {
@@ -45,7 +61,12 @@ impl ReplicaDeficits {
     pub(super) fn forget_before(&mut self, pass: u64) -> bool {
         let is_new = std::mem::replace(&mut self.forgotten_before, pass) != pass;
         if is_new {
-            for images in [&mut self.lost, &mut self.under_replicated, &mut self.single] {
+            for images in [
+                &mut self.lost,
+                &mut self.under_replicated,
+                &mut self.short_of_reachable,
+                &mut self.single,
+            ] {
                 images.retain(|_, seen| *seen >= pass);
             }
         }
@@ -59,6 +80,9 @@ impl ReplicaDeficits {
     pub(super) fn observe(&self, metrics: &Metrics) {
         metrics.images_lost.set(self.lost.len() as i64);
         metrics.images_short.set(self.under_replicated.len() as i64);
+        metrics
+            .images_short_reachable
+            .set(self.short_of_reachable.len() as i64);
         metrics.images_with_one_copy.set(self.single.len() as i64);
     }
 }

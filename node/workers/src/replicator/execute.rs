@@ -43,12 +43,14 @@ pub(super) enum ReplicationError {
     Spool(StoreError),
     #[error("{0}")]
     Manifest(String),
-    #[error("no copy or cache has the chunk at byte {0}")]
+    #[error("no copy or cache has the chunk at byte {0}, among those that are reachable")]
     NoSource(u64),
     #[error("no healthy copy is reachable")]
     NoCopy,
     #[error("the copy {0} failed verification: {1}")]
     Unhealthy(String, String),
+    #[error("the copy {0} cannot be read now: {1}")]
+    Unreadable(String, String),
     #[error("an object of another service or store already exists under the image's key")]
     KeyOccupied,
     #[error("the transfer is slower than workers.replicator.min_rate")]

@@ -297,8 +297,8 @@ impl Replicator {
         bytes
     }
 
-    /// Runs [`SteppedTask::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease cannot
-    /// be acquired or kept.
+    /// Runs [`SteppedTask::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease
+    /// cannot be acquired or kept.
     async fn under_lease(&mut self, running: &mut RunningJob) -> Option<(u64, Option<JobResult>)> {
         let too_slow = (0, Some(Err(ReplicationError::TooSlow)));
         let step = timeout(running.timeout, running.job.advance());
@@ -357,7 +357,8 @@ impl Replicator {
         }
     }
 
-    /// Starts a new pass over all images if the cluster's members have changed, or a dry run has started or ended.
+    /// Starts a new pass over all images if the cluster's members or their reachability have changed, or a dry
+    /// run has started or ended.
     fn rescan_if_changed(&mut self, view: &View) -> Result<(), Error> {
         let roster = self.storage.roster(view)?;
         let is_dry = notes::settings(&self.storage.registry, Self::NAME).dry_run;
@@ -370,6 +371,12 @@ impl Replicator {
         let kept_change = view.note(KEPT_COPIES_CHANGED)?;
         if kept_change != self.kept_change {
             self.kept_change = kept_change;
+            self.picker.run_now();
+        }
+        if self
+            .deficits
+            .set_unreachable(self.storage.machine.unreachable_nodes())
+        {
             self.picker.run_now();
         }
         if roster != self.roster {

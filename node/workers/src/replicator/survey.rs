@@ -91,12 +91,17 @@ pub(super) fn dry_run_finding(subject: String, job: &ReplicationJob) -> Finding 
     Finding::new(subject, wrong, remedy)
 }
 
-/// Returns the problem and its remedy if the store has fewer healthy copies than required.
-pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static str)> {
+/// Returns the problem and its remedy if the store has fewer healthy copies than required. Copies on nodes that are
+/// down or in `unreachable` do not count.
+pub(super) fn shortfall(
+    facts: &ReplicationFacts,
+    unreachable: &[String],
+) -> Option<(String, &'static str)> {
     let ReplicationFacts { roster, copies, .. } = facts;
     let is_per_node = roster.is_per_node_store(facts.store);
-    let is_reachable =
-        |copy: &&Location| !is_per_node || copy.holder().is_none_or(|node| roster.is_up(node));
+    let is_unreachable = |node: &str| is_per_node && unreachable.iter().any(|name| name == node);
+    let is_up = |node: &str| roster.is_up(node) && !is_unreachable(node);
+    let is_reachable = |copy: &&Location| !is_per_node || copy.holder().is_none_or(is_up);
     let present = copies.iter().filter(is_reachable);
     let sound = present.filter(|copy| copy.defect().is_none());
     let count = |want: &PlacementRequirement| {
@@ -108,7 +113,12 @@ pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static st
         .iter()
         .find(|want| count(want) < want.copies)?;
     let (sound, wanted) = (count(want), want.copies);
+    let holders = copies.iter().filter_map(Location::holder);
+    let away = Vec::from_iter(holders.filter(|node| is_unreachable(node))).join(", ");
     let remedy = match is_per_node {
+        true if !away.is_empty() => {
+            "bring the node back; after workers.node_down_timeout, the replicator replaces its copies where it can"
+        }
         false if sound > 0 => {
             "more than one copy requires a cluster in which each node has its own directory"
         }
@@ -119,16 +129,21 @@ pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static st
         [] => String::new(),
         nodes => format!(" on {}", nodes.join(", ")),
     };
-    Some((
-        format!("healthy copies: {sound} of {wanted}{place}"),
-        remedy,
-    ))
+    let mut problem = format!("healthy copies: {sound} of {wanted}{place}");
+    if !away.is_empty() {
+        problem += &format!(" (unreachable: {away})");
+    }
+    Some((problem, remedy))
 }
 
 /// Returns findings for nodes that are down or draining, nodes that a placement rule names but that are not members,
 /// and images that are lost or have too few copies.
 pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let storage = StorageContext::from_services(services);
+    if let Some(cluster) = &services.cluster {
+        cluster.probe_peers().await;
+    }
+    let unreachable = storage.machine.unreachable_nodes();
     let view = services.registry.read().await?;
     let roster = storage.roster(&view)?;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
@@ -168,7 +183,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 continue;
             }
             for facts in gather_facts(&storage, &roster, &image) {
-                let found = shortfall(&facts);
+                let found = shortfall(&facts, &unreachable);
                 short.extend(found.map(|(wrong, remedy)| {
                     Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)
                 }));

@@ -78,7 +78,9 @@ impl JobExecution {
             VerifyOutcome::Healthy => Ok(Some(true)),
             VerifyOutcome::Defect(Defect::Missing, _) => Ok(None),
             VerifyOutcome::Defect(Defect::WrongSize | Defect::Corrupt, _) => Ok(Some(false)),
-            VerifyOutcome::Defect(Defect::Unreadable, cause) => Err(unhealthy_error(copy, cause)),
+            VerifyOutcome::Defect(Defect::Unreadable, cause) => {
+                Err(ReplicationError::Unreadable(place(copy), cause))
+            }
         }
     }
 
@@ -89,7 +91,9 @@ impl JobExecution {
     ) -> Result<(), ReplicationError> {
         match self.check_copy(copy, store).await {
             VerifyOutcome::Healthy => Ok(()),
-            VerifyOutcome::Defect(Defect::Unreadable, cause) => Err(unhealthy_error(copy, cause)),
+            VerifyOutcome::Defect(Defect::Unreadable, cause) => {
+                Err(ReplicationError::Unreadable(place(copy), cause))
+            }
             VerifyOutcome::Defect(_, cause) => {
                 let suspect = SuspectCopy {
                     image: self.image.id,
@@ -100,16 +104,16 @@ impl JobExecution {
                 self.storage
                     .worker_state
                     .report_suspect_copy(suspect, limit);
-                Err(unhealthy_error(copy, cause))
+                Err(ReplicationError::Unhealthy(place(copy), cause))
             }
         }
     }
 }
 
-fn unhealthy_error(copy: &Location, cause: String) -> ReplicationError {
-    let place = match copy.holder() {
+/// Says where a copy is, for an error message.
+fn place(copy: &Location) -> String {
+    match copy.holder() {
         Some(node) => format!("on {node}"),
         None => format!("in {}", copy.store),
-    };
-    ReplicationError::Unhealthy(place, cause)
+    }
 }

@@ -1,0 +1,232 @@
+//! The health of the cluster as this node sees it: its peers and the margin of the quorum. The metrics, `glimpse
+//! status`, `glimpse cluster status` and `glimpse doctor` all show this one report. Building it contacts no other node.
+
+use std::collections::BTreeMap;
+
+use glimpse_host::metrics::Metrics;
+use glimpse_registry::Registry;
+use serde::{Deserialize, Serialize};
+
+use crate::{Cluster, founders};
+
+/// The state of the peers and of the quorum.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct ClusterHealth {
+    /// The other members, by name.
+    pub peers: BTreeMap<String, PeerReport>,
+    /// `None` with a database backend, and on a node that has not received the log yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<Quorum>,
+}
+
+/// The state of one peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PeerReport {
+    /// False if the last probe of the peer failed.
+    pub reachable: bool,
+    /// Why the last probe failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The number of committed log entries that the peer has not applied, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub behind: Option<u64>,
+    /// True if the peer has lacked a committed entry for longer than `cluster.timeout`.
+    pub far_behind: bool,
+    /// The Glimpse version that the peer runs. Empty if it has never been seen.
+    pub version: String,
+    /// The registry feature level of that version, or 0 if the peer has never been seen.
+    pub feature_level: u32,
+}
+
+/// How many voters there are, and how many more may fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quorum {
+    /// The number of voters.
+    pub voters: u32,
+    /// The number of voters that this node reaches, including itself.
+    pub reachable: u32,
+    /// The number of further voters that may fail. Negative if the reachable voters are no quorum.
+    pub margin: i64,
+}
+
+/// The numbers of images that lack copies, as this node's replicator last counted them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyCounts {
+    /// Images whose copies are all defective.
+    pub lost: i64,
+    /// Images with too few healthy copies. A node's copies count until `workers.node_down_timeout` has passed.
+    pub short_of_copies: i64,
+    /// Images with too few healthy copies on the nodes that are reachable now.
+    pub short_of_reachable_copies: i64,
+    /// Images that exist only on the disk of one node.
+    pub with_one_copy: i64,
+}
+
+impl CopyCounts {
+    /// Reads the counts from the metrics, where the replicator publishes them.
+    pub fn from_metrics(metrics: &Metrics) -> Self {
+        Self {
+            lost: metrics.images_lost.get(),
+            short_of_copies: metrics.images_short.get(),
+            short_of_reachable_copies: metrics.images_short_reachable.get(),
+            with_one_copy: metrics.images_with_one_copy.get(),
+        }
+    }
+}
+
+/// A problem with a peer or with the quorum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterProblem {
+    /// What has the problem, such as "node n3".
+    pub subject: String,
+    /// The problem, worded to follow the subject.
+    pub description: String,
+    /// What the operator has to do.
+    pub remedy: &'static str,
+}
+
+impl Quorum {
+    fn new(voters: u32, reachable: u32) -> Self {
+        Self {
+            voters,
+            reachable,
+            margin: i64::from(reachable) - i64::from(voters / 2 + 1),
+        }
+    }
+
+    /// Returns the problem if unreachable voters have used up the margin. One or two voters never have a margin, which
+    /// is no problem while all are reachable.
+    fn problem(self) -> Option<ClusterProblem> {
+        let Self {
+            voters,
+            reachable,
+            margin,
+        } = self;
+        let state = match margin {
+            ..0 => "is lost",
+            0 if reachable < voters => "has no margin, so one more failure stops the cluster",
+            _ => return None,
+        };
+        Some(ClusterProblem {
+            subject: "the quorum".to_owned(),
+            description: format!("{state}: {reachable} of {voters} voters are reachable"),
+            remedy: "bring the unreachable voters back before you stop another; if a quorum is lost for good, see \
+                     docs/backup.md",
+        })
+    }
+}
+
+impl PeerReport {
+    fn problem(&self, name: &str) -> Option<ClusterProblem> {
+        let (description, remedy) = match (&self.error, self.behind) {
+            (Some(error), _) => (
+                format!("is unreachable: {error}"),
+                "start it or repair the network; if it is lost, replace it or remove it (docs/cluster.md)",
+            ),
+            (None, Some(entries)) if self.far_behind => (
+                format!("is far behind: it has not applied {entries} log entries"),
+                "wait if it has just started or joined; otherwise check its disk, its network and its log",
+            ),
+            (None, _) => return None,
+        };
+        Some(ClusterProblem {
+            subject: format!("node {name}"),
+            description,
+            remedy,
+        })
+    }
+}
+
+impl ClusterHealth {
+    /// Returns the problems with the quorum and with each peer.
+    pub fn problems(&self) -> Vec<ClusterProblem> {
+        let peers = self.peers.iter();
+        let peers = peers.filter_map(|(name, peer)| peer.problem(name));
+        let quorum = self.quorum.and_then(Quorum::problem);
+        quorum.into_iter().chain(peers).collect()
+    }
+}
+
+impl Cluster {
+    /// Reports the state of the peers and of the quorum, from the last probes and this node's copy of the registry.
+    pub fn health(&self, registry: &Registry) -> ClusterHealth {
+        // Unreadable tables make the node not ready, which is reported elsewhere.
+        let known = founders::nodes_with_founders(&self.members, registry).unwrap_or_default();
+        let mut peers = BTreeMap::new();
+        for node in known
+            .live()
+            .filter(|node| node.raft_id != self.members.own_id)
+        {
+            let probe = self.probes.last(node.raft_id);
+            let (error, lag) = probe.map_or((None, None), |probe| (probe.error, probe.lag));
+            let report = PeerReport {
+                reachable: error.is_none(),
+                error,
+                behind: lag.map(|lag| lag.entries),
+                far_behind: lag.is_some_and(|lag| lag.time > self.config.timeout),
+                version: node.version.clone(),
+                feature_level: if node.version.is_empty() {
+                    0
+                } else {
+                    node.features
+                },
+            };
+            peers.insert(node.name.clone(), report);
+        }
+        let status = registry.status();
+        let (mut voters, mut reachable) = (0, 0);
+        for voter in status.members.iter().filter(|member| member.votes) {
+            let probe = self.probes.last(voter.raft_id);
+            // A replaced node is still a voter for a moment, but has no address any more.
+            let has_address = self.members.get(voter.raft_id).is_some();
+            voters += 1;
+            reachable += u32::from(has_address && probe.is_none_or(|probe| probe.error.is_none()));
+        }
+        let quorum = (status.run > 0 && voters > 0).then(|| Quorum::new(voters, reachable));
+        ClusterHealth { peers, quorum }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quorum_is_a_problem_only_if_failures_have_used_up_its_margin() {
+        for (voters, reachable, margin, is_problem) in [
+            (1, 1, 0, false),
+            (2, 2, 0, false),
+            (2, 1, -1, true),
+            (3, 3, 1, false),
+            (3, 2, 0, true),
+            (5, 4, 1, false),
+            (5, 1, -2, true),
+        ] {
+            let quorum = Quorum::new(voters, reachable);
+            assert_eq!(
+                (quorum.margin, quorum.problem().is_some()),
+                (margin, is_problem)
+            );
+        }
+    }
+
+    #[test]
+    fn a_peer_that_is_behind_is_a_problem_only_if_it_is_far_behind() {
+        let peer = |far_behind| PeerReport {
+            reachable: true,
+            error: None,
+            behind: Some(7),
+            far_behind,
+            version: String::new(),
+            feature_level: 0,
+        };
+        assert_eq!(peer(false).problem("a"), None);
+        assert!(
+            peer(true)
+                .problem("a")
+                .unwrap()
+                .description
+                .contains("7 log entries")
+        );
+    }
+}

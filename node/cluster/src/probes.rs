@@ -1,0 +1,172 @@
+//! Finds out which peers this node can reach, and how far each has applied the log. Raft cannot tell: only its leader
+//! hears from all members, and a database backend has no Raft at all.
+//!
+//! One task per peer sends `HEAD /` over a pooled connection. Reports read the last result, so they never wait for a
+//! peer. A peer of release 8c8fe7e answers the request without its position in the log.
+
+use std::{
+    collections::HashMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use futures_util::future::join_all;
+use glimpse_registry::Registry;
+use http::{HeaderName, HeaderValue, Request, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::{Cluster, RequestPurpose};
+
+/// The pause between two probes of a peer.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Response header with the index of the last log entry that the peer has applied.
+const APPLIED_HEADER: HeaderName = HeaderName::from_static("applied-index");
+
+/// The result of the last probe of a peer.
+#[derive(Debug, Clone)]
+pub(crate) struct Probe {
+    sent_at: Instant,
+    /// Why the peer is unreachable, or `None` if it answered.
+    pub(crate) error: Option<String>,
+    /// `None` if the peer did not report its position in the log.
+    pub(crate) lag: Option<Lag>,
+}
+
+/// How far a peer is behind the entries that this node knows to be committed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lag {
+    /// The number of entries that the peer has not applied.
+    pub(crate) entries: u64,
+    /// For how long the peer is known to lack a committed entry. Unlike `entries`, it does not depend on the write
+    /// rate.
+    pub(crate) time: Duration,
+    /// The index that the peer has to reach next, and when that index was known to be committed.
+    target: (u64, Instant),
+}
+
+impl Lag {
+    fn measure(before: Option<Self>, applied: u64, committed: u64, now: Instant) -> Self {
+        let missed = before.filter(|lag| applied < lag.target.0);
+        let target = missed.map_or((committed, now), |lag| lag.target);
+        Self {
+            entries: committed.saturating_sub(applied),
+            time: now.saturating_duration_since(target.1),
+            target,
+        }
+    }
+}
+
+/// The last probe of each peer, by Raft id.
+#[derive(Default)]
+pub(crate) struct Probes(Mutex<HashMap<u64, Probe>>);
+
+impl Probes {
+    /// Returns the last probe of a peer, or `None` if the first one has not ended yet.
+    pub(crate) fn last(&self, raft_id: u64) -> Option<Probe> {
+        self.0.lock().get(&raft_id).cloned()
+    }
+}
+
+/// Answers another node's probe.
+pub(crate) fn respond(registry: &Registry) -> Response {
+    let (status, mut response) = (registry.status(), StatusCode::OK.into_response());
+    // A node with a database backend has no log.
+    if status.run > 0 {
+        let applied = HeaderValue::from(status.applied);
+        response.headers_mut().insert(APPLIED_HEADER, applied);
+    }
+    response
+}
+
+/// Probes a peer for as long as it is a member.
+pub(crate) async fn watch(raft_id: u64, cluster: Arc<Cluster>) {
+    while cluster.members.get(raft_id).is_some() {
+        probe(&cluster, raft_id).await;
+        sleep(INTERVAL).await;
+    }
+    cluster.probes.0.lock().remove(&raft_id);
+}
+
+async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
+    let (sent_at, committed) = (Instant::now(), cluster.status().committed);
+    let answer = timeout(cluster.config.timeout, request_applied(cluster, raft_id)).await;
+    let (applied, error) = match answer {
+        Ok(Ok(applied)) => (applied, None),
+        Ok(Err(error)) => (None, Some(error.to_string())),
+        Err(_) => (None, Some("no response within cluster.timeout".to_owned())),
+    };
+    let mut probes = cluster.probes.0.lock();
+    let before = probes.get(&raft_id);
+    if before.is_some_and(|before| before.sent_at > sent_at) {
+        return;
+    }
+    let before = before.and_then(|before| before.lag);
+    let probe = Probe {
+        sent_at,
+        error,
+        lag: applied.map(|applied| Lag::measure(before, applied, committed, sent_at)),
+    };
+    probes.insert(raft_id, probe);
+}
+
+async fn request_applied(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<Option<u64>> {
+    let request = Request::head("/").body(Body::empty());
+    let request = request.map_err(io::Error::other)?;
+    let response = cluster
+        .call(raft_id, RequestPurpose::Probe, request)
+        .await?;
+    if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        return Err(io::Error::other("the peer does not serve this node"));
+    }
+    let applied = response.headers().get(APPLIED_HEADER);
+    Ok(applied.and_then(|value| value.to_str().ok()?.parse().ok()))
+}
+
+impl Cluster {
+    /// Probes all peers now, so that [`Cluster::health`] is up to date. Takes at most `cluster.timeout`.
+    pub async fn probe_peers(self: &Arc<Self>) {
+        let peers = self.others(None);
+        join_all(peers.iter().map(|peer| probe(self, peer.raft_id))).await;
+    }
+
+    /// Returns the names of the peers whose last probe failed.
+    pub fn unreachable_peers(&self) -> Vec<String> {
+        let mut peers = self.others(None);
+        peers.retain(|peer| {
+            let last = self.probes.last(peer.raft_id);
+            last.is_some_and(|probe| probe.error.is_some())
+        });
+        peers.into_iter().map(|peer| peer.name).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stuck_peer_falls_behind_in_time_and_a_busy_one_does_not() {
+        let start = Instant::now();
+        let seconds_behind = |positions: [(u64, u64); 3]| {
+            let mut lag = None;
+            for (second, (applied, committed)) in (0..).zip(positions) {
+                let now = start + Duration::from_secs(second);
+                lag = Some(Lag::measure(lag, applied, committed, now));
+            }
+            lag.unwrap().time.as_secs()
+        };
+        assert_eq!(seconds_behind([(4, 5), (4, 5), (4, 5)]), 2);
+        assert_eq!(seconds_behind([(4, 5), (4, 5), (5, 5)]), 0);
+        assert_eq!(
+            seconds_behind([(0, 5000), (9000, 14_000), (18_000, 23_000)]),
+            0
+        );
+    }
+}

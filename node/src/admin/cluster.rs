@@ -1,0 +1,89 @@
+//! Shows the health of the cluster and of the images' copies in `/status`, `/metrics` and `/doctor`.
+
+use glimpse_cluster::health::{ClusterHealth, CopyCounts};
+use glimpse_data::{copies::roster, services::Services};
+use glimpse_host::metrics::PeerLabel;
+use glimpse_registry::cluster::FEATURES;
+use glimpse_workers::Finding;
+use serde::Serialize;
+
+/// The fields of `/status` that describe the cluster and the images' copies.
+#[derive(Debug, Clone, Serialize)]
+pub struct ClusterReport {
+    feature_level: u32,
+    images: CopyCounts,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<Membership>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct Membership {
+    #[serde(flatten)]
+    health: ClusterHealth,
+    /// The names of the members that are being drained, which may include this node.
+    draining: Vec<String>,
+}
+
+/// Returns `None` on a standalone node.
+fn membership(services: &Services) -> Option<Membership> {
+    Some(Membership {
+        health: services.cluster.as_ref()?.health(&services.registry),
+        draining: roster::draining_nodes(&services.registry.read_local()).unwrap_or_default(),
+    })
+}
+
+pub(super) fn report(services: &Services) -> ClusterReport {
+    ClusterReport {
+        feature_level: FEATURES,
+        images: CopyCounts::from_metrics(&services.metrics),
+        cluster: membership(services),
+    }
+}
+
+/// Copies the state of the peers and of the quorum into the metrics. The series of former peers disappear.
+pub(super) fn observe(services: &Services) {
+    let Some(Membership { health, draining }) = membership(services) else {
+        return;
+    };
+    let metrics = &services.metrics;
+    metrics.cluster_peer_reachable.clear();
+    metrics.cluster_peer_lag.clear();
+    metrics.cluster_peer_far_behind.clear();
+    metrics.cluster_peer_draining.clear();
+    metrics.cluster_peer_feature_level.clear();
+    for (name, peer) in health.peers {
+        let is_draining = draining.contains(&name);
+        let label = PeerLabel { peer: name };
+        for (family, value) in [
+            (&metrics.cluster_peer_reachable, i64::from(peer.reachable)),
+            (&metrics.cluster_peer_far_behind, i64::from(peer.far_behind)),
+            (&metrics.cluster_peer_draining, i64::from(is_draining)),
+            (
+                &metrics.cluster_peer_feature_level,
+                i64::from(peer.feature_level),
+            ),
+        ] {
+            family.get_or_create(&label).set(value);
+        }
+        if let Some(entries) = peer.behind {
+            let entries = i64::try_from(entries).unwrap_or(i64::MAX);
+            metrics.cluster_peer_lag.get_or_create(&label).set(entries);
+        }
+    }
+    if let Some(quorum) = health.quorum {
+        metrics.cluster_voters.set(i64::from(quorum.voters));
+        metrics.cluster_quorum_margin.set(quorum.margin);
+    }
+}
+
+/// Probes the peers, and reports those that are unreachable or far behind, and a quorum without a margin.
+pub(super) async fn diagnose(services: &Services) -> Vec<Finding> {
+    let Some(cluster) = &services.cluster else {
+        return Vec::new();
+    };
+    cluster.probe_peers().await;
+    let problems = cluster.health(&services.registry).problems().into_iter();
+    problems
+        .map(|problem| Finding::new(problem.subject, problem.description, problem.remedy))
+        .collect()
+}

@@ -1,0 +1,261 @@
+//! Tests that metrics, commands, the health check and the log show what is wrong with a cluster, and nothing else.
+
+use glimpse_tests::{Node, Setup, Signal, eventually, glimpse};
+use serde_json::{Value, json};
+
+use crate::cluster::{leader, start, start_each, with_long_election_timeout};
+
+/// Starts a cluster in which each node has its own store directory.
+async fn start_with_local_disks(count: usize, copies: i64) -> Vec<Node> {
+    start_each(count, || {
+        with_long_election_timeout(Setup::new()).set("cluster.copies", copies)
+    })
+    .await
+}
+
+/// Waits until a scrape has the given line.
+async fn wait_for_series(node: &Node, series: &str) {
+    eventually(series, async || {
+        let text = node.admin().get("/metrics").await.expect(200).text();
+        text.lines().any(|line| line == series).then_some(())
+    })
+    .await;
+}
+
+async fn wait_for_doctor_to_pass(node: &Node) {
+    eventually("the doctor finds nothing", async || {
+        let doctor = node.command(&["doctor", "cluster", "copies"]).await;
+        (doctor.code == Some(0)).then_some(())
+    })
+    .await;
+}
+
+async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
+    eventually(reason, async || {
+        let response = node.client().get("/healthcheck").await;
+        (response.status == status && response.json()["reasons"] == json!([reason])).then_some(())
+    })
+    .await;
+}
+
+async fn json_of(node: &Node, words: &[&str]) -> Value {
+    let output = node.command(&[words, &["-o", "json"]].concat()).await;
+    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
+    let mut nodes = start_with_local_disks(3, 2).await;
+    let dead = (leader(&nodes).await + 1) % 3;
+    let (name, others) = (format!("node-{dead}"), [(dead + 1) % 3, (dead + 2) % 3]);
+    // The replicator may move copies. With this many images, the node keeps some of them.
+    for _ in 0..16 {
+        nodes[dead].client().create_active(json!({}), "data").await;
+    }
+    let reachable = |value: u8| format!("cluster_peer_reachable{{peer=\"{name}\"}} {value}");
+    for node in others.map(|number| &nodes[number]) {
+        wait_for_series(
+            node,
+            &format!("cluster_peer_lag_entries{{peer=\"{name}\"}} 0"),
+        )
+        .await;
+        wait_for_series(node, "cluster_quorum_margin 1").await;
+        wait_for_doctor_to_pass(node).await;
+    }
+
+    nodes[dead].kill();
+    for node in others.map(|number| &nodes[number]) {
+        wait_for_series(node, &reachable(0)).await;
+        wait_for_series(node, "cluster_quorum_margin 0").await;
+        eventually("images that are short of reachable copies", async || {
+            (node.metric("images_short_of_reachable_copies").await > 0.0).then_some(())
+        })
+        .await;
+        // The replicator still waits for the node to come back.
+        assert_eq!(node.metric("images_short_of_copies").await, 0.0);
+
+        let status = json_of(node, &["status"]).await;
+        let peer = &status["cluster"]["peers"][&name];
+        assert_eq!(peer["reachable"], false, "{status}");
+        assert_eq!(peer["feature_level"], status["feature_level"]);
+        assert!(status["images"]["short_of_reachable_copies"].as_u64() > Some(0));
+        assert!(status["warnings"].to_string().contains(&name), "{status}");
+
+        let table = node.command(&["cluster", "status"]).await.stdout;
+        let row = table.lines().find(|line| line.starts_with(&name)).unwrap();
+        assert!(row.ends_with("unreachable"), "{table}");
+        assert!(
+            table.contains("2 of 3 voters reachable, margin 0"),
+            "{table}"
+        );
+        assert!(
+            table.contains("images: 0 lost, ") && !table.contains(", 0 short"),
+            "{table}"
+        );
+
+        let doctor = node.command(&["doctor", "cluster", "copies"]).await;
+        assert_eq!(doctor.code, Some(1));
+        for text in [
+            "is unreachable",
+            "has no margin",
+            &format!("unreachable: {name}"),
+        ] {
+            assert!(doctor.stdout.contains(text), "{doctor:?}");
+        }
+        node.client().get("/healthcheck").await.expect(200);
+    }
+
+    nodes[dead].restart().await;
+    for node in others.map(|number| &nodes[number]) {
+        wait_for_series(node, &reachable(1)).await;
+        wait_for_series(node, "images_short_of_reachable_copies 0").await;
+        wait_for_doctor_to_pass(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_healthy_cluster_of_one_or_two_nodes_passes_the_doctor() {
+    for count in [1, 2] {
+        let nodes = start_with_local_disks(count, 0).await;
+        nodes[0].client().create_active(json!({}), "data").await;
+        for node in &nodes {
+            wait_for_doctor_to_pass(node).await;
+            node.client().get("/healthcheck").await.expect(200);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_peer_is_unreachable_and_a_command_says_that_it_waits_for_it() {
+    let (_shared, nodes) = start(3).await;
+    let asked = leader(&nodes).await;
+    let frozen = (asked + 1) % 3;
+    nodes[frozen].signal(Signal::STOP);
+    let (doctor, status) = tokio::join!(
+        nodes[asked].command(&["doctor", "cluster"]),
+        nodes[frozen].command(&["status"]),
+    );
+    assert!(doctor.stdout.contains("is unreachable"), "{doctor:?}");
+    assert!(
+        doctor.stderr.contains("waiting for the checks"),
+        "{doctor:?}"
+    );
+    assert!(
+        status.stderr.contains("waiting for the status"),
+        "{status:?}"
+    );
+    let series = format!("cluster_peer_reachable{{peer=\"node-{frozen}\"}} 0");
+    wait_for_series(&nodes[asked], &series).await;
+    nodes[frozen].signal(Signal::CONT);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drained_node_is_shown_and_once_removed_fails_its_healthcheck_and_has_no_metrics() {
+    let (_shared, nodes) = start(3).await;
+    let drain = nodes[0]
+        .command(&["cluster", "drain", "node-2", "--no-wait"])
+        .await;
+    assert_eq!(drain.code, Some(0), "{drain:?}");
+    wait_for_series(&nodes[1], "cluster_peer_draining{peer=\"node-2\"} 1").await;
+    let status = json_of(&nodes[1], &["status"]).await;
+    assert_eq!(status["cluster"]["draining"], json!(["node-2"]));
+    let status = json_of(&nodes[1], &["cluster", "status"]).await;
+    assert_eq!(status["nodes"][2]["draining"], true, "{status}");
+
+    let removed = nodes[0].command(&["cluster", "remove", "node-2"]).await;
+    assert_eq!(removed.code, Some(0), "{removed:?}");
+    eventually("the removed node fails its health check", async || {
+        (nodes[2].client().get("/healthcheck").await.status == 503).then_some(())
+    })
+    .await;
+    eventually("the removed node has no series", async || {
+        let text = nodes[1].admin().get("/metrics").await.text();
+        (!text.contains("node-2")).then_some(())
+    })
+    .await;
+    wait_for_doctor_to_pass(&nodes[1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_leader_does_not_fail_the_healthcheck() {
+    let (_shared, mut nodes) = start(3).await;
+    let old = leader(&nodes).await;
+    nodes.remove(old).kill();
+    eventually("a new leader", async || {
+        let mut has_leader = false;
+        for node in &nodes {
+            node.client().get("/healthcheck").await.expect(200);
+            has_leader |= node.metric("registry_leader").await == 1.0;
+        }
+        has_leader.then_some(())
+    })
+    .await;
+    nodes[0].wait_for_log("the cluster has a leader").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_quorum_fails_its_healthcheck_and_says_what_it_waits_for() {
+    let mut nodes = start_each(2, || Setup::new().set("registry.timeout", "5s")).await;
+    nodes[1].kill();
+    wait_for_healthcheck(&nodes[0], 503, "NO QUORUM").await;
+    wait_for_series(&nodes[0], "cluster_quorum_margin -1").await;
+    nodes[0]
+        .wait_for_log("waiting for a quorum of the voters")
+        .await;
+    let drain = nodes[0].command(&["cluster", "drain", "node-1"]).await;
+    assert_eq!(drain.code, Some(1));
+    assert!(
+        drain.stderr.contains("waiting for the cluster"),
+        "{drain:?}"
+    );
+
+    nodes[1].restart().await;
+    wait_for_healthcheck(&nodes[0], 200, "OK").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_on_a_dead_node_is_not_logged_or_counted_as_damaged() {
+    let mut nodes = start_with_local_disks(3, 1).await;
+    let asked = leader(&nodes).await;
+    let dead = (asked + 1) % 3;
+    // Otherwise the replicator may move the only copy to another node.
+    let paused = nodes[dead]
+        .command(&["worker", "pause", "replicator"])
+        .await;
+    assert_eq!(paused.code, Some(0), "{paused:?}");
+    let id = nodes[dead].client().create_active(json!({}), "data").await;
+    nodes[dead].kill();
+
+    let node = &nodes[asked];
+    node.client().download(&id).await.expect(503);
+    node.wait_for_log("cannot reach the data of an image").await;
+    assert_eq!(node.command(&["doctor", "objects"]).await.code, Some(0));
+    let log = node.log();
+    for text in [
+        "damaged",
+        "defective",
+        "cannot compute",
+        "cannot get the manifest",
+    ] {
+        assert!(!log.contains(text), "{text}");
+    }
+    for name in [
+        "images_lost",
+        "audit_suspected_copies",
+        "cache_corrupt_sources_total",
+    ] {
+        assert_eq!(node.metric(name).await, 0.0, "{name}");
+    }
+    let refused = node.metric_with_labels("download_refused_total", &["manifest"]);
+    assert_eq!(refused.await, 0.0);
+}
+
+#[tokio::test]
+async fn cluster_status_without_a_configuration_asks_for_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = glimpse(folder.path(), &["cluster", "status"], &[]).await;
+    assert!(
+        output.code == Some(1) && output.stderr.contains("--config"),
+        "{output:?}"
+    );
+}
