@@ -10,6 +10,7 @@
 
 mod decide;
 mod ledger;
+mod replacement;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -59,6 +60,8 @@ pub struct Auditor<const READS: bool> {
     /// a copy that was reported as suspect.
     is_regular_pass: bool,
     run_requested: bool,
+    /// Whether the last step did nothing, because the node was still joining its cluster.
+    is_joining: bool,
     /// When the last pass over all images started, or this process if there was none, by the monotonic clock.
     pass_began: Instant,
     /// Stores whose health probes are failing, and since when.
@@ -79,6 +82,7 @@ impl<const READS: bool> Auditor<READS> {
             verifiers: Vec::new(),
             is_regular_pass: false,
             run_requested: false,
+            is_joining: false,
             pass_began: Instant::now(),
             down_stores: BTreeMap::new(),
         };
@@ -96,9 +100,7 @@ impl<const READS: bool> Auditor<READS> {
     /// Returns true if this node replaced another of the same name and the size-only auditor has not finished a pass
     /// yet. That pass is needed to find out which of the old node's copies are missing on this one.
     fn needs_replacement_scan(&self, view: &View) -> Result<bool, Error> {
-        let (known, name) = (view.cluster()?, self.storage.node.as_ref());
-        let mut former = known.nodes.iter().filter(|node| node.removed);
-        Ok(!READS && self.ledger.passes == 0 && former.any(|node| Some(&node.name) == name))
+        Ok(!READS && self.ledger.passes == 0 && replacement::has_predecessor(&self.storage, view)?)
     }
 
     /// Returns the time from which the wait for the next audit pass is counted: the start of the last pass, or else the
@@ -327,10 +329,20 @@ impl<const READS: bool> Auditor<READS> {
     async fn conclude(&mut self, check: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
         let (registry, id) = (&self.storage.registry, check.image.id);
         // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
-        let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&check.copy));
-        let counts = *seen == VerifyOutcome::Healthy
-            || registry.read().await?.image(id)?.is_some_and(is_recorded);
-        if counts {
+        let latest = match seen {
+            VerifyOutcome::Healthy => None,
+            VerifyOutcome::Defect(..) => registry.read().await?.image(id)?,
+        };
+        let latest = latest.filter(|now| now.copies().any(|one| one.is_same_copy(&check.copy)));
+        let counts = *seen == VerifyOutcome::Healthy || latest.is_some();
+        let is_replacement_scan = self.needs_replacement_scan(&registry.read_local())?;
+        let is_marked = match &latest {
+            Some(image) if is_replacement_scan && self.can_mark(image)? => {
+                replacement::mark_lost_copy(&self.storage, check, image).await?
+            }
+            Some(_) | None => false,
+        };
+        if counts && !is_marked {
             self.ledger
                 .record(check, seen, registry.clock(), &self.config);
             self.mark(check, seen).await?;
@@ -419,6 +431,11 @@ impl<const READS: bool> Worker for Auditor<READS> {
     const CAN_BE_BROKEN_OFF: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
+        self.is_joining =
+            !READS && replacement::is_joining(&self.storage, &self.storage.registry.read_local())?;
+        if self.is_joining {
+            return Ok(Progress::Idle);
+        }
         let before = self.ledger.pass.clone();
         self.update_down_stores();
         if self.verifiers.is_empty() {
@@ -440,7 +457,12 @@ impl<const READS: bool> Worker for Auditor<READS> {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.config.checkpoint_interval).await;
+        let interval = self.config.checkpoint_interval;
+        let pause = match self.is_joining {
+            true => self.storage.config.first_backoff.min(interval),
+            false => interval,
+        };
+        tokio::time::sleep(pause).await;
     }
 
     /// Starts a new pass over all images as soon as the current one, if any, has ended.

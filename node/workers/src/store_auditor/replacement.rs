@@ -1,0 +1,57 @@
+//! Finds the copies that were lost with the disk of the node that this node replaces.
+//!
+//! An image's record names the holder of a copy by node name, so a replacement appears to hold all of the old node's
+//! copies. Their absence is expected, so the first scan marks them without waiting for a recheck, and the replicator
+//! starts to fetch them.
+
+use glimpse_registry::{Error, View, image::Image};
+
+use crate::copies::{
+    copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
+    storage_context::StorageContext,
+};
+
+/// Returns true if this node is in a cluster and `view` does not list it yet. Such a view may lack images, because the
+/// node has not caught up with the log.
+pub(super) fn is_joining(storage: &StorageContext, view: &View) -> Result<bool, Error> {
+    let (known, own) = (view.cluster()?, storage.registry.node());
+    Ok(storage.node.is_some() && known.nodes.iter().all(|node| node.raft_id != own))
+}
+
+/// Returns true if a removed node had this node's name.
+pub(super) fn has_predecessor(storage: &StorageContext, view: &View) -> Result<bool, Error> {
+    let known = view.cluster()?;
+    let mut former = known.nodes.iter().filter(|node| node.removed);
+    Ok(former.any(|node| Some(&node.name) == storage.node.as_ref()))
+}
+
+/// Marks the verifier's copy as missing if `image` places it in this node's own directory, and it is not there. Returns
+/// true if the copy is marked.
+///
+/// `image` must be read before this call. The mark then applies only if the record has not changed since the check.
+pub(super) async fn mark_lost_copy(
+    storage: &StorageContext,
+    verifier: &CopyVerifier,
+    image: &Image,
+) -> Result<bool, Error> {
+    let roster = storage.roster(&storage.registry.read_local())?;
+    let Some(copy) = image.copies().find(|one| one.is_same_copy(&verifier.copy)) else {
+        return Ok(false);
+    };
+    if !roster.is_me(copy.holder()) || !roster.is_per_node_store(&copy.store) {
+        return Ok(false);
+    }
+    let VerifyOutcome::Defect(defect @ Defect::Missing, _) = verifier.check_size().await else {
+        return Ok(false);
+    };
+    let marked = copy.clone().with_defect(Some(defect.as_str()));
+    let locations = image.locations_with(Some(&copy), Some(marked));
+    match storage.registry.set_copies(image, locations, None).await {
+        Ok(()) => {
+            tracing::info!(image.id = %image.id, store = copy.store, "a copy was lost with the replaced node");
+            Ok(true)
+        }
+        Err(Error::Rejected(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
