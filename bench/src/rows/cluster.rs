@@ -11,7 +11,7 @@ use crate::{
     row::{PassCriterion, Row},
 };
 
-use super::{failover, large, nodes::Nodes};
+use super::{failover, large, nodes::Nodes, two_copies};
 
 /// Number of images in Glimpse, and of keys in etcd.
 const IMAGES: usize = 100_000;
@@ -37,13 +37,16 @@ const LARGE_ROWS: [&str; 2] = ["memory", "catch-up"];
 
 /// Runs the `cluster` suite and returns its rows.
 pub(crate) fn cluster(options: &Options) -> Result<Vec<Row>> {
-    options.check_rows(&[&SMALL_ROWS[..], &LARGE_ROWS[..]].concat())?;
+    options.check_rows(&[&SMALL_ROWS[..], &LARGE_ROWS[..], &[two_copies::ROW][..]].concat())?;
     let mut rows = Vec::new();
     if SMALL_ROWS.iter().any(|row| options.wants(row)) {
         rows.extend(small(options)?);
     }
     if LARGE_ROWS.iter().any(|row| options.wants(row)) {
         rows.extend(large::run(options, VALUE)?);
+    }
+    if options.wants(two_copies::ROW) {
+        rows.push(two_copies::run(options)?);
     }
     Ok(rows)
 }

@@ -18,6 +18,7 @@ mod serve;
 mod show_list;
 mod side;
 mod stores;
+mod two_copies;
 mod upload;
 mod workers;
 

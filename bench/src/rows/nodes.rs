@@ -63,9 +63,10 @@ impl Nodes {
             settings: Vec::new(),
             join_address: String::new(),
         };
+        let (before, after) = settings.split_once("[cluster]\n").unwrap_or((settings, ""));
         for data in &nodes.data_dirs {
             let listen = format!("127.0.0.1:{}", process::free_port()?);
-            let settings = format!("{settings}[cluster]\nlisten = {listen:?}\n");
+            let settings = format!("{before}[cluster]\nlisten = {listen:?}\n{after}");
             if nodes.join_address.is_empty() {
                 nodes.join_address = format!("node-1@{listen}");
             } else {

@@ -45,6 +45,8 @@ const CLUSTERS: &[&str] = &[
     "backup::",
     "cluster::",
     "data_loss::clusters_",
+    "durable_uploads::",
+    "erased_disks::",
     "node_local_stores::",
     "membership::",
     "single_fetch::",
@@ -81,6 +83,7 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run_tests(&mut api, 650, &[])?;
     let mut clusters = black_box(workspace);
     clusters.args(["--test", "api", "--", "--test-threads", "4"]);
+    clusters.env("GLIMPSE_ERASED_DISKS", budget.select(("5", "200")));
     command::run_tests(clusters.args(CLUSTERS), 60, CLUSTERS)?;
     let mut model = black_box(workspace);
     model

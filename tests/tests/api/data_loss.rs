@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{self, start_each, with_long_election_timeout},
     moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
-    repair::{corrupt_file, with_placement},
+    repair::corrupt_file,
+    replicas::run_replicator,
 };
 
 /// Returns the configuration for a node that uses the embedded registry, even in test stages that use a database.
@@ -352,36 +353,21 @@ async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_shar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clusters_warn_of_images_with_one_copy_unless_a_rule_or_a_shared_directory_protects_them() {
-    let warns = async |node: &Node, command: &str| {
-        node.command(&[command])
-            .await
-            .stdout
-            .contains("only one copy")
-    };
-    let nodes = start_each(2, || with_long_election_timeout(Setup::new())).await;
-    for command in ["check", "status", "doctor"] {
-        assert!(warns(&nodes[0], command).await, "{command}");
+async fn clusters_count_images_with_one_copy_and_do_not_warn_of_a_number_that_the_operator_chose() {
+    let shared = tempfile::tempdir().unwrap();
+    for (is_shared, copies, expected) in [(false, 0, 0.0), (false, 1, 1.0), (true, 1, 0.0)] {
+        let setup = || match is_shared {
+            true => cluster::setup(shared.path()),
+            false => with_long_election_timeout(Setup::new()),
+        };
+        let nodes = start_each(2, || setup().set("cluster.copies", copies)).await;
+        let node = &nodes[0];
+        node.client().create_active(json!({}), "data").await;
+        run_replicator(node).await;
+        assert_eq!(node.metric("images_with_one_copy").await, expected);
+        for command in ["check", "status", "doctor"] {
+            let output = node.command(&[command]).await;
+            assert!(!output.stdout.contains("only one copy"), "{output:?}");
+        }
     }
-    let (_shared, nodes) = cluster::start(2).await;
-    eventually("no warning", async || {
-        (!warns(&nodes[0], "status").await).then_some(())
-    })
-    .await;
-    let racks = json!([{"store": "local", "nodes": ["a"]}, {"store": "local", "nodes": ["b"]}]);
-    for (rules, expected) in [
-        (json!([{"store": "local", "copies": 2}]), false),
-        (racks, false),
-        (
-            json!([{"store": "local", "copies": 2, "visibility": "public"}]),
-            true,
-        ),
-        (json!([{"store": "local"}, {"store": "local"}]), true),
-    ] {
-        let node = with_placement(Setup::new(), rules.clone())
-            .member(&[free_port()], 0)
-            .prepare();
-        assert_eq!(warns(&node, "check").await, expected, "{rules}");
-    }
-    assert!(!warns(&Setup::new().prepare(), "check").await);
 }

@@ -1,5 +1,5 @@
 //! Tests for clusters in which each node has its own local directory for a store. Data stored on one node can be
-//! served, copied, resumed and deleted through any node.
+//! served, copied, resumed and deleted through any node. These clusters keep one copy of each image.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
@@ -12,9 +12,13 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 
+pub(crate) fn with_one_copy(setup: Setup) -> Setup {
+    with_long_election_timeout(setup).set("cluster.copies", 1)
+}
+
 async fn start() -> Vec<Node> {
     let setup = || {
-        with_long_election_timeout(Setup::new().add_file_store("second"))
+        with_one_copy(Setup::new().add_file_store("second"))
             .set("api.show_multiple_locations", true)
             .set("workers.reaper.interval", "100ms")
             .set("workers.reaper.sweep_interval", "500ms")
@@ -147,7 +151,7 @@ async fn who_replaces_a_node_is_told_what_only_that_one_had() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
-    let mut first = with_long_election_timeout(Setup::new())
+    let mut first = with_one_copy(Setup::new())
         .set("node.name", "one")
         .start()
         .await;
@@ -156,7 +160,7 @@ async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
     let address = format!("127.0.0.1:{}", free_port());
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
-    let second = named_setup(with_long_election_timeout(Setup::new()), "two").0;
+    let second = named_setup(with_one_copy(Setup::new()), "two").0;
     let second = join(second, &format!("one@{address}"), &[]).await;
     let refused = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(refused.code, Some(1));
@@ -172,10 +176,13 @@ async fn what_a_replaced_node_had_does_not_count_as_a_copy() {
     let mut nodes = start().await;
     let id = nodes[0].client().create_active(json!({}), "data").await;
     copy_to_second(&nodes[2], &id).await;
+    // Otherwise the replacement would fetch the lost copy at once.
+    let paused = nodes[1].command(&["worker", "pause", "replicator"]).await;
+    assert_eq!(paused.code, Some(0), "{}", paused.stderr);
     let member = member(&nodes[1], "node-1").await;
     nodes[2].kill();
     let (another, _) = named_setup(
-        with_long_election_timeout(Setup::new().add_file_store("second")),
+        with_one_copy(Setup::new().add_file_store("second")),
         "node-2",
     );
     let _another = join(another, &member, &["--replace"]).await;

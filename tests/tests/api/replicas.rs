@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::{
     cluster::{self, start_each, with_long_election_timeout},
     membership::{join, member, named_setup},
+    node_local_stores::with_one_copy,
     repair::{corrupt_file, wait_for_content, with_fast_workers, with_placement},
 };
 
@@ -49,7 +50,7 @@ fn images_stored_on(node: &Node) -> BTreeSet<String> {
 
 /// Waits until the nodes hold exactly `copies` intact copies of each image and no other files, and no replicator has a
 /// backlog.
-async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usize) {
+pub(crate) async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usize) {
     eventually(&format!("{copies} copies of each image"), async || {
         for node in nodes {
             let doctor = node.admin().call("POST", "/doctor/copies").send().await;
@@ -64,6 +65,17 @@ async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usize) {
         };
         let files: usize = nodes.iter().map(|node| images_stored_on(node).len()).sum();
         (images.iter().all(is_kept) && files == copies * images.len()).then_some(())
+    })
+    .await;
+}
+
+/// Runs a pass of the node's replicator over all images, and waits until the work that it found is done.
+pub(crate) async fn run_replicator(node: &Node) {
+    let passes = |status: &serde_json::Value| status["report"]["passes"].as_u64();
+    let before = passes(&node.worker("replicator", |_| true).await);
+    node.command(&["worker", "run", "replicator"]).await;
+    node.worker("replicator", |status| {
+        passes(status) > before && status["report"]["backlog"] == 0
     })
     .await;
 }
@@ -225,10 +237,8 @@ async fn a_node_whose_disk_is_full_is_passed_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_moves_a_deleted_image_that_could_be_restored_only_from_that_node() {
-    let setup = || {
-        with_fast_workers(with_long_election_timeout(Setup::new()))
-            .set("workers.reaper.keep_deleted", "1h")
-    };
+    let setup =
+        || with_fast_workers(with_one_copy(Setup::new())).set("workers.reaper.keep_deleted", "1h");
     let nodes = start_each(2, setup).await;
     let images = upload(&nodes[1..], 1).await;
     let id = images[0].0.as_str();
@@ -281,8 +291,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
 async fn a_drained_node_gives_its_copies_to_the_others_and_can_leave() {
     for copies in [1, 2] {
         let setup = || match copies {
-            1 => with_fast_workers(with_long_election_timeout(Setup::new()))
-                .set("workers.duty_lease", "2s"),
+            1 => with_fast_workers(with_one_copy(Setup::new())).set("workers.duty_lease", "2s"),
             _ => with_two_copies(Setup::new()),
         };
         let mut nodes = start_each(3, setup).await;
@@ -363,13 +372,7 @@ async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away
         drained.stderr
     );
     for node in &nodes {
-        let passes = |status: &serde_json::Value| status["report"]["passes"].as_u64();
-        let before = passes(&node.worker("replicator", |_| true).await);
-        node.command(&["worker", "run", "replicator"]).await;
-        node.worker("replicator", |status| {
-            passes(status) > before && status["report"]["backlog"] == 0
-        })
-        .await;
+        run_replicator(node).await;
     }
     nodes[0]
         .worker("reaper", |status| status["report"]["backlog"] == 0)

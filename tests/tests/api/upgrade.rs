@@ -4,12 +4,14 @@
 
 use std::path::PathBuf;
 
-use glimpse_tests::{Node, eventually, free_port};
-use serde_json::json;
+use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
+use serde_json::{Value, json};
 
 use crate::{
-    cluster::setup,
+    cluster::{setup, with_long_election_timeout},
+    durable_uploads::holders,
     membership::{join, named_setup},
+    replicas::{run_replicator, wait_for_copies},
 };
 
 /// Pairs of an image ID and a text that is both the image's data and its `text` property.
@@ -69,6 +71,81 @@ async fn from_the_last_release_nodes_upgrade_and_roll_back_one_by_one() {
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_a_lower_feature_level_newer_commands_wait_for_the_last_node() {
     upgrade_and_roll_back(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_the_last_release_images_keep_one_copy_and_a_warning_names_the_setting() {
+    let before = PathBuf::from(std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE"));
+    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let start = |number| {
+        let setup = with_long_election_timeout(Setup::new()).binary(&before);
+        setup.member(&ports, number).start()
+    };
+    let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
+    let data = random_bytes(1000, 1);
+    let upload = async |node: &Node| {
+        let id = node.client().create_active(json!({}), data.clone()).await;
+        (id, data.clone())
+    };
+    // The first image is uploaded before the upgrade, the next two during it, and the last after it.
+    let mut images = Vec::new();
+    for node in &mut nodes {
+        images.push(upload(node).await);
+        node.stop().await;
+        node.set_binary(None);
+        node.restart().await;
+    }
+    eventually("all nodes have registered their version", async || {
+        let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let is_upgraded = |node: &Value| node["version"] == env!("CARGO_PKG_VERSION");
+        status["nodes"]
+            .as_array()?
+            .iter()
+            .all(is_upgraded)
+            .then_some(())
+    })
+    .await;
+    images.push(upload(&nodes[0]).await);
+
+    let is_warning = |text: &str| {
+        text.contains("4 images have only one copy") && text.contains("cluster.copies = 2")
+    };
+    for node in &nodes {
+        eventually("the metric and the log count four images", async || {
+            run_replicator(node).await;
+            let count = node.metric("images_with_one_copy").await;
+            (count == 4.0 && node.log().lines().any(is_warning)).then_some(())
+        })
+        .await;
+        for command in ["status", "doctor"] {
+            let output = node.command(&[command]).await;
+            assert!(is_warning(&output.stdout), "{output:?}");
+        }
+    }
+    for (id, data) in &images {
+        assert_eq!(holders(&nodes, id, data).len(), 1);
+    }
+
+    for node in &mut nodes {
+        node.stop().await;
+        node.configure("cluster.copies", 2);
+        node.restart().await;
+    }
+    wait_for_copies(&nodes, &images, 2).await;
+    let (id, _) = upload(&nodes[0]).await;
+    assert_eq!(holders(&nodes, &id, &data).len(), 2);
+    for node in &nodes {
+        eventually("no image has one copy", async || {
+            (node.metric("images_with_one_copy").await == 0.0).then_some(())
+        })
+        .await;
+        for command in ["status", "doctor"] {
+            let output = node.command(&[command]).await;
+            assert!(!output.stdout.contains("only one copy"), "{output:?}");
+        }
+    }
 }
 
 /// Upgrades a cluster node by node, with one rollback. The last release supports the command that pauses a worker, but

@@ -5,7 +5,10 @@ use std::{fs, path::PathBuf};
 use glimpse_tests::{Node, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
-use crate::cluster::{start_each, with_long_election_timeout};
+use crate::{
+    cluster::{start_each, with_long_election_timeout},
+    node_local_stores::with_one_copy,
+};
 
 const MIB: usize = 1 << 20;
 const AUDITOR: &str = "store-auditor";
@@ -136,7 +139,7 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_audits_what_lies_on_its_own_disk() {
-    let nodes = start_each(3, || with_long_election_timeout(setup())).await;
+    let nodes = start_each(3, || with_one_copy(setup())).await;
     // The copies of a node that is not registered yet are assigned by hash, not to their holder. A founding node has
     // a version once it is registered.
     eventually("all nodes are registered", async || {

@@ -57,6 +57,8 @@ fn setup(nodes: usize) -> Setup {
     let rules = json!([{"store": "local", "copies": nodes.min(2)}]);
     Setup::new()
         .set("placement", toml::Value::try_from(rules).unwrap())
+        // The checks finish an import and an upload while the other nodes may still be starting.
+        .set("cluster.min_copies", 1)
         .set("cache.size", "8MiB")
         .set("cache.memory", 0)
         .set("registry.segment_size", "1MiB")

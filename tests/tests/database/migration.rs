@@ -600,6 +600,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
             .with_database(&database)
             .set("node.name", format!("node-{number}"));
         let node = setup
+            .set("cluster.copies", 1)
             .set("cluster.listen", format!("127.0.0.1:{port}"))
             .start()
             .await;
@@ -637,6 +638,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     assert_command_fails(&namesake.prepare(), &import, "a different node.name").await;
     let mut new = Setup::new()
         .set("node.name", "new")
+        .set("cluster.copies", 1)
         .set("cluster.listen", &*member)
         .prepare();
     registry(&new, &import).await;

@@ -63,7 +63,9 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
     let database = Database::mysql().migrated();
     let member = |number| {
         let setup = Setup::new().set("node.name", format!("node-{number}"));
-        setup.set("cluster.listen", format!("127.0.0.1:{}", free_port()))
+        setup
+            .set("cluster.copies", 1)
+            .set("cluster.listen", format!("127.0.0.1:{}", free_port()))
     };
     let mut nodes = start_three_nodes(&database, member).await;
     let id = nodes[0].client().create_active(json!({}), "data").await;

@@ -32,6 +32,7 @@ const WAIT_SECONDS: f64 = 1.25 * 16.0 + 2.0 * 16.0 + 2.0 + 4.0;
 
 const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\naccess = false
 [[placement]]\nstore = \"local\"\ncopies = 2
+[cluster]\nmin_copies = 1
 [workers]
 absence = \"16s\"
 duty_lease = \"16s\"

@@ -1,0 +1,409 @@
+//! Tests that a cluster on separate directories makes two copies of an image durable before the image becomes active,
+//! and that an upload which cannot get them leaves nothing behind.
+
+use std::{cell::Cell, collections::BTreeSet, ffi::OsString, fs};
+
+use bytes::Bytes;
+use futures_util::stream;
+use glimpse_tests::{
+    Client, Node, Origin, RawConnection, Setup, TestAuthority, TestResponse, eventually, free_port,
+    random_bytes,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{self, start_each, with_long_election_timeout},
+    membership::{join, named_setup},
+    repair::with_fast_workers,
+    replicas::wait_for_copies,
+};
+
+const MIB: usize = 1 << 20;
+/// The size of an upload that a test interrupts.
+const LARGE: usize = 16 * MIB;
+/// The number of bytes that are sent before the interruption.
+const FIRST_PART: usize = 12 * MIB;
+
+/// Returns a configuration in which the replicator sleeps, so that only an upload or import can make a copy.
+fn setup() -> Setup {
+    with_long_election_timeout(Setup::new()).set("workers.replicator.poll", "1d")
+}
+
+/// Starts three nodes. The first is the leader, so that killing another causes no election.
+async fn start_three(setup: impl Fn() -> Setup) -> Vec<Node> {
+    let nodes = start_each(3, setup).await;
+    eventually("the first node leads", async || {
+        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
+        (cluster::leader(&nodes).await == 0).then_some(())
+    })
+    .await;
+    nodes
+}
+
+/// Starts the nodes `one` and `two`. The second is a learner, so the first keeps its quorum without it.
+async fn start_two(setup: impl Fn(&str) -> Setup) -> [Node; 2] {
+    let (first, address) = named_setup(setup("one"), "one");
+    let first = first.start().await;
+    let nodes = [
+        first,
+        join(named_setup(setup("two"), "two").0, &address, &[]).await,
+    ];
+    for node in &nodes {
+        let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
+        node.worker("presence", has_announced).await;
+    }
+    nodes
+}
+
+/// Returns the indexes of the nodes whose directory has an intact copy of the image.
+pub(crate) fn holders(nodes: &[Node], id: &str, data: &[u8]) -> Vec<usize> {
+    let has_copy = |number: &usize| {
+        fs::read(nodes[*number].images().join(id)).is_ok_and(|found| found == data)
+    };
+    (0..nodes.len()).filter(has_copy).collect()
+}
+
+/// Returns the names of the manifests on the node's disk.
+fn manifests(node: &Node) -> BTreeSet<OsString> {
+    let subdirs = fs::read_dir(node.data().join("manifests"))
+        .unwrap()
+        .flatten();
+    let files = subdirs
+        .flat_map(|subdir| fs::read_dir(subdir.path()))
+        .flatten();
+    files.map(|file| file.unwrap().file_name()).collect()
+}
+
+/// Sends the first part of an upload to the first node, and waits until a peer has begun to write the data. Returns the
+/// connection and the index of that peer.
+async fn begin_upload(nodes: &[Node], id: &str, data: &Bytes) -> (RawConnection, usize) {
+    let mut connection = RawConnection::connect(&nodes[0].address()).await;
+    let head = format!(
+        "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
+         content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
+        data.len()
+    );
+    assert!(connection.send(head).await && connection.send(&data[..FIRST_PART]).await);
+    let is_receiving = |number: &usize| {
+        let mut contents = nodes[*number].stored_files().into_iter().flat_map(fs::read);
+        contents.any(|found| found.starts_with(&data[..4096]))
+    };
+    let peer = eventually("a peer has the first bytes", async || {
+        (1..nodes.len()).find(is_receiving)
+    })
+    .await;
+    (connection, peer)
+}
+
+/// Sends the rest of an upload that `begin_upload` began, and returns the response's head.
+async fn finish_upload(mut connection: RawConnection, data: &Bytes) -> String {
+    connection.send(&data[FIRST_PART..]).await;
+    connection.head().await.unwrap().to_lowercase()
+}
+
+fn assert_refused(response: TestResponse, reason: &str) {
+    let response = response.expect(503);
+    assert!(
+        response.header("retry-after").is_some() && response.text().contains(reason),
+        "{response:?}"
+    );
+}
+
+/// Waits until the image is `queued` and the nodes have no file, not even a temporary or quarantined one.
+async fn wait_until_nothing_is_left(nodes: &[Node], id: &str) {
+    nodes[0].client().wait_for_status(id, "queued").await;
+    for node in nodes {
+        node.wait_for_file_count(0).await;
+        assert!(node.quarantined_files().is_empty());
+    }
+}
+
+async fn upload_in_parts(client: &Client, id: &str, data: &Bytes) {
+    let first = client.file(id).header("upload-complete", "?0");
+    first.body(data.slice(..MIB)).send().await.expect(201);
+    let rest = client
+        .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
+        .header("content-type", "application/partial-upload")
+        .header("upload-offset", &MIB.to_string())
+        .header("upload-complete", "?1");
+    rest.body(data.slice(MIB..)).send().await.expect(204);
+}
+
+async fn import(client: &Client, id: &str, method: Value) {
+    client
+        .import(id, json!({"method": method}))
+        .await
+        .expect(202);
+    client.wait_for_status(id, "active").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active() {
+    let (nodes, origin) = (
+        start_each(3, || setup().http_store("web")).await,
+        Origin::start().await,
+    );
+    let ways = [
+        "plain",
+        "chunked",
+        "empty",
+        "resumable",
+        "glance-direct",
+        "web-download",
+    ];
+    for (number, way) in ways.into_iter().enumerate() {
+        let (receiver, size) = (number % 3, if way == "empty" { 0 } else { 2 * MIB + 17 });
+        let (client, data) = (nodes[receiver].client(), random_bytes(size, number as u64));
+        let id = client.create_queued(json!({})).await;
+        let before = BTreeSet::from_iter(nodes.iter().flat_map(manifests));
+        match way {
+            "chunked" => {
+                let pieces = stream::iter([data.slice(..1000), data.slice(1000..)]);
+                client.upload_chunked(&id, pieces).await.expect(204);
+            }
+            "resumable" => upload_in_parts(&client, &id, &data).await,
+            "glance-direct" => {
+                client.stage(&id, data.clone()).await.expect(204);
+                import(&client, &id, json!({"name": way})).await;
+            }
+            "web-download" => {
+                origin.put("image", &data);
+                import(
+                    &client,
+                    &id,
+                    json!({"name": way, "uri": origin.url("image")}),
+                )
+                .await;
+            }
+            _ => drop(client.upload(&id, data.clone()).await.expect(204)),
+        }
+        let found = holders(&nodes, &id, &data);
+        assert!(
+            found.len() == 2 && found.contains(&receiver),
+            "{way}: {found:?}"
+        );
+        let [one, other] = [found[0], found[1]].map(|holder| &manifests(&nodes[holder]) - &before);
+        assert!(
+            one.len() == 1 && one == other,
+            "{way}: {one:?} and {other:?}"
+        );
+    }
+    // The records list both copies too.
+    let doctor = nodes[0].command(&["doctor", "copies"]).await;
+    assert_eq!(doctor.code, Some(0), "{doctor:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_min_copies_3_an_upload_needs_all_three_nodes() {
+    let mut nodes = start_three(|| setup().set("cluster.min_copies", 3)).await;
+    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let id = client.create_queued(json!({})).await;
+    nodes[2].kill();
+    assert_refused(
+        client.upload(&id, data.clone()).await,
+        "needs 3 copies on different nodes, but node node-2 is unreachable",
+    );
+    wait_until_nothing_is_left(&nodes, &id).await;
+    nodes[2].restart().await;
+    client.upload(&id, data.clone()).await.expect(204);
+    assert_eq!(holders(&nodes, &id, &data), [0, 1, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_min_copies_1_an_upload_needs_no_peer_and_the_second_copy_follows() {
+    let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
+    let mut nodes = start_two(|_| fast().set("cluster.min_copies", 1)).await;
+    nodes[1].kill();
+    let data = random_bytes(1000, 1);
+    let id = nodes[0]
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
+    nodes[1].restart().await;
+    wait_for_copies(&nodes, &vec![(id, data)], 2).await;
+}
+
+#[tokio::test]
+async fn min_copies_above_copies_is_refused() {
+    let setup = Setup::new()
+        .set("cluster.copies", 2)
+        .set("cluster.min_copies", 3);
+    let refused = setup.start_expecting_failure().await;
+    assert!(
+        refused.output.contains("cluster.min_copies"),
+        "{}",
+        refused.output
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_second_copy_goes_to_another_zone_or_moves_there_later() {
+    let number = Cell::new(0);
+    let mut nodes = start_three(|| {
+        let zone = ["a", "a", "b"][number.replace(number.get() + 1)];
+        with_fast_workers(with_long_election_timeout(Setup::new())).set("node.zone", zone)
+    })
+    .await;
+    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    // The image ID ranks the peers, so repeat until chance is an unlikely explanation.
+    for _ in 0..10 {
+        let id = client.create_active(json!({}), data.clone()).await;
+        assert_eq!(holders(&nodes, &id, &data), [0, 2]);
+    }
+    nodes[2].kill();
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+    nodes[2].restart().await;
+    eventually("a copy in the other zone", async || {
+        holders(&nodes, &id, &data).contains(&2).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_is_killed_during_an_upload_is_replaced() {
+    let (mut nodes, data) = (start_three(setup).await, random_bytes(LARGE, 1));
+    let id = nodes[0].client().create_queued(json!({})).await;
+    let (connection, peer) = begin_upload(&nodes, &id, &data).await;
+    nodes[peer].kill();
+    let head = finish_upload(connection, &data).await;
+    assert!(head.starts_with("http/1.1 204"), "{head}");
+    let other = 3 - peer;
+    assert_eq!(holders(&nodes, &id, &data), [0, other]);
+    assert_eq!(manifests(&nodes[other]), manifests(&nodes[0]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
+    let mut nodes = start_two(|_| setup()).await;
+    let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));
+    let id = client.create_queued(json!({})).await;
+
+    let (connection, _) = begin_upload(&nodes, &id, &data).await;
+    nodes[1].kill();
+    let head = finish_upload(connection, &data).await;
+    assert!(
+        head.starts_with("http/1.1 503") && head.contains("retry-after:"),
+        "{head}"
+    );
+    wait_until_nothing_is_left(&nodes[..1], &id).await;
+
+    assert_refused(client.upload(&id, "data").await, "node two is unreachable");
+    wait_until_nothing_is_left(&nodes[..1], &id).await;
+
+    nodes[1].configure("node.keep_free", "1024TiB");
+    nodes[1].restart().await;
+    assert_refused(client.upload(&id, "data").await, "node two has no space");
+    // The reaper removes the temporary file of the killed process.
+    eventually("the peer has no file", async || {
+        nodes[1].command(&["worker", "run", "reaper"]).await;
+        nodes[1].stored_files().is_empty().then_some(())
+    })
+    .await;
+    wait_until_nothing_is_left(&nodes, &id).await;
+
+    nodes[1].stop().await;
+    nodes[1].configure("node.keep_free", "0B");
+    nodes[1].restart().await;
+    client.upload(&id, data.clone()).await.expect(204);
+    assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_or_interrupted_upload_leaves_nothing_on_the_peer() {
+    let mut nodes = start_two(|_| setup()).await;
+    let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));
+    let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
+    client.upload(&id, data.slice(..100_000)).await.expect(415);
+    wait_until_nothing_is_left(&nodes, &id).await;
+
+    let id = client.create_queued(json!({})).await;
+    drop(begin_upload(&nodes, &id, &data).await);
+    wait_until_nothing_is_left(&nodes, &id).await;
+
+    let (connection, _) = begin_upload(&nodes, &id, &data).await;
+    client.remove(&id).await.expect(204);
+    drop(connection);
+    for node in &nodes {
+        node.wait_for_file_count(0).await;
+    }
+
+    let id = client.create_queued(json!({})).await;
+    let _upload = begin_upload(&nodes, &id, &data).await;
+    nodes[0].kill();
+    nodes[1].wait_for_file_count(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_without_a_peer_gets_503_and_keeps_its_staged_data() {
+    let mut nodes = start_two(|_| setup()).await;
+    let (client, direct) = (nodes[0].client(), json!({"name": "glance-direct"}));
+    let id = client.create_queued(json!({})).await;
+    client.stage(&id, "staged").await.expect(204);
+    nodes[1].kill();
+    assert_refused(
+        client.import(&id, json!({"method": direct})).await,
+        "node two is unreachable",
+    );
+    assert_eq!(client.show(&id).await.field("status"), "uploading");
+    nodes[1].restart().await;
+    import(&client, &id, direct).await;
+    assert_eq!(holders(&nodes, &id, b"staged"), [0, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shared_directory_keeps_one_file_and_needs_no_peer() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut nodes = start_two(|_| cluster::setup(shared.path())).await;
+    let client = nodes[0].client();
+    let first = client.create_active(json!({}), "first").await;
+    nodes[1].kill();
+    let second = client.create_active(json!({}), "second").await;
+    let entries = fs::read_dir(shared.path().join("images")).unwrap();
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    assert_eq!(
+        BTreeSet::from_iter(names),
+        BTreeSet::from([glimpse_tests::MARKER.to_owned(), first, second])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_grows_into_a_cluster_gets_second_copies_of_old_and_new_images() {
+    let setup = || with_long_election_timeout(Setup::new());
+    let mut first = setup().set("node.name", "one").start().await;
+    let data = random_bytes(2 * MIB + 1, 1);
+    let old = first.client().create_active(json!({}), data.clone()).await;
+    first.stop().await;
+    let address = format!("127.0.0.1:{}", free_port());
+    first.configure("cluster.listen", address.as_str());
+    first.restart().await;
+    let second = join(
+        named_setup(setup(), "two").0,
+        &format!("one@{address}"),
+        &[],
+    )
+    .await;
+    let nodes = [first, second];
+    wait_for_copies(&nodes, &vec![(old, data.clone())], 2).await;
+    let new = nodes[0]
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
+    assert_eq!(holders(&nodes, &new, &data), [0, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_are_streamed_over_tls() {
+    let authority = TestAuthority::generate();
+    let nodes = start_two(|name| {
+        let setup = setup();
+        let tls = authority.write(setup.folder(), name);
+        setup.set("cluster.tls", tls)
+    })
+    .await;
+    let data = random_bytes(LARGE + 1, 1);
+    for node in &nodes {
+        let id = node.client().create_active(json!({}), data.clone()).await;
+        assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+    }
+}
