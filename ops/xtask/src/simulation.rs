@@ -13,8 +13,13 @@ const SEEDS: (u64, u64) = (500, 10_000);
 /// default, and with `--full`.
 const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 
+/// Number of seeds for the simulation of lost disks: by default, and with `--full`. Any 21 consecutive seeds lose the
+/// disk of each node of an upload at each step.
+const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
+
 const CLUSTER_TEST: &str = "clusters_keep_their_promises";
 const REPAIR_TEST: &str = "every_divergence_is_healed";
+const DISK_LOSS_TEST: &str = "no_acknowledged_image_is_lost_with_a_disk";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
 const SCHEDULES: (&str, &str) = ("1000", "50000");
@@ -31,31 +36,43 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     from_seeds(workspace, CLUSTER_TEST, 1, budget.select(SEEDS), None)?;
     let (seeds, divergences) = budget.select(REPAIR_BUDGET);
     from_seeds(workspace, REPAIR_TEST, 1, seeds, Some(divergences))?;
-    let names = ["every_planted_bug", "the_same_seed_gives"];
+    from_seeds(
+        workspace,
+        DISK_LOSS_TEST,
+        1,
+        budget.select(DISK_LOSS_SEEDS),
+        None,
+    )?;
+    let names = [
+        "every_planted_bug",
+        "the_same_seed_gives",
+        "acknowledging_after_one_copy",
+    ];
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);
     others.args(["--include-ignored", "--nocapture"]);
     // Each detected bug causes a panic, so turn backtraces off.
     others.env("RUST_BACKTRACE", "0");
-    command::run_tests(&mut others, 4, &names)?;
+    command::run_tests(&mut others, 7, &names)?;
     Ok(Outcome::Passed)
 }
 
 /// Simulates one cluster for each of `seeds` consecutive seeds, starting at `first`. With `healing`, runs the
-/// simulation in which stores and image records become inconsistent and are repaired.
+/// simulation in which stores and image records become inconsistent and are repaired. With `disk_loss`, runs the one in
+/// which a disk is lost during an upload.
 pub(crate) fn clusters(
     workspace: &Workspace,
     first: u64,
     seeds: u64,
     healing: bool,
+    disk_loss: bool,
 ) -> Result<(), String> {
-    from_seeds(
-        workspace,
-        if healing { REPAIR_TEST } else { CLUSTER_TEST },
-        first,
-        seeds,
-        None,
-    )
+    let test = match (healing, disk_loss) {
+        (true, _) => REPAIR_TEST,
+        (false, true) => DISK_LOSS_TEST,
+        (false, false) => CLUSTER_TEST,
+    };
+    from_seeds(workspace, test, first, seeds, None)
 }
 
 fn from_seeds(

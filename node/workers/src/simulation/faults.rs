@@ -6,7 +6,11 @@ use std::{sync::Arc, time::Duration};
 use glimpse_replication::{Beginning, testing::SimDisk};
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
-use super::{host::Host, workers, world::World};
+use super::{
+    host::Host,
+    workers,
+    world::{Scenario, World},
+};
 
 /// A kind of injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +76,12 @@ impl Faults {
             rate: *[0.001, 0.004, 0.012].choose(rng).unwrap(),
             leaving: Vec::new(),
         }
+    }
+
+    /// Disables the faults that replace a machine, and with it its disks.
+    pub(super) fn exclude_replacements(&mut self) {
+        self.chosen
+            .retain(|fault| !matches!(fault, Fault::Replaced | Fault::BitRot));
     }
 
     /// Stops injecting faults.
@@ -233,7 +243,7 @@ impl World {
     }
 
     /// Replaces node `id` with a new machine of the same name. If `works` is set, the old machine keeps running.
-    fn replace_node(&mut self, id: u64, works: bool) {
+    pub(super) fn replace_node(&mut self, id: u64, works: bool) {
         let name = self.hosts[&id].node.name.clone();
         if works {
             self.lose_disks(id, false);
@@ -263,7 +273,7 @@ impl World {
     }
 
     fn lose_disks(&self, id: u64, are_gone: bool) {
-        if let Some(estate) = &self.shared.sim_storage {
+        if let Scenario::Repair(estate) = &self.shared.scenario {
             estate.lose_disks(&self.shared, id, are_gone);
         }
     }

@@ -21,7 +21,10 @@ use glimpse_replication::{
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{repair, uploads, workers, world::Shared};
+use super::{
+    disk_loss, repair, uploads, workers,
+    world::{Scenario, Shared},
+};
 
 /// How long the lease of an upload or of a singleton task lasts without renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
@@ -149,12 +152,17 @@ impl Host {
             registry.clone(),
             self.node.clone(),
         ));
-        if let Some(estate) = &shared.sim_storage {
-            repair::start(&mut tasks, shared, estate, &registry, &self.node.name);
-        } else {
-            tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
-            let uploader = uploads::Uploader::new(registry.clone(), Arc::clone(shared), rng);
-            tasks.spawn(uploader.run());
+        let name = &self.node.name;
+        match &shared.scenario {
+            Scenario::Registry => {
+                tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
+                let uploader = uploads::Uploader::new(registry.clone(), Arc::clone(shared), rng);
+                tasks.spawn(uploader.run());
+            }
+            Scenario::Repair(estate) => repair::start(&mut tasks, shared, estate, &registry, name),
+            Scenario::DiskLoss(disks) => {
+                disk_loss::start(&mut tasks, shared, disks, &registry, name)
+            }
         }
         shared
             .registries

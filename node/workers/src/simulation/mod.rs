@@ -9,6 +9,7 @@
 //! `GLIMPSE_SIMULATION_LOG=1` prints the nodes' logs.
 
 mod clients;
+mod disk_loss;
 mod faults;
 mod final_checks;
 mod host;
@@ -31,7 +32,7 @@ use glimpse_replication::{
 };
 use parking_lot::Mutex;
 
-use self::world::World;
+use self::world::{Scenario, World};
 
 /// The statistics of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +48,7 @@ struct Summary {
 /// Simulates one cluster. Panics if a guarantee is violated.
 fn simulate(seed: u64) -> Summary {
     on_paused_time(async {
-        let mut world = World::with(seed, None);
+        let mut world = World::with(seed, Scenario::Registry);
         world.run().await;
         world.settle().await;
         final_checks::check_final_state(&mut world)

@@ -25,6 +25,7 @@ use tokio::{
 
 use super::{
     clients,
+    disk_loss::SimDisks,
     faults::Faults,
     host::Host,
     network::Network,
@@ -38,6 +39,16 @@ const RUN_MS: u64 = 4_000;
 /// How long the cluster may take to recover after the faults end, in milliseconds.
 pub(super) const RECOVERY_TIMEOUT_MS: u64 = 20_000;
 
+/// What the nodes run besides the registry and the membership controller.
+pub(super) enum Scenario {
+    /// Clients of the registry, and uploads to a store that all nodes share.
+    Registry,
+    /// The nodes have their own stores, and run the workers that maintain them.
+    Repair(SimStorage),
+    /// The nodes stream uploads to each other, and one of them loses its disk.
+    DiskLoss(SimDisks),
+}
+
 /// The state shared by all tasks of a simulation.
 pub(super) struct Shared {
     began: Instant,
@@ -45,8 +56,7 @@ pub(super) struct Shared {
     pub(super) registries: Mutex<BTreeMap<u64, Registry>>,
     /// A store that all nodes share.
     pub(super) objects: Objects,
-    /// The simulated storage, if the nodes have their own stores and run the workers that maintain them.
-    pub(super) sim_storage: Option<SimStorage>,
+    pub(super) scenario: Scenario,
     /// Tracks which node acts as the reaper.
     pub(super) reaper_checker: SingletonChecker,
     pub(super) live: Arc<LiveUploads>,
@@ -97,13 +107,14 @@ pub(super) struct World {
 
 impl World {
     /// Starts a cluster of three founding nodes, and a random number of nodes that join them.
-    pub(super) fn with(seed: u64, estate: Option<SimStorage>) -> Self {
+    pub(super) fn with(seed: u64, scenario: Scenario) -> Self {
+        let has_own_stores = !matches!(scenario, Scenario::Registry);
         let mut rng = StdRng::seed_from_u64(Random::new(seed).next_u64());
         let shared = Arc::new(Shared {
             began: Instant::now(),
             registries: Mutex::default(),
             objects: Objects::default(),
-            sim_storage: estate,
+            scenario,
             reaper_checker: SingletonChecker::default(),
             live: Arc::default(),
             open: AtomicBool::new(true),
@@ -126,7 +137,7 @@ impl World {
         }
         // Occasionally build a large cluster, in which most nodes are learners.
         let more = match world.rng.random_range(0..40) {
-            _ if world.shared.sim_storage.is_some() => world.rng.random_range(0..=2),
+            _ if has_own_stores => world.rng.random_range(0..=2),
             0 => 12,
             _ => world.rng.random_range(0..=4),
         };
@@ -135,7 +146,7 @@ impl World {
             let join = workers::join(Arc::clone(&world.shared), node, false);
             world.clients.spawn(join);
         }
-        if world.shared.sim_storage.is_some() {
+        if has_own_stores {
             return world;
         }
         for _ in 0..3 {

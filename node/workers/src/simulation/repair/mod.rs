@@ -31,7 +31,7 @@ use self::saboteur::Inconsistency;
 pub(super) use self::{node::start, sim_storage::SimStorage};
 use super::{
     Summary, detect_injected_bugs, final_checks, on_paused_time, parallel_map, seeds,
-    world::{RECOVERY_TIMEOUT_MS, World},
+    world::{RECOVERY_TIMEOUT_MS, Scenario, World},
 };
 
 /// How long the clients, the faults and the saboteur run, in milliseconds.
@@ -50,7 +50,7 @@ struct RepairSummary {
 fn simulate(seed: u64) -> RepairSummary {
     on_paused_time(async {
         let estate = SimStorage::new(seed);
-        let mut world = World::with(seed, Some(estate.clone()));
+        let mut world = World::with(seed, Scenario::Repair(estate.clone()));
         // One run in four has no faults, so the time limit applies to each inconsistency from the moment it occurs.
         if seed.is_multiple_of(4) {
             world.faults.end();

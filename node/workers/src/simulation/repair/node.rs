@@ -47,7 +47,7 @@ use crate::{
     replicator::Replicator,
     simulation::{
         host::{LEASE, TIMEOUT},
-        workers::dead_uploads,
+        workers::{dead_uploads, known_peers},
         world::Shared,
     },
     store_auditor::{StoreAuditor, StoreScanner},
@@ -236,24 +236,7 @@ impl Peers for SimNode {
     }
 
     fn peers(&self, first: Option<&str>) -> Vec<Peer> {
-        let known = self.registry.read_local().cluster().unwrap_or_default();
-        let others = known
-            .live()
-            .filter(|node| node.raft_id != self.registry.node());
-        let mut others = Vec::from_iter(others.map(|node| Peer {
-            raft_id: node.raft_id,
-            name: node.name.clone(),
-        }));
-        // Add the three founding nodes, which know each other before the registry lists them.
-        let is_unknown = |id: &u64| {
-            *id != self.registry.node() && known.nodes.iter().all(|node| node.raft_id != *id)
-        };
-        others.extend((1..=3).filter(is_unknown).map(|raft_id| Peer {
-            raft_id,
-            name: format!("node-{raft_id}"),
-        }));
-        others.sort_by_key(|peer| Some(peer.name.as_str()) != first);
-        others
+        known_peers(&self.registry, first)
     }
 
     fn is_reachable(&self, _: &Peer) -> bool {

@@ -1,0 +1,226 @@
+//! Runs one simulated node's heartbeat, and receives the copies that its peers send.
+
+use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, future::BoxFuture, stream};
+use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestBuilder};
+use glimpse_config::WorkersConfig;
+use glimpse_data::{
+    copies::{
+        policy::CopyPolicy,
+        protocol::{CopyRequest, StoredCopy},
+        receiver::{CopyLocks, IncomingCopy},
+    },
+    stores::{
+        clustered::ClusteredFileStore,
+        named::{NamedStore, Stores},
+        objects::{CommitFailure, CommitLeftover},
+    },
+    testing::named_store,
+    upload::pipeline::TransferError,
+};
+use glimpse_registry::{Registry, image::Image, task::STAGING};
+use glimpse_store::{Store, StoreError, Write};
+use rand::RngExt as _;
+use tokio::{sync::mpsc, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    disk::DiskStore,
+    network::SimPeers,
+    state::{Call, SimDisks, Step},
+};
+use crate::{
+    copies::{
+        heartbeat::HeartbeatWorker,
+        machine::chunk_digest,
+        storage_context::{Machine, StorageContext},
+    },
+    framework::singleton_lease::DeploymentKind,
+    simulation::{host::LEASE, workers, world::Shared},
+};
+
+/// The name of the store, for which each node has its own directory.
+pub(super) const STORE: &str = "local";
+/// How long a peer may take to accept data, and how much longer its disk may take.
+const PEER_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// One process of a simulated node.
+#[derive(Clone)]
+pub(super) struct CopyNode {
+    pub(super) shared: Arc<Shared>,
+    pub(super) disks: SimDisks,
+    pub(super) registry: Registry,
+    pub(super) directory: DiskStore,
+    pub(super) store: NamedStore,
+    pub(super) locks: Arc<CopyLocks>,
+}
+
+/// Starts a node's heartbeat, its peer port, its client and the reaper that aborts dead uploads.
+pub(crate) fn start(
+    tasks: &mut JoinSet<()>,
+    shared: &Arc<Shared>,
+    disks: &SimDisks,
+    registry: &Registry,
+    name: &str,
+) {
+    let (port, mut calls) = mpsc::unbounded_channel::<Call>();
+    {
+        let mut state = disks.lock();
+        state.ports.insert(registry.node(), port);
+        let disk = state.disk(registry.node());
+        disk.name = name.to_owned();
+        disk.abandoned = disk.objects.keys().copied().collect();
+    }
+    let node = CopyNode::new(shared, disks, registry, name);
+    let storage = Arc::new(node.storage_context(name));
+    let heartbeat = HeartbeatWorker::new(Arc::clone(&storage)).unwrap();
+    tasks.spawn(crate::spawn::simulate(heartbeat, storage));
+    tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
+    tasks.spawn(node.clone().run_client());
+    // All incoming copies run inside this one task, so that they stop at the moment at which the host does.
+    let calls = stream::poll_fn(move |context| calls.poll_recv(context));
+    tasks.spawn(calls.for_each_concurrent(None, move |call| node.clone().receive_copy(call)));
+}
+
+/// Returns the failure of a write that has left nothing in the store.
+pub(super) fn unfinished(error: impl Into<TransferError>) -> CommitFailure {
+    CommitFailure {
+        broken: error.into(),
+        left: CommitLeftover::Nothing,
+    }
+}
+
+/// Returns the name of the manifest of `data`.
+pub(super) fn manifest_name(data: &[u8]) -> [u8; 32] {
+    let mut builder = ManifestBuilder::new();
+    builder.update(data);
+    builder.finish().encode().0.0
+}
+
+impl CopyNode {
+    fn new(shared: &Arc<Shared>, disks: &SimDisks, registry: &Registry, name: &str) -> Self {
+        let directory = DiskStore {
+            disks: disks.clone(),
+            node: registry.node(),
+        };
+        let peers = Arc::new(SimPeers {
+            disks: disks.clone(),
+            registry: registry.clone(),
+            name: name.to_owned(),
+        });
+        let own = Arc::new(directory.clone());
+        let all = ClusteredFileStore::new(STORE, own, peers, Some(PEER_TIMEOUT), PEER_TIMEOUT);
+        let all = Arc::new(all);
+        let mut store = named_store(STORE, all.clone());
+        store.elsewhere = Some(all);
+        Self {
+            shared: Arc::clone(shared),
+            disks: disks.clone(),
+            registry: registry.clone(),
+            directory,
+            store,
+            locks: Arc::default(),
+        }
+    }
+
+    fn storage_context(&self, name: &str) -> StorageContext {
+        StorageContext {
+            registry: self.registry.clone(),
+            stores: Stores {
+                by_name: [(STORE.to_owned(), self.store.clone())].into(),
+                default: STORE.to_owned(),
+            },
+            staging: named_store(STAGING, Arc::new(self.directory.clone())),
+            node: Some(name.to_owned()),
+            config: WorkersConfig {
+                first_backoff: Duration::from_millis(50),
+                absence: LEASE,
+                ..WorkersConfig::default()
+            },
+            zone: String::new(),
+            placement: CopyPolicy::default(),
+            deployment: DeploymentKind::Cluster,
+            upload_lease: LEASE,
+            counters: Default::default(),
+            metrics: Arc::default(),
+            worker_state: Arc::default(),
+            machine: Box::new(self.clone()),
+        }
+    }
+
+    async fn receive_copy(self, (request, respond): Call) {
+        let _busy = Arc::clone(&self.disks.lock().busy);
+        let (parts, body) = request.into_parts();
+        let request = CopyRequest::parse(&parts).unwrap();
+        let upload = request.writer;
+        let incoming = IncomingCopy {
+            registry: self.registry.clone(),
+            store: self.store.clone(),
+            locks: Arc::clone(&self.locks),
+            quarantine: Duration::ZERO,
+            request,
+        };
+        let running = incoming.run(respond, move |writer, ended| {
+            self.write_copy(upload, body, writer, ended)
+        });
+        running.await;
+    }
+
+    /// Writes a peer's copy and its manifest. Sometimes a bit flips before the data is hashed.
+    async fn write_copy(
+        self,
+        upload: u128,
+        body: Body,
+        mut writer: Box<dyn Write>,
+        ended: CancellationToken,
+    ) -> Result<StoredCopy, CommitFailure> {
+        self.disks.lock().attempt(upload).peer = Some(self.registry.node());
+        let (mut pieces, mut data) = (body.into_data_stream(), Vec::<u8>::new());
+        loop {
+            let mut piece = match ended.run_until_cancelled(pieces.next()).await {
+                Some(Some(Ok(piece))) => piece.to_vec(),
+                Some(None) => break,
+                Some(Some(Err(_))) | None => return Err(unfinished(TransferError::Lost)),
+            };
+            piece[0] ^= u8::from(self.disks.lock().rng.random_bool(0.02));
+            data.extend_from_slice(&piece);
+            writer.write(piece.into()).await.map_err(unfinished)?;
+        }
+        let manifest = manifest_name(&data);
+        let url = self.directory.finish(writer, manifest).await?;
+        self.disks.reach(Step::PeerFinished, upload).await;
+        Ok(StoredCopy { url, manifest })
+    }
+}
+
+/// The heartbeat, which is the only worker here, asks only for the disks.
+#[async_trait]
+impl Machine for CopyNode {
+    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        Box::pin(ready(Ok(chunk_digest(&chunk))))
+    }
+
+    async fn manifest(&self, _: &Arc<Image>) -> Result<Manifest, String> {
+        Err("the disk keeps only the names of manifests".to_owned())
+    }
+
+    async fn local_manifest(&self, _: &Image) -> Option<Manifest> {
+        None
+    }
+
+    async fn cached_chunk(&self, _: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
+        None
+    }
+
+    async fn disks(&self, _: &str) -> BTreeSet<String> {
+        [self.registry.node().to_string()].into()
+    }
+
+    async fn spool(&self, _: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
+        Ok(None)
+    }
+}
