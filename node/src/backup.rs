@@ -7,7 +7,7 @@
 use std::{
     ffi::OsStr,
     fs::{self, File, OpenOptions},
-    io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _},
+    io::{self, BufReader, BufWriter, Read, Write as _},
     os::unix::{
         ffi::OsStrExt as _,
         fs::{DirBuilderExt as _, OpenOptionsExt as _},
@@ -18,6 +18,7 @@ use std::{
 };
 
 use glimpse_config::Config;
+pub use glimpse_data::snapshots::header::Head;
 use glimpse_data::stores::{fence, server};
 use glimpse_host::data_dir::{DataDir, DataDirError, InitialIdentity, StoreRoots};
 use glimpse_registry::{
@@ -31,36 +32,14 @@ use glimpse_store::{
     file::{NotOurs, Owner},
 };
 use percent_encoding::percent_decode_str;
-use serde::{Deserialize, Serialize};
 
 use crate::migration::{self, ScratchDir, export};
 
 /// The name of the backup file that a running node writes to its data directory. `glimpse cluster snapshot` then moves
 /// the file to its destination.
 pub const MADE: &str = "SNAPSHOT";
-/// The format version of the header line.
-const VERSION: u32 = 1;
-/// The maximum length of the header line, in bytes.
-const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// The size of the read and write buffers, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
-
-/// The header line of a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
-    /// The format version of the header.
-    pub glimpse_backup: u32,
-    /// The ID of the cluster that was backed up.
-    pub cluster_id: String,
-    /// The `node.name` of the node that wrote the backup.
-    pub node: String,
-    /// The Glimpse version that wrote the backup.
-    pub program: String,
-    /// When the backup was taken, in seconds since the Unix epoch.
-    pub taken_at: u64,
-    /// The directories that the node's stores use or have used.
-    pub stores: StoreRoots,
-}
 
 /// An error in writing, reading or restoring a backup.
 #[derive(Debug, thiserror::Error)]
@@ -147,22 +126,14 @@ pub fn write(
     let taken_at = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let head = Head {
-        glimpse_backup: VERSION,
-        cluster_id: cluster_id.to_owned(),
-        node: node.to_owned(),
-        program: env!("CARGO_PKG_VERSION").to_owned(),
-        taken_at: taken_at.as_secs(),
-        stores,
-    };
+    let head = Head::new(cluster_id, node, taken_at.as_secs(), stores);
     let mut options = OpenOptions::new();
     // Make the file private, because image locations may contain credentials.
     options.write(true).create_new(true).mode(0o600);
     let file = options.open(path).map_err(io_error_at(path))?;
     let write = || {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
-        serde_json::to_writer(&mut out, &head)?;
-        out.write_all(b"\n")?;
+        out.write_all(&head.to_line()?)?;
         io::copy(&mut *registry.read()?, &mut out)?;
         let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
@@ -178,13 +149,7 @@ pub fn write(
 pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
     let mut from =
         BufReader::with_capacity(BUFFER_BYTES, File::open(path).map_err(io_error_at(path))?);
-    let mut line = Vec::new();
-    (&mut from)
-        .take(MAX_HEADER_BYTES)
-        .read_until(b'\n', &mut line)
-        .map_err(io_error_at(path))?;
-    let head: Option<Head> = serde_json::from_slice(&line).ok();
-    let head = head.filter(|head| head.glimpse_backup == VERSION);
+    let head = Head::read(&mut from).map_err(io_error_at(path))?;
     let unknown = || BackupError::Unknown {
         path: path.to_owned(),
     };

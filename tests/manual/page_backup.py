@@ -7,6 +7,7 @@ from machine import Lab, Machine, expect, wait_until
 from markdown import read_page
 from nodes import (
     CLUSTER,
+    CONFIG,
     SET_UP,
     STATE,
     STORE,
@@ -18,6 +19,7 @@ from nodes import (
     wait_until_ready,
     wait_until_replicated,
 )
+from settings import set_keys
 
 BACKUP = read_page("docs/backup.md")
 QUORUM = "Recover from the loss of quorum"
@@ -49,6 +51,25 @@ def back_up_and_restore(lab: Lab) -> None:
     for node in nodes:
         expect_served(node, *images)
     expect(status_of(first, f"{LOCAL}/v2/images/{later.id}") == 404, "an image newer than the snapshot is unknown")
+
+
+def restore_scheduled_snapshot(lab: Lab) -> None:
+    node = install(lab, "node-1")
+    start(node)
+    image = upload(node, "before")
+    set_keys(node, CONFIG, BACKUP.block("Scheduled snapshots", language="toml").text)
+    node.run("systemctl stop glimpse")
+    start(node)
+    wait_until(lambda: node.run(f"ls {STORE}/snapshots"), "the first snapshot is written")
+    node.run(f"mkdir -p /backup; cp -a {STORE} /backup/")
+
+    lose_disk(node)
+    put_store_back(node)
+    listed = json.loads(node.run(f"glimpse cluster snapshot list -o json --config {CONFIG}"))
+    node.follow(BACKUP.block("Fetch a scheduled snapshot"), {"NAME": listed[-1]["name"]})
+    node.follow(BACKUP.block("Restore", 0))
+    start(node)
+    expect_served(node, image)
 
 
 def recover_quorum(lab: Lab) -> None:

@@ -41,6 +41,7 @@ SCENARIOS: dict[str, Callable[[Lab], None]] = {
     "readme": page_readme.tour,
     "site": page_edge.share_a_cache,
     "salvage": page_backup.salvage_tables,
+    "scheduled": page_backup.restore_scheduled_snapshot,
 }
 CONCURRENT_SCENARIOS = 2
 LOG_LINES = 15

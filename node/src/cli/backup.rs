@@ -1,4 +1,4 @@
-//! `glimpse cluster snapshot`: saves, inspects and restores backups of the registry.
+//! `glimpse cluster snapshot`: saves, lists, fetches, inspects and restores backups of the registry.
 
 use std::{
     fs, io,
@@ -20,6 +20,7 @@ use glimpse_registry::{image::Timestamp, snapshot::RescueLosses};
 use glimpse_replication::Clock as _;
 use serde_json::{Value, json};
 
+use super::scheduled_snapshots;
 use crate::backup::{self, BackupError};
 
 /// How long to wait for the node to write a backup.
@@ -46,10 +47,30 @@ pub(super) enum SnapshotCommand {
         #[command(flatten)]
         common: ConfigAndOutput,
     },
+    /// List the scheduled snapshots in the directory or store that workers.snapshotter names
+    ///
+    /// No node needs to run. The list includes the snapshots of other clusters, such as the one before a restore.
+    #[command(after_help = "Example:\n  glimpse cluster snapshot list -c glimpse.toml")]
+    List {
+        #[command(flatten)]
+        common: ConfigAndOutput,
+    },
+    /// Copy a scheduled snapshot to a file and verify it; no node needs to run
+    #[command(
+        after_help = "Example:\n  glimpse cluster snapshot fetch NAME glimpse.snapshot -c glimpse.toml"
+    )]
+    Fetch {
+        /// A name that `snapshot list` prints
+        name: String,
+        /// The file to create; it must not exist
+        file: PathBuf,
+        #[command(flatten)]
+        common: ConfigAndOutput,
+    },
     /// Verify a snapshot file and summarize its content
     #[command(after_help = "Example:\n  glimpse cluster snapshot inspect glimpse.snapshot")]
     Inspect {
-        /// A file written by `snapshot save`
+        /// A file written by `snapshot save` or `snapshot fetch`
         file: PathBuf,
         #[command(flatten)]
         output: OutputFormat,
@@ -61,7 +82,7 @@ pub(super) enum SnapshotCommand {
     #[command(after_help = "Example:
   glimpse cluster snapshot restore glimpse.snapshot -c glimpse.toml")]
     Restore {
-        /// A file written by `snapshot save`
+        /// A file written by `snapshot save` or `snapshot fetch`
         file: PathBuf,
         #[command(flatten)]
         common: ConfigAndOutput,
@@ -72,6 +93,12 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     let now = SystemClock::default().wall();
     match command {
         SnapshotCommand::Inspect { file, output } => inspect(file, output.output),
+        SnapshotCommand::List { common } => {
+            scheduled_snapshots::list(&common.config.load()?, common.output())
+        }
+        SnapshotCommand::Fetch { name, file, common } => {
+            scheduled_snapshots::fetch(&common.config.load()?, name, file, common.output())
+        }
         SnapshotCommand::Save {
             file,
             salvage,

@@ -8,6 +8,7 @@ mod edge;
 pub(crate) mod host_checks;
 mod man;
 mod registry;
+mod scheduled_snapshots;
 mod serve;
 mod store;
 #[cfg(test)]

@@ -24,6 +24,7 @@ pub mod sharer;
 #[cfg(test)]
 mod simulation;
 pub mod site_replicator;
+pub mod snapshotter;
 mod spawn;
 pub mod store_auditor;
 pub mod updater;

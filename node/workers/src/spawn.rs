@@ -15,7 +15,7 @@ use crate::{
         runner::{self, Conditions},
     },
     importer, policy, prefetcher, purger, reaper, registry_auditor, replicator, sharer,
-    site_replicator, store_auditor, updater,
+    site_replicator, snapshotter, store_auditor, updater,
 };
 
 /// The running workers.
@@ -128,6 +128,9 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn(registry_auditor::RegistryAuditor::from_services(shared()));
     spawner.spawn(updater::Updater::from_services(shared()));
     spawner.spawn(purger::Purger::from_services(shared()));
+    if let Some(snapshotter) = snapshotter::Snapshotter::from_services(shared()) {
+        spawner.spawn(snapshotter);
+    }
     if let Some(sharer) = sharer::Sharer::from_services(shared()) {
         spawner.spawn(sharer);
     }

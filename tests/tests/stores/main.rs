@@ -18,4 +18,5 @@ mod locations;
 mod outages;
 mod repair;
 mod secrets;
+mod snapshots;
 mod tenants;

@@ -1,11 +1,11 @@
 //! Decides which locations a caller may add to an image. Adding a location in one of the node's own stores lets the
 //! caller read that object with the node's credentials, and delete it by deleting the image (OSSN-0065). Only admins
-//! and services may do so, and never for an object that belongs to another image.
+//! and services may do so, and never for an object that belongs to another image or for a scheduled snapshot.
 
 use std::cmp::Reverse;
 
 use glimpse_auth::Context;
-use glimpse_data::stores::named::NamedStore;
+use glimpse_data::{snapshots, stores::named::NamedStore};
 use glimpse_registry::{
     Error, View,
     image::{Image, ImageId},
@@ -75,6 +75,8 @@ impl<'a> LocationAuthorizer<'a> {
         let other = name.get(..IMAGE_ID_LENGTH).and_then(|id| id.parse().ok());
         Ok(if !context.is_admin && !self.is_service() {
             Some("the caller is neither an admin nor a service")
+        } else if name.starts_with(snapshots::name::PREFIX) {
+            Some("the object is a snapshot of the registry")
         } else if let Some(other) = other.filter(|other| *other != image.id)
             && view.id_taken(other)?
         {
@@ -93,6 +95,21 @@ impl<'a> LocationAuthorizer<'a> {
 mod tests {
     use super::*;
     use glimpse_data::testing::{Fixture, user_context};
+
+    #[tokio::test]
+    async fn not_even_an_admin_names_a_snapshot_or_one_of_its_segments() {
+        let (rig, admin) = (Fixture::open(), user_context("p", &["admin"], true));
+        let image = rig.record(rig.image().await);
+        let (authorizer, view) = (
+            LocationAuthorizer::new(&admin, &image),
+            rig.services.registry.read_local(),
+        );
+        for suffix in ["", "-00001"] {
+            let name = format!("glimpse-snapshot-a-000001-20260101T000000Z{suffix}");
+            let refusal = authorizer.denial_reason(&view, "ceph", &name).unwrap();
+            assert!(refusal.unwrap().contains("snapshot"));
+        }
+    }
 
     #[tokio::test]
     async fn no_object_is_named_while_its_delete_is_queued() {

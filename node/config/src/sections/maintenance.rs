@@ -1,11 +1,13 @@
-//! `[workers.registry_auditor]`, `[workers.updater]` and `[workers.purger]`: the workers that maintain registry
-//! records.
+//! `[workers.registry_auditor]`, `[workers.updater]`, `[workers.purger]` and `[workers.snapshotter]`: the workers that
+//! maintain and back up registry records.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use glimpse_host::values;
 use glimpse_registry::audit::Terms;
 use serde::{Deserialize, Serialize};
+
+use crate::Schedule;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -154,6 +156,43 @@ impl Default for PurgerConfig {
             secret_patience: DAY * 7,
             max_secrets: 2048,
             steps_per_second: 50,
+        }
+    }
+}
+
+/// The `[workers.snapshotter]` section of the configuration: the worker that saves snapshots of the registry.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotterConfig {
+    /// When a snapshot is saved. If empty, the worker is off.
+    pub schedule: Schedule,
+    /// The directory that receives the snapshots, instead of `store`.
+    #[serde(with = "values::optional_path")]
+    pub directory: Option<PathBuf>,
+    /// The name of the store that receives the snapshots, instead of `directory`.
+    pub store: String,
+    /// Number of snapshots that are kept.
+    pub keep: usize,
+    /// How long a snapshot may take. It is overdue this long after its scheduled time.
+    #[serde(with = "values::duration")]
+    pub timeout: Duration,
+}
+
+impl SnapshotterConfig {
+    /// Returns true if snapshots are scheduled.
+    pub fn is_enabled(&self) -> bool {
+        self.schedule != Schedule::default()
+    }
+}
+
+impl Default for SnapshotterConfig {
+    fn default() -> Self {
+        Self {
+            schedule: Schedule::default(),
+            directory: None,
+            store: String::new(),
+            keep: 7,
+            timeout: Duration::from_secs(3600),
         }
     }
 }

@@ -6,7 +6,8 @@ use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    PurgerConfig, RegistryAuditorConfig, Schedule, SiteReplicatorConfig, UpdaterConfig, Window,
+    PurgerConfig, RegistryAuditorConfig, Schedule, SiteReplicatorConfig, SnapshotterConfig,
+    UpdaterConfig, Window,
 };
 
 /// `[workers]`: the settings common to all workers, and each worker's own section.
@@ -75,6 +76,8 @@ pub struct WorkersConfig {
     /// The `[workers.replicator]` section of the configuration: the worker that maintains the copies of image data on
     /// the nodes.
     pub replicator: ReplicatorConfig,
+    /// The `[workers.snapshotter]` section of the configuration: the worker that saves snapshots of the registry.
+    pub snapshotter: SnapshotterConfig,
 }
 
 impl Default for WorkersConfig {
@@ -101,6 +104,7 @@ impl Default for WorkersConfig {
             site_replicator: SiteReplicatorConfig::default(),
             store_auditor: StoreAuditorConfig::default(),
             replicator: ReplicatorConfig::default(),
+            snapshotter: SnapshotterConfig::default(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! a node.
 
 mod check;
-mod get;
+pub(super) mod get;
 mod opened_store;
 mod probe;
 mod step;

@@ -94,6 +94,8 @@ pub enum Lock {
 /// A directory on the real file system.
 pub(super) struct RealDisk {
     root: PathBuf,
+    /// The mode with which files are created, subject to the umask.
+    pub(super) file_mode: u32,
 }
 
 impl RealDisk {
@@ -102,7 +104,10 @@ impl RealDisk {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let root = path.canonicalize();
         let root = root.or_else(|_| std::path::absolute(path))?;
-        Ok(Self { root })
+        Ok(Self {
+            root,
+            file_mode: 0o666,
+        })
     }
 
     pub(super) fn root(&self) -> &Path {
@@ -178,6 +183,7 @@ impl Disk for RealDisk {
             fs::OpenOptions::new()
                 .write(true)
                 .create_new(true)
+                .mode(self.file_mode)
                 .custom_flags(flags.bits().cast_signed())
                 .open(&path)
         };

@@ -75,7 +75,11 @@ impl FileStore {
             make_folder(&config.path, 0o777).map_err(failed)?;
         }
         let path = absolute(&config.path).map_err(failed)?;
-        let disk = RealDisk::open(&config.path).map_err(failed)?;
+        let mut disk = RealDisk::open(&config.path).map_err(failed)?;
+        if let Some(mode) = config.file_mode {
+            // Another user could open a new file before its mode is set. The owner needs write access until then.
+            disk.file_mode = mode | 0o600;
+        }
         let real = disk.root().to_owned();
         let store = Self::build(config, [path, real], Arc::new(disk));
         // Log a full disk now rather than at the first upload. Ignore other errors: `problem` reports a missing disk.

@@ -107,6 +107,15 @@ impl SingletonLease {
         }
     }
 
+    /// Releases the lease, so that another node need not wait until it expires.
+    pub(crate) async fn release(&mut self, registry: &Registry) {
+        if self.deadline.take().is_some()
+            && let Err(error) = registry.leave_duty(&self.name).await
+        {
+            tracing::debug!(lease = self.name, %error, "cannot release a singleton lease; it will expire");
+        }
+    }
+
     /// Acquires the lease if it is free, or renews it if it is about to expire. Returns true if this node holds it.
     pub(crate) async fn acquire(&mut self, registry: &Registry) -> Result<bool, StepError> {
         let Some(lease) = self.duration else {

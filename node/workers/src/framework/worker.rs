@@ -85,6 +85,9 @@ pub enum StepError {
     /// The manifests could not be scanned.
     #[error("manifests: {0}")]
     Manifests(String),
+    /// A scheduled snapshot could not be written, verified or deleted.
+    #[error("{0}")]
+    Snapshot(String),
 }
 
 impl StepError {

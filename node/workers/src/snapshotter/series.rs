@@ -1,0 +1,188 @@
+//! This cluster's snapshots in the destination: finds the newest intact one, writes the next, and deletes the oldest.
+
+use std::sync::Arc;
+
+use glimpse_data::{
+    services::Services,
+    snapshots::{
+        destination::{Destination, StoredSnapshot},
+        header::Head,
+        name::SnapshotName,
+    },
+};
+use glimpse_host::data_dir::{DataDirError, StoreRoots, read_cluster_id, read_store_roots};
+use glimpse_registry::image::Timestamp;
+use glimpse_store::StoreError;
+use tokio::task::{JoinError, spawn_blocking};
+
+use super::decide;
+
+/// The reason why the snapshots could not be examined, written or deleted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SnapshotError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("cannot delete the expired snapshot {name}: {cause}")]
+    Retention { name: String, cause: StoreError },
+    #[error(transparent)]
+    Registry(#[from] glimpse_registry::Error),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error("the node's data directory is missing")]
+    NoDataDir,
+    #[error(transparent)]
+    Thread(#[from] JoinError),
+}
+
+/// The open destination, with what this cluster has in it.
+struct Listing {
+    destination: Destination,
+    cluster_id: String,
+    store_roots: StoreRoots,
+    /// This cluster's snapshots, oldest first.
+    snapshots: Vec<StoredSnapshot>,
+}
+
+/// What this node knows about the cluster's snapshots in the destination.
+pub(super) struct Series {
+    services: Arc<Services>,
+    /// When the newest intact snapshot was taken.
+    pub(super) newest: Option<Timestamp>,
+    /// The newest snapshot that this process has read back intact.
+    pub(super) verified: Option<StoredSnapshot>,
+    /// Whether an operator has asked for a snapshot that is not written yet.
+    pub(super) is_requested: bool,
+    /// The number of snapshots that this process has written.
+    pub(super) written: u64,
+}
+
+impl Series {
+    pub(super) fn new(services: Arc<Services>, newest: Option<Timestamp>) -> Self {
+        Self {
+            services,
+            newest,
+            verified: None,
+            is_requested: false,
+            written: 0,
+        }
+    }
+
+    /// Returns when the next snapshot is due, or `None` if there is no snapshot yet.
+    pub(super) fn due_at(&self, now: Timestamp) -> Option<Timestamp> {
+        let schedule = &self.services.config.workers.snapshotter.schedule;
+        Some(decide::due_at(schedule, self.newest?, now))
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        let now = self.services.registry.clock();
+        self.is_requested || self.due_at(now).is_none_or(|due| due <= now)
+    }
+
+    /// Finds the newest intact snapshot. Changes nothing in the destination.
+    pub(super) async fn refresh(&mut self) -> Result<(), SnapshotError> {
+        self.list().await.map(drop)
+    }
+
+    /// Writes a snapshot unless the destination has a recent one, and deletes the expired snapshots. Returns the size
+    /// of the new snapshot, if there is one. The caller must hold the lease.
+    pub(super) async fn update(&mut self) -> Result<Option<u64>, SnapshotError> {
+        let mut listing = self.list().await?;
+        let mut size = None;
+        if self.is_due() {
+            let stored = self.write(&listing).await?;
+            tracing::info!(snapshot = %stored.name, bytes = stored.size, "saved a snapshot");
+            size = Some(stored.size);
+            listing.snapshots.push(stored.clone());
+            self.set_verified(Some(stored));
+            self.is_requested = false;
+            self.written += 1;
+        }
+        let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
+        let verified = listing.snapshots.iter().position(is_verified).unwrap_or(0);
+        let keep = self.services.config.workers.snapshotter.keep;
+        for stored in decide::expired(&listing.snapshots, verified, keep) {
+            let name = stored.name.to_string();
+            match listing.destination.store.delete(&stored.url).await {
+                Ok(()) => tracing::info!(snapshot = name, "deleted an expired snapshot"),
+                Err(StoreError::NotFound) => {}
+                Err(cause) => return Err(SnapshotError::Retention { name, cause }),
+            }
+        }
+        Ok(size)
+    }
+
+    fn set_verified(&mut self, stored: Option<StoredSnapshot>) {
+        self.newest = stored.as_ref().map(|stored| stored.name.taken_at);
+        self.verified = stored;
+    }
+
+    /// Opens and lists the destination, and verifies snapshots from the newest backwards until one is intact.
+    async fn list(&mut self) -> Result<Listing, SnapshotError> {
+        let services = Arc::clone(&self.services);
+        let mut listing = spawn_blocking(move || open(&services)).await??;
+        let mut snapshots = listing.destination.list().await?;
+        snapshots.retain(|stored| stored.name.cluster_id == listing.cluster_id);
+        let mut intact = None;
+        for stored in snapshots.iter().rev() {
+            let checked = match Some(stored) == self.verified.as_ref() {
+                true => Ok(()),
+                false => listing.destination.verify(stored).await.map(drop),
+            };
+            match checked {
+                Ok(()) => {
+                    intact = Some(stored.clone());
+                    break;
+                }
+                Err(error @ (StoreError::Damaged(_) | StoreError::NotFound)) => {
+                    tracing::warn!(snapshot = %stored.name, %error, "a snapshot cannot be restored");
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.set_verified(intact);
+        listing.snapshots = snapshots;
+        Ok(listing)
+    }
+
+    /// Writes the next snapshot and reads it back. Deletes it if it comes back damaged.
+    async fn write(&self, listing: &Listing) -> Result<StoredSnapshot, SnapshotError> {
+        let (destination, cluster_id) = (&listing.destination, &listing.cluster_id);
+        if let Err(error) = destination.remove_unfinished(cluster_id).await {
+            // Do not fail, because the permission to list unfinished uploads may be missing permanently.
+            tracing::warn!(%error, "cannot remove unfinished snapshots");
+        }
+        let (registry, node) = (&self.services.registry, &self.services.config.node.name);
+        let seconds = registry.clock().0 / 1_000_000;
+        let view = registry.read().await?;
+        let head = Head::new(cluster_id, node, seconds, listing.store_roots.clone());
+        let last = listing.snapshots.last();
+        let name = SnapshotName {
+            cluster_id: cluster_id.clone(),
+            sequence: last.map_or(1, |last| last.name.sequence.saturating_add(1)),
+            taken_at: Timestamp(seconds * 1_000_000),
+        };
+        let stored = destination.write(name, &head, view).await?;
+        let damage = match destination.verify(&stored).await {
+            Ok(read) if read == head => return Ok(stored),
+            // No checksum covers the header.
+            Ok(_) => StoreError::Damaged("its header differs from what was written".to_owned()),
+            Err(damage @ StoreError::Damaged(_)) => damage,
+            Err(error) => return Err(error.into()),
+        };
+        if let Err(error) = destination.store.delete(&stored.url).await {
+            tracing::warn!(snapshot = %stored.name, %error, "cannot delete a damaged snapshot");
+        }
+        Err(damage.into())
+    }
+}
+
+/// Opens the destination and reads the node's identity. The listing has no snapshots yet. Blocks.
+fn open(services: &Services) -> Result<Listing, SnapshotError> {
+    let root = &services.config.node.data_dir;
+    Ok(Listing {
+        destination: Destination::open(services)?,
+        cluster_id: read_cluster_id(root)?.ok_or(SnapshotError::NoDataDir)?,
+        store_roots: read_store_roots(root)?,
+        snapshots: Vec::new(),
+    })
+}

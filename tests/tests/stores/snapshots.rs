@@ -1,0 +1,62 @@
+//! Tests scheduled snapshots in RBD, S3 and Swift.
+
+use glimpse_tests::Node;
+use serde_json::{Value, json};
+
+use crate::{
+    backend::TestBackend,
+    helpers::{add, assert_serves, post, setup, small, uploading_to},
+};
+
+async fn succeed(node: &Node, words: &[&str]) -> String {
+    let done = node.command(words).await;
+    assert_eq!(
+        done.code,
+        Some(0),
+        "{words:?}: {}{}",
+        done.stdout,
+        done.stderr
+    );
+    done.stdout
+}
+
+async fn wait_for_snapshots(node: &Node, count: u64) {
+    node.worker("snapshotter", |status| status["report"]["passes"] == count)
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lost_node() {
+    for place in &TestBackend::all().await {
+        let mut node = setup([place])
+            .set("workers.snapshotter.schedule", "0 0 29 2 *")
+            .set("workers.snapshotter.store", place.kind)
+            .set("workers.snapshotter.keep", 1)
+            .start()
+            .await;
+        wait_for_snapshots(&node, 1).await;
+        let (client, data) = (node.client(), small());
+        let id = uploading_to(&client, place.kind)
+            .create_active(json!({}), data.clone())
+            .await;
+        succeed(&node, &["worker", "run", "snapshotter"]).await;
+        wait_for_snapshots(&node, 2).await;
+        succeed(&node, &["doctor", "orphans", "snapshots"]).await;
+        let status = node.worker("snapshotter", |_| true).await;
+        let name = status["report"]["details"]["newest"].as_str().unwrap();
+        let (other, url) = (client.create_queued(json!({})).await, place.url(name).await);
+        add(&client, &other, place.kind, &url).await.expect(400);
+        post(&client, &other, &url).await.expect(403);
+
+        node.kill();
+        std::fs::remove_dir_all(node.data()).unwrap();
+        let listed = succeed(&node, &["cluster", "snapshot", "list", "-o", "json"]).await;
+        let listed: Vec<Value> = serde_json::from_str(&listed).unwrap();
+        assert!(listed.len() == 1 && listed[0]["name"] == name, "{listed:?}");
+        succeed(&node, &["cluster", "snapshot", "fetch", name, "fetched"]).await;
+        succeed(&node, &["cluster", "snapshot", "restore", "fetched"]).await;
+        node.restart().await;
+        assert_serves(&node.client(), &id, &data).await;
+    }
+}
