@@ -5,6 +5,9 @@ use std::ops::Range;
 
 use http::{HeaderMap, HeaderValue, header};
 
+/// The largest range for which [`is_small`] is true.
+const MAX_SMALL_RANGE_BYTES: u64 = 256 << 10;
+
 /// The part of a representation of known length that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestedRange {
@@ -46,6 +49,18 @@ pub fn requested_range(headers: &HeaderMap, length: u64) -> Result<RequestedRang
         return Ok(RequestedRange::Whole);
     };
     Ok(RequestedRange::Part(part.ok_or(RangeError::Unsatisfiable)?))
+}
+
+/// Returns true if the request asks for a small range, whatever the length of the image. `If-Range` rules that out,
+/// because it can turn the response into the whole image.
+///
+/// An overloaded server does not reject such a request. A 503 would take nearly as much CPU time as the data, and its
+/// client would send the request again, so rejections would use up the time that they are meant to save.
+pub fn is_small(headers: &HeaderMap) -> bool {
+    let Ok(RequestedRange::Part(part)) = requested_range(headers, u64::MAX) else {
+        return false;
+    };
+    part.end - part.start <= MAX_SMALL_RANGE_BYTES && !headers.contains_key(header::IF_RANGE)
 }
 
 /// Formats the `Content-Range` header of a 206 response, in which the end is inclusive.
