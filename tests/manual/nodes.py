@@ -1,6 +1,7 @@
 """Installs nodes and sets up a cluster as docs/install.md and docs/cluster.md describe. Most scenarios start here."""
 
 import json
+import re
 from collections import Counter
 from functools import partial
 from typing import Any
@@ -13,6 +14,7 @@ from settings import set_keys
 INSTALL = read_page("docs/install.md")
 CLUSTER = read_page("docs/cluster.md")
 SET_UP = "Set up three nodes"
+OWN_CERTIFICATES = "Use your own certificates"
 CONFIG = "/etc/glimpse/glimpse.toml"
 STATE = "/var/lib/glimpse"
 STORE = f"{STATE}/glimpse-data/images"
@@ -41,25 +43,39 @@ def lose_disk(machine: Machine) -> None:
 
 
 def configure_three(lab: Lab) -> list[Machine]:
-    """Follows steps 1 to 3 of the cluster setup."""
+    """Follows step 1 of the cluster setup."""
     nodes = [install(lab, f"node-{number}") for number in (1, 2, 3)]
-    first = nodes[0]
-    first.follow(CLUSTER.block(SET_UP, 0))
     for node in nodes:
-        for file in ("ca.pem", f"{node.name}.pem", f"{node.name}.key"):
-            node.write(file, first.read(file), mode="0600")
-        node.follow(CLUSTER.block(SET_UP, 1), {"node-1": node.name})
         keys = CLUSTER.block(SET_UP, language="toml").text
         set_keys(node, CONFIG, keys.replace("node-1", node.name).replace("10.0.0.1", node.address))
     return nodes
 
 
+def install_own_certificates(nodes: list[Machine]) -> None:
+    first = nodes[0]
+    first.follow(CLUSTER.block(OWN_CERTIFICATES, 0))
+    for node in nodes:
+        for file in ("ca.pem", f"{node.name}.pem", f"{node.name}.key"):
+            node.write(file, first.read(file), mode="0600")
+        node.follow(CLUSTER.block(OWN_CERTIFICATES, 1), {"node-1": node.name})
+        set_keys(node, CONFIG, CLUSTER.block(OWN_CERTIFICATES, language="toml").text.replace("node-1", node.name))
+
+
+def find_tokens(output: str) -> list[str]:
+    return re.findall(r"--token (\S+)", output)
+
+
+def make_token(member: Machine) -> str:
+    return find_tokens(member.follow(CLUSTER.block("Add a node")))[0]
+
+
 def set_up_three(lab: Lab) -> list[Machine]:
     """Follows all steps of the cluster setup."""
     nodes = configure_three(lab)
-    start(nodes[0])
-    for node in nodes[1:]:
-        node.follow(CLUSTER.block(SET_UP, 2))
+    tokens = find_tokens(nodes[0].follow(CLUSTER.block(SET_UP, 0)))
+    wait_until_ready(nodes[0])
+    for node, token in zip(nodes[1:], tokens, strict=True):
+        node.follow(CLUSTER.block(SET_UP, 1), {"TOKEN": token})
     expect_voters(nodes)
     nodes[0].follow(CLUSTER.block(SET_UP, language="console"))
     return nodes

@@ -2,7 +2,7 @@
 
 from images import expect_served, upload
 from machine import Lab
-from nodes import CLUSTER, expect_voters, lose_disk, set_up_three, wait_until_replicated
+from nodes import CLUSTER, expect_voters, lose_disk, make_token, set_up_three, wait_until_replicated
 
 
 def replace_and_remove(lab: Lab) -> None:
@@ -11,7 +11,7 @@ def replace_and_remove(lab: Lab) -> None:
     wait_until_replicated(nodes)
 
     lose_disk(third)
-    third.follow(CLUSTER.block("Replace a node that lost its disk"))
+    third.follow(CLUSTER.block("Replace a node that lost its disk"), {"TOKEN": make_token(first)})
     expect_voters(nodes)
     expect_served(third, before)
 

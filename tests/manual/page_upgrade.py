@@ -6,7 +6,7 @@ The old and the new binary are copies of one build. The `upgrade` stages test cl
 from images import expect_served, upload
 from machine import Lab, Machine, expect
 from markdown import read_page
-from nodes import CLUSTER, CONFIG, configure_three, expect_voters
+from nodes import CLUSTER, CONFIG, configure_three, expect_voters, install_own_certificates
 from settings import set_keys
 
 UPGRADE = read_page("docs/upgrade.md")
@@ -18,6 +18,7 @@ def running_binary(node: Machine) -> bytes:
 
 def rolling_upgrade(lab: Lab) -> None:
     nodes = configure_three(lab)
+    install_own_certificates(nodes)
     for node in nodes:
         set_keys(node, CONFIG, CLUSTER.block("Start all nodes at once", language="toml").text)
         # A trailing byte tells the old binary from the new one.

@@ -1,9 +1,12 @@
 //! Opens and accepts connections between nodes, with or without TLS, and identifies the peer at the other end.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use glimpse_config::peer_tls::{TlsConfigs, certificate_has_name};
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{
+    ClientConfig,
+    pki_types::{CertificateDer, ServerName},
+};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -20,17 +23,20 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 /// What is known about the identity of a connection's peer.
 #[derive(Clone)]
 pub(crate) enum PeerIdentity {
-    /// The peer presented no certificate. Without TLS, it is some process on this machine.
+    /// The connection does not use TLS, so the peer is some process on this machine.
     Unauthenticated,
+    /// The peer used TLS but presented no certificate. It could be anyone, and may only redeem a join token.
+    Anonymous,
     /// The peer holds this certificate, which is signed by the cluster's CA.
     Certificate(CertificateDer<'static>),
 }
 
 impl PeerIdentity {
-    /// Returns true if the peer may act as the node `name`. Always true if there is no certificate.
+    /// Returns true if the peer may act as the node `name`. Always true without TLS.
     pub(crate) fn may_act_as(&self, name: &str) -> bool {
         match self {
             Self::Unauthenticated => true,
+            Self::Anonymous => false,
             Self::Certificate(certificate) => certificate_has_name(certificate, name),
         }
     }
@@ -45,6 +51,17 @@ pub(crate) async fn connect(
     timeout: Duration,
     wants: impl FnOnce() -> ConnectionPurpose,
 ) -> io::Result<(Box<dyn Io>, Reply)> {
+    connect_with(name, address, tls.map(|tls| tls.client), timeout, wants).await
+}
+
+/// Connects as [`connect`] does, for a caller that has only the client side of TLS.
+pub(crate) async fn connect_with(
+    name: &str,
+    address: &str,
+    tls: Option<Arc<ClientConfig>>,
+    timeout: Duration,
+    wants: impl FnOnce() -> ConnectionPurpose,
+) -> io::Result<(Box<dyn Io>, Reply)> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
@@ -55,7 +72,7 @@ pub(crate) async fn connect(
         None => Box::new(stream),
         Some(tls) => {
             let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-            let connector = TlsConnector::from(tls.client);
+            let connector = TlsConnector::from(tls);
             Box::new(connector.connect(name, stream).await?)
         }
     };
@@ -91,7 +108,6 @@ pub(crate) async fn accept(
     let stream = TlsAcceptor::from(tls.server).accept(stream).await?;
     let presented = stream.get_ref().1.peer_certificates();
     let certificate = presented.and_then(<[_]>::first).cloned();
-    // The handshake fails without a client certificate, so there should always be one here.
-    let certificate = certificate.ok_or(io::ErrorKind::PermissionDenied)?;
-    Ok((Box::new(stream), PeerIdentity::Certificate(certificate)))
+    let identity = certificate.map_or(PeerIdentity::Anonymous, PeerIdentity::Certificate);
+    Ok((Box::new(stream), identity))
 }

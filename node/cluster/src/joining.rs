@@ -1,6 +1,9 @@
 //! Adds a node to an existing cluster. The new node contacts any member, which records it in the registry, and the
 //! leader's membership controller then adds it to the Raft group. The new node creates its data directory, which
-//! records the cluster it belongs to, only after it has been accepted.
+//! records the cluster it belongs to, only after it has been accepted. A node that joins with a token also receives the
+//! cluster's CA.
+
+use std::io;
 
 use glimpse_config::{Config, sections::cluster::parse};
 use glimpse_host::{
@@ -8,37 +11,78 @@ use glimpse_host::{
     data_dir::{DataDir, InitialIdentity, new_raft_id},
 };
 use glimpse_registry::{
-    Registry,
+    Error, Registry,
     cluster::{FEATURES, Node},
     outcome::Rejection,
 };
 use glimpse_replication::{Clock as _, Peer};
+use rustls::CertificateError;
+use tokio::time::timeout;
 
 use crate::{
     Cluster, Refusal,
     admin::{self, AdminRequest, request_node},
-    connection::PeerIdentity,
-    founders,
+    connection::{self, PeerIdentity},
+    credentials::{ClusterCa, Credentials},
+    founders, init,
     members::{Member, PersistedMembers, new_marker},
+    token::JoinToken,
     wire::{ConnectionPurpose, Reply, UNEXPECTED_REPLY},
 };
 
-/// Handles a join request: validates the new node and records it in the registry.
+const TOKEN_USED: &str =
+    "the token has already been used: run `glimpse cluster token` on a member to get a new one";
+
+/// Verifies the join token of a new connection, and rejects a TLS connection that has neither a token nor a
+/// certificate. Returns the CA that the token's holder receives once it has joined.
+pub(crate) fn authenticate(
+    cluster: &Cluster,
+    identity: &PeerIdentity,
+    wants: &ConnectionPurpose,
+) -> Result<Option<ClusterCa>, &'static str> {
+    if let ConnectionPurpose::Join {
+        node,
+        token: Some(secret),
+        ..
+    } = wants
+    {
+        let issuer = cluster.tls.as_ref().and_then(Credentials::ca);
+        let (ca, authority) = issuer.ok_or("this cluster does not use join tokens")?;
+        secret.verify(authority, node.raft_id)?;
+        return Ok(Some(ca.clone()));
+    }
+    match matches!(identity, PeerIdentity::Anonymous) {
+        true => Err("a connection without a certificate can only join with a token"),
+        false => Ok(None),
+    }
+}
+
+/// Handles a join request: validates the new node and records it in the registry. `ca` is from [`authenticate`].
 pub(crate) async fn handle_join(
     cluster: &Cluster,
     registry: &Registry,
     identity: &PeerIdentity,
+    ca: Option<ClusterCa>,
     node: Member,
     (version, features): (String, u32),
     replaces: bool,
 ) -> Result<Reply, Refusal> {
-    if !identity.may_act_as(&node.name) {
+    let has_token = ca.is_some();
+    if has_token {
+        // The token may have been used through another member a moment ago.
+        registry.confirm().await?;
+    } else if !identity.may_act_as(&node.name) {
         return Err("the node's certificate does not match its node.name".into());
     }
     let known = founders::nodes_with_founders(&cluster.members, registry)?;
+    let is_taken = |one: &Node| one.raft_id == node.raft_id;
+    if has_token && known.nodes.iter().any(is_taken) {
+        return Err(TOKEN_USED.into());
+    }
     let joined = Reply::Joined {
         cluster_id: cluster.members.cluster_id().to_owned(),
         members: cluster.members.all(),
+        ca,
     };
     // After a registry is imported from an SQL database, the nodes that used that database are already registered. They
     // only lack a Raft log, so accept them without registering them again.
@@ -49,7 +93,6 @@ pub(crate) async fn handle_join(
     if known.live().any(is_same_node) && !registry.status().members.iter().any(votes) {
         return Ok(joined);
     }
-    let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
         return Err("the node's ID is already used by another node".into());
     }
@@ -84,7 +127,13 @@ pub(crate) async fn handle_join(
         removed: false,
         features,
     };
-    registry.put_node(known, replaces).await?;
+    match registry.put_node(known, replaces).await {
+        // Another node has joined with the same token, and so with the same id, since the check above.
+        Err(Error::Rejected(Rejection::NodeHasOtherDisk | Rejection::NodeRemoved)) if has_token => {
+            return Err(TOKEN_USED.into());
+        }
+        registered => registered?,
+    }
     tracing::info!(
         peer.name = node.name,
         peer.id = node.raft_id,
@@ -97,6 +146,68 @@ pub(crate) async fn handle_join(
 /// Joins this node to the cluster of the member `through` (`name@host:port`) and creates its data directory. Returns a
 /// message for the operator.
 pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
+    join_through(config, through, None, replaces).await
+}
+
+/// Joins this node to the cluster that made `token`, and creates its data directory with the cluster's CA. Returns a
+/// message for the operator.
+pub async fn join_with_token(
+    config: &Config,
+    token: &str,
+    replaces: bool,
+) -> Result<String, String> {
+    let token = JoinToken::decode(token).ok_or(
+        "this is not a complete join token: copy it from the output of `glimpse cluster init` or \
+         `glimpse cluster token`",
+    )?;
+    init::check_config(config)?;
+    if DataDir::is_database_at(&config.node.data_dir) {
+        return Err("a node that has used a database keeps its ID, so it cannot join with a token: copy the file \
+            CLUSTER_CA from a member's data directory into its own, and run `glimpse cluster join NAME@HOST:PORT`"
+            .to_owned());
+    }
+    join_through(config, &token.member, Some(&token), replaces).await
+}
+
+/// Sends a join request to the member that `token` names. The request, with the token's secret, is sent only after the
+/// member has proved that it belongs to the token's cluster.
+async fn redeem(
+    config: &Config,
+    token: &JoinToken,
+    (name, address): (&str, &str),
+    wants: ConnectionPurpose,
+) -> Result<Reply, String> {
+    let tls = token.client_config().map_err(|error| error.to_string())?;
+    // The member waits for the Raft leader twice, so allow for registry timeouts too.
+    let limit = config.cluster.timeout + config.registry.timeout * 3;
+    let request = connection::connect_with(name, address, Some(tls), limit, || wants);
+    let error = match timeout(limit, request).await {
+        Ok(Ok((_, Reply::Refused(cause)))) => return Err(cause),
+        Ok(Ok((_, reply))) => return Ok(reply),
+        Ok(Err(error)) => error,
+        Err(elapsed) => io::Error::from(elapsed),
+    };
+    let tls_error = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    let advice = match tls_error {
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            "That node does not belong to the cluster that made the token, so the token was not sent."
+        }
+        Some(rustls::Error::InvalidCertificate(_)) => "Check the clocks of both machines.",
+        _ => {
+            "Check that the node is running, and that it was started after `glimpse cluster init`."
+        }
+    };
+    Err(format!("{name} ({address}): {error}. {advice}"))
+}
+
+async fn join_through(
+    config: &Config,
+    through: &str,
+    token: Option<&JoinToken>,
+    replaces: bool,
+) -> Result<String, String> {
     let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
     if config.registry.is_database() {
         return Err("nodes that share a database do not need to join: start this node. If the registry was imported \
@@ -127,7 +238,7 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
     let now = SystemClock::default().wall();
     let existing = existing.map(|_| DataDir::open(root, now)).transpose();
     let existing = existing.map_err(|error| error.to_string())?;
-    let (mut raft_id, mut own_disk) = (new_raft_id(), None);
+    let (mut raft_id, mut own_disk) = (token.map_or_else(new_raft_id, |token| token.raft_id), None);
     if let Some(existing) = &existing {
         raft_id = existing.identity().raft_id;
         let persisted = existing.members::<PersistedMembers>();
@@ -146,11 +257,16 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         version: env!("CARGO_PKG_VERSION").to_owned(),
         features: FEATURES,
         replaces,
+        token: token.map(|token| token.secret.clone()),
     };
-    let reply = request_node(config, name, address, wants).await?;
+    let reply = match token {
+        Some(token) => redeem(config, token, (name, address), wants).await?,
+        None => request_node(config, name, address, wants).await?,
+    };
     let Reply::Joined {
         cluster_id,
         mut members,
+        ca,
     } = reply
     else {
         return Err(UNEXPECTED_REPLY.to_owned());
@@ -173,6 +289,15 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         joins: true,
         members,
     };
+    let incomplete = |error: String| {
+        format!(
+            "this node was added to the cluster, but its data directory could not be created: {error}; join again \
+            with --replace"
+        )
+    };
+    if let Some(ca) = ca.filter(|_| token.is_some()) {
+        ca.save(root).map_err(incomplete)?;
+    }
     let made = match existing {
         None => DataDir::make_member(root, now, founder, &persisted),
         Some(existing) if existing.identity().cluster_id == cluster_id => {
@@ -186,10 +311,7 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
             ));
         }
     };
-    made.map_err(|error| {
-        format!("this node was added to the cluster, but its data directory could not be created: {error}; join again \
-            with --replace")
-    })?;
+    made.map_err(|error| incomplete(error.to_string()))?;
     if replaces {
         let question = AdminRequest::SoleData(config.node.name.clone());
         let wants = ConnectionPurpose::Ask {

@@ -10,8 +10,10 @@
 
 mod admin;
 mod connection;
+mod credentials;
 mod founders;
 pub mod handler;
+mod init;
 mod joining;
 mod listener;
 mod members;
@@ -22,6 +24,7 @@ mod peer_client;
 mod plan;
 mod raft_sender;
 mod snapshots;
+mod token;
 pub mod wire;
 
 use std::{
@@ -31,10 +34,7 @@ use std::{
 
 use futures_util::future::join_all;
 use glimpse_cache::Mappings;
-use glimpse_config::{
-    ClusterConfig, Config,
-    peer_tls::{PeerTls, TlsConfigs},
-};
+use glimpse_config::{ClusterConfig, Config, peer_tls::TlsConfigs};
 use glimpse_host::data_dir::DataDir;
 use glimpse_registry::{Registry, cluster::Cluster as Known};
 use glimpse_replication::{Status, transport::Transport};
@@ -42,6 +42,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    credentials::Credentials,
     handler::{HandlerSlot, PeerHandler},
     members::Members,
     owners::{SlowPeers, UnresponsivePeers},
@@ -52,7 +53,8 @@ use self::{
 };
 
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
-pub use joining::join;
+pub use init::{JoinTokens, create_ca, create_tokens};
+pub use joining::{join, join_with_token};
 pub use listener::Listener;
 pub use members::{MembersError, founder};
 pub use messages::MessageReader;
@@ -68,7 +70,7 @@ type Refusal = Box<dyn std::error::Error + Send + Sync>;
 /// This node's view of its cluster, and its connections to the other members.
 pub struct Cluster {
     members: Arc<Members>,
-    tls: Option<PeerTls>,
+    tls: Option<Credentials>,
     config: ClusterConfig,
     /// How long a peer may stay silent while it reads data for this node (`cache.peer_timeout`).
     peer_timeout: Duration,
@@ -102,7 +104,7 @@ impl Cluster {
         };
         Ok(Some(Self {
             members: Arc::new(members),
-            tls: PeerTls::open(&config.cluster.tls)?,
+            tls: Credentials::open(config)?,
             config: config.cluster.clone(),
             peer_timeout: config.cache.peer_timeout,
             max_copies: config.limits.concurrent_uploads
@@ -221,8 +223,13 @@ impl Cluster {
         own.map(|own| own.name).unwrap_or_default()
     }
 
+    /// Returns when this node's certificate expires, in seconds since the Unix epoch, or `None` without TLS.
+    pub fn certificate_expiry(&self) -> Option<u64> {
+        self.tls.as_ref()?.expires()
+    }
+
     fn tls_configs(&self) -> Option<TlsConfigs> {
-        self.tls.as_ref().map(PeerTls::configs)
+        self.tls.as_ref().map(Credentials::configs)
     }
 
     /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.

@@ -113,7 +113,7 @@ struct UnidentifiedConnection {
 }
 
 /// Serves one incoming connection. Dropping `pending` tells the accept loop that the peer has identified itself, by
-/// sending its `Hello` and, with TLS, a certificate.
+/// sending its `Hello` and, with TLS, a certificate or a valid join token.
 async fn receive(
     stream: TcpStream,
     pending: Arc<()>,
@@ -130,6 +130,10 @@ async fn receive(
         io::Result::Ok((stream, identity, hello))
     };
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
+    let ca = match joining::authenticate(cluster, &identity, &hello.wants) {
+        Ok(ca) => ca,
+        Err(cause) => return timeout(limit, reply(stream, Err(cause.into()))).await?,
+    };
     drop(pending);
     // Only older versions are rejected. A newer peer knows how to talk to this node.
     if hello.version < MIN_VERSION {
@@ -162,12 +166,13 @@ async fn receive(
                 version,
                 features,
                 replaces,
+                token: _,
             },
             Some(_),
         ) => {
             let version = (version, features);
             let joined =
-                joining::handle_join(cluster, registry, &identity, node, version, replaces);
+                joining::handle_join(cluster, registry, &identity, ca, node, version, replaces);
             return reply(stream, joined.await).await;
         }
         (ConnectionPurpose::Ask { question, relayed }, Some(handler)) => {
@@ -211,7 +216,7 @@ async fn receive(
         // With TLS, read cached chunks from their files, since a disk error in mapped memory would crash the process.
         // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
         let mappings = match identity {
-            PeerIdentity::Certificate(_) => Arc::clone(&cluster.mappings),
+            PeerIdentity::Certificate(_) | PeerIdentity::Anonymous => Arc::clone(&cluster.mappings),
             PeerIdentity::Unauthenticated => Arc::default(),
         };
         let stream = FileReads { stream, mappings };

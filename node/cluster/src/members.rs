@@ -57,6 +57,14 @@ pub enum MembersError {
     /// The cluster certificates cannot be loaded.
     #[error("cluster.tls: {0}")]
     Tls(#[from] TlsError),
+    /// The cluster's CA in the data directory cannot be used.
+    #[error("{}: {cause}", path.display())]
+    ClusterCa {
+        /// The path of the CA's file.
+        path: std::path::PathBuf,
+        /// What is wrong with the file.
+        cause: String,
+    },
 }
 
 /// A member of the cluster.

@@ -8,7 +8,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     admin::{AdminRequest, ClusterStatus, DiskLatency},
+    credentials::ClusterCa,
     members::Member,
+    token::JoinSecret,
 };
 
 /// The current protocol version.
@@ -44,6 +46,9 @@ pub(crate) enum ConnectionPurpose {
         features: u32,
         /// True if the node replaces a member with the same name.
         replaces: bool,
+        /// The secret of the node's join token, if it has no certificate yet.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        token: Option<JoinSecret>,
     },
     /// An administrative request from an operator, or from a node acting for one.
     Ask {
@@ -60,6 +65,9 @@ pub(crate) enum Reply {
     Joined {
         cluster_id: String,
         members: Vec<Member>,
+        /// The cluster's CA, for a node that joined with a token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ca: Option<ClusterCa>,
     },
     Status(ClusterStatus),
     Pace(DiskLatency),

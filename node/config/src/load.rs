@@ -49,6 +49,29 @@ impl Config {
     where
         E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
     {
+        Self::load_ignoring(file, environment, |_| false)
+    }
+
+    /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
+    /// the node has none. This is for the commands that give the node its cluster's CA.
+    pub fn load_without_cluster_ca<E>(
+        file: Option<&Path>,
+        environment: E,
+    ) -> Result<Self, ConfigError>
+    where
+        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
+    {
+        Self::load_ignoring(file, environment, Problem::is_missing_cluster_ca)
+    }
+
+    fn load_ignoring<E>(
+        file: Option<&Path>,
+        environment: E,
+        is_ignored: fn(&Problem) -> bool,
+    ) -> Result<Self, ConfigError>
+    where
+        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
+    {
         let mut table = match file {
             Some(path) => read(path)?,
             None => toml::Table::new(),
@@ -62,7 +85,7 @@ impl Config {
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        let config = Self::from_table(table).map_err(|problems| {
+        let config = Self::from_table_ignoring(table, is_ignored).map_err(|problems| {
             let annotate = |problem| with_source(problem, &overrides, &in_file);
             ConfigError::Invalid(problems.into_iter().map(annotate).collect())
         })?;
@@ -74,7 +97,14 @@ impl Config {
     }
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
-    pub fn from_table(mut table: toml::Table) -> Result<Self, Vec<Problem>> {
+    pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
+        Self::from_table_ignoring(table, |_| false)
+    }
+
+    fn from_table_ignoring(
+        mut table: toml::Table,
+        is_ignored: fn(&Problem) -> bool,
+    ) -> Result<Self, Vec<Problem>> {
         let mut misnamed = Vec::new();
         renamed::normalize(&mut table, "", &mut misnamed);
         misnamed.extend(schema::unknown_keys(&schema::default_table(), &table));
@@ -90,6 +120,7 @@ impl Config {
         problems.extend(config.read_properties().err());
         config.fill_derived_defaults();
         problems.extend(config.problems());
+        problems.retain(|problem| !is_ignored(problem));
         match problems.is_empty() {
             true => Ok(config),
             false => Err(problems),

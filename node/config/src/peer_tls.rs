@@ -1,5 +1,13 @@
 //! Mutual TLS between nodes. Each side presents a certificate that is signed by the cluster's own CA and issued for its
 //! `node.name`.
+//!
+//! This module loads certificates from files. [`authority`] and [`renewal`] issue and renew them, and [`site`] and
+//! [`revocations`] add what the edges of a site need.
+
+pub mod authority;
+pub mod renewal;
+pub mod revocations;
+pub mod site;
 
 use std::{sync::Arc, time::Duration};
 
@@ -97,6 +105,12 @@ impl PeerTls {
         }
         last.clone()
     }
+
+    /// Returns when the certificate in the files expires, in seconds since the Unix epoch.
+    pub fn expires(&self) -> Option<u64> {
+        let (chain, _) = read_pair(&self.files.cert, &self.files.key).ok()?;
+        authority::expiry(chain.first()?)
+    }
 }
 
 /// Builds the TLS configurations from the current contents of the files.
@@ -130,22 +144,28 @@ pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
     })
 }
 
-/// Loads the certificates of the cluster's CA.
-fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
-    let not_pem = || TlsError::NotPem {
+fn unusable_ca(files: &ClusterTls) -> TlsError {
+    TlsError::NotPem {
         path: files.ca.clone(),
         what: "certificate",
-    };
-    let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| not_pem())?;
+    }
+}
+
+/// Loads the certificates of the cluster's CA.
+fn load_ca_certificates(files: &ClusterTls) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| unusable_ca(files))?;
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let certificates = certificates.ok().filter(|all| !all.is_empty());
+    certificates.ok_or_else(|| unusable_ca(files))
+}
+
+/// Loads the certificates of the cluster's CA as trust anchors.
+fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for signer in CertificateDer::pem_slice_iter(&pem) {
-        let signer = signer.map_err(|_| not_pem())?;
-        roots.add(signer).map_err(|_| not_pem())?;
+    for signer in load_ca_certificates(files)? {
+        roots.add(signer).map_err(|_| unusable_ca(files))?;
     }
-    match roots.is_empty() {
-        true => Err(not_pem()),
-        false => Ok(roots),
-    }
+    Ok(roots)
 }
 
 /// Builds the verifier for the client certificates of connecting peers.

@@ -327,6 +327,11 @@ fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
             "certificates",
         ),
         (
+            "[cluster]\ncertificate_lifetime = \"1s\"",
+            "cluster.certificate_lifetime",
+            "from 2s",
+        ),
+        (
             "[cluster]\nlisten = \"host:1\"",
             "cluster.listen",
             "IP address",

@@ -4,6 +4,7 @@
 //! and can then get cached chunks without a token.
 //!
 //! - `GET /` returns this edge's id for rendezvous hashing.
+//! - `GET /v1/revocations` returns the revoked certificates that this edge knows.
 //! - `GET /v1/chunks/{image}/{tag}/{index}/{digest or -}?{length}` returns the chunk, or 504. With
 //!   `Cache-Control: only-if-cached`, the chunk is not fetched, and `HEAD` checks whether it is cached.
 
@@ -20,7 +21,10 @@ use http::{Method, Request, StatusCode, header, request::Parts};
 
 use crate::{
     Edge,
-    data::{Reader, site::ONLY_IF_CACHED},
+    data::{
+        Reader,
+        site::{ONLY_IF_CACHED, REVOCATIONS_PATH},
+    },
     upstream::Priority,
 };
 
@@ -30,8 +34,22 @@ pub(crate) struct PeerService(pub(super) Arc<Edge>);
 impl Service for PeerService {
     async fn answer(&self, request: Request<Body>) -> Response {
         let (edge, (head, _)) = (&self.0, request.into_parts());
-        if let ("/", Some(site)) = (head.uri.path(), &edge.site) {
-            return site.id.to_string().into_response();
+        if let Some(site) = &edge.site {
+            let revocations = site.tls.revocations();
+            let opened = head.extensions.get::<Client>().map(Client::opened);
+            // The peer's certificate may have been revoked since its handshake, so make it connect again.
+            if revocations
+                .last_added()
+                .is_some_and(|added| opened <= Some(added))
+            {
+                let close = [(header::CONNECTION, "close")];
+                return (StatusCode::MISDIRECTED_REQUEST, close).into_response();
+            }
+            match head.uri.path() {
+                "/" => return site.id.to_string().into_response(),
+                REVOCATIONS_PATH => return revocations.to_list().into_response(),
+                _ => {}
+            }
         }
         match serve_peer_chunk(edge, &head).await {
             Some(bytes) => {

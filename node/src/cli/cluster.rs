@@ -1,5 +1,7 @@
 //! `glimpse cluster`: shows and changes cluster membership.
 
+mod setup;
+
 use std::time::Instant;
 
 use clap::Subcommand;
@@ -8,10 +10,7 @@ use glimpse_cli::{
     client::block_on,
     output::{CommandResult, Output, columns_with_header, print, print_message},
 };
-use glimpse_cluster::{
-    AdminRequest, ClusterStatus, join, request_drain_backlog, request_local_status,
-};
-use glimpse_host::data_dir::DataDir;
+use glimpse_cluster::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
 use indicatif::HumanBytes;
 use serde_json::json;
 
@@ -26,21 +25,37 @@ pub(super) enum ClusterCommand {
     /// node's log. `slow` names what makes other nodes wait.
     #[command(after_help = "Example:\n  glimpse cluster status -c glimpse.toml")]
     Status(ConfigAndOutput),
+    /// Create the cluster's certificate authority on its first node, and print the commands that add two more
+    ///
+    /// The node can be new, or a single node that already has images. Start or restart it afterwards. Each node issues
+    /// and renews its own certificate, so leave cluster.tls empty.
+    #[command(after_help = "Example:\n  glimpse cluster init -c glimpse.toml")]
+    Init {
+        /// Create a new CA even if the node has one or has other members; they then need a copy of it
+        #[arg(long)]
+        replace_ca: bool,
+        #[command(flatten)]
+        common: ConfigAndOutput,
+    },
+    /// Print a command with which a new node joins the cluster through this member
+    ///
+    /// The command's token works once, and expires after cluster.token_lifetime.
+    #[command(after_help = "Example:\n  glimpse cluster token -c glimpse.toml")]
+    Token {
+        /// Number of tokens
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+        count: u8,
+        #[command(flatten)]
+        common: ConfigAndOutput,
+    },
     /// Add this new, empty node to an existing cluster
     ///
     /// Start the node afterwards. It joins as a learner. Once it has caught up, it becomes a voter if that leaves an
     /// odd number of voters, at most five.
-    #[command(after_help = "Example:\n  glimpse cluster join node-1@10.0.0.1:9393 -c glimpse.toml")]
-    Join {
-        /// Name and cluster address of any member
-        #[arg(value_name = "NAME@HOST:PORT")]
-        member: String,
-        /// Replace the member that has this node's name and has lost its disk
-        #[arg(long)]
-        replace: bool,
-        #[command(flatten)]
-        common: ConfigAndOutput,
-    },
+    #[command(after_help = "Examples:
+  glimpse cluster join --token TOKEN -c glimpse.toml
+  glimpse cluster join node-1@10.0.0.1:9393 -c glimpse.toml")]
+    Join(setup::Join),
     /// Move the copies on a node's local disks to other nodes, and wait until none is left
     ///
     /// The node keeps serving requests and passes uploaded data on to other nodes, so take it out of the load balancer
@@ -100,13 +115,16 @@ pub(super) enum ClusterCommand {
 
 pub(super) fn run(command: &ClusterCommand) -> CommandResult {
     match command {
-        ClusterCommand::Snapshot(command) => backup::run(command),
+        ClusterCommand::Snapshot(command) => {
+            if let SnapshotCommand::Restore { common, .. } = command {
+                setup::prepare_restore(common)?;
+            }
+            backup::run(command)
+        }
         ClusterCommand::Status(common) => block_on(show_status(common)),
-        ClusterCommand::Join {
-            member,
-            replace,
-            common,
-        } => block_on(join_cluster(common, member, *replace)),
+        ClusterCommand::Init { replace_ca, common } => setup::init(common, *replace_ca),
+        ClusterCommand::Token { count, common } => setup::token(common, *count),
+        ClusterCommand::Join(join) => block_on(join.run()),
         ClusterCommand::Drain {
             node,
             cancel,
@@ -148,20 +166,6 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     };
     let text = || table(&status) + advice;
     Ok(common.output().print(&status, code, text))
-}
-
-async fn join_cluster(common: &ConfigAndOutput, member: &str, replace: bool) -> CommandResult {
-    let config = common.config.load()?;
-    let message = join(&config, member, replace).await?;
-    let data_dir = DataDir::look(&config.node.data_dir).ok().flatten();
-    let cluster_id = data_dir.map(|(identity, _)| identity.cluster_id);
-    let report = json!({
-        "node": config.node.name,
-        "result": "joined",
-        "cluster_id": cluster_id,
-        "message": message.trim_end(),
-    });
-    Ok(common.output().print(&report, 0, || message))
 }
 
 /// Sends a request that changes the role of `node`. Only `-o json` prints anything on success.

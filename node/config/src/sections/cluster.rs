@@ -15,8 +15,9 @@ pub struct ClusterConfig {
     pub advertise: String,
     /// The initial members of a new cluster, as `name@address`. Used only at the first start.
     pub bootstrap: Vec<String>,
-    /// The number of nodes that keep each image of a file store whose directory is per node, unless a placement rule for
-    /// that store selects the image. 0 means 2, or 1 in a cluster that was upgraded from a version without this key.
+    /// The number of nodes that keep each image of a file store whose directory is per node, unless a placement rule
+    /// for that store selects the image. 0 means 2, or 1 in a cluster that was upgraded from a version without this
+    /// key.
     pub copies: usize,
     /// The number of copies that must be durable before an image becomes active. 0 means 2, or fewer if fewer copies
     /// are required or the cluster has only one node.
@@ -36,7 +37,13 @@ pub struct ClusterConfig {
     /// Timeout for a peer to connect, complete the handshake or accept sent data.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// Mutual TLS between the nodes.
+    /// The lifetime of the certificate that this node issues to itself from the cluster's CA.
+    #[serde(with = "values::duration")]
+    pub certificate_lifetime: Duration,
+    /// The lifetime of the join tokens that are made on this node.
+    #[serde(with = "values::duration")]
+    pub token_lifetime: Duration,
+    /// The operator's own certificates for mutual TLS between the nodes.
     pub tls: ClusterTls,
 }
 
@@ -70,6 +77,8 @@ impl Default for ClusterConfig {
             snapshot_rate: 200 << 20,
             requests: 32,
             timeout: Duration::from_secs(5),
+            certificate_lifetime: Duration::from_secs(90 * 24 * 3600),
+            token_lifetime: Duration::from_secs(3600),
             tls: ClusterTls::default(),
         }
     }

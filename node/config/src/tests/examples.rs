@@ -12,11 +12,10 @@ const EXAMPLES: [(&str, &str); 3] = [
 ];
 
 /// The keys that fail validation because the secrets and certificates of the examples are not on this machine.
-const NEED_FILES: [&str; 5] = [
+const NEED_FILES: [&str; 4] = [
     "api.tls",
     "auth.keystone.password",
     "auth.keystone.password_file",
-    "cluster.tls",
     "edge.ca_file",
 ];
 
@@ -31,7 +30,8 @@ fn the_short_examples_are_valid_apart_from_the_files_that_they_name() {
             "{name} uses an old name"
         );
         for problem in Config::from_table(table).err().unwrap_or_default() {
-            let lacks_file = NEED_FILES.contains(&problem.key.as_str());
+            let lacks_file =
+                NEED_FILES.contains(&problem.key.as_str()) || problem.is_missing_cluster_ca();
             assert!(
                 lacks_file && !problem.message.contains("unknown key"),
                 "{name}: {problem}"

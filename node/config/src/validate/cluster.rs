@@ -1,10 +1,32 @@
 //! Validates `[cluster]`: the listener, the certificates and the bootstrap members.
 
-use std::{collections::HashSet, net::SocketAddr};
+use std::{collections::HashSet, net::SocketAddr, time::Duration};
 
-use crate::{Config, Problems, peer_tls, sections::cluster::parse as member};
+use glimpse_host::data_dir::CLUSTER_CA;
+
+use crate::{Config, Problem, Problems, peer_tls, sections::cluster::parse as member};
+
+/// The shortest lifetime of a certificate or a token. Their expiry is in whole seconds, and a certificate is renewed
+/// after half of its lifetime.
+const MIN_LIFETIME: Duration = Duration::from_secs(2);
+
+/// The longest lifetime of a certificate or a token.
+const MAX_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
+
+impl Problem {
+    /// Returns true if the problem is only that the node has no cluster CA yet.
+    pub(crate) fn is_missing_cluster_ca(&self) -> bool {
+        self.message.starts_with(NEEDS_TLS)
+    }
+}
 
 impl Config {
+    /// Returns true unless the data directory is known to lack the CA of a cluster. A directory that this user cannot
+    /// read may have one, and the node does not start if it cannot tell.
+    pub(crate) fn has_cluster_ca(&self) -> bool {
+        std::fs::exists(self.node.data_dir.join(CLUSTER_CA)).unwrap_or(true)
+    }
+
     pub(super) fn check_cluster(&self, found: &mut Problems) {
         let cluster = &self.cluster;
         let tls = &cluster.tls;
@@ -28,10 +50,22 @@ impl Config {
                 "must not be greater than cluster.copies",
             );
         }
+        for (key, lifetime) in [
+            ("cluster.certificate_lifetime", cluster.certificate_lifetime),
+            ("cluster.token_lifetime", cluster.token_lifetime),
+            (
+                "edge.site.certificate_lifetime",
+                self.edge.site.certificate_lifetime,
+            ),
+        ] {
+            if !(MIN_LIFETIME..=MAX_LIFETIME).contains(&lifetime) {
+                found.add(key, "must be from 2s to 3650d");
+            }
+        }
         if cluster.listen.is_empty() {
             return;
         }
-        let plain = tls.is_empty();
+        let plain = tls.is_empty() && !self.has_cluster_ca();
         match cluster.listen.parse::<SocketAddr>() {
             Ok(listen) if listen.port() != 0 => {
                 if listen.ip().is_unspecified() && cluster.advertise.is_empty() {
@@ -39,7 +73,9 @@ impl Config {
                          cluster.listen is a wildcard address";
                     found.add("cluster.advertise", message);
                 } else if plain && !listen.ip().is_loopback() {
-                    found.add("cluster.listen", NEEDS_TLS);
+                    let ca = self.node.data_dir.join(CLUSTER_CA);
+                    let message = format!("{NEEDS_TLS} ({} does not exist)", ca.display());
+                    found.add("cluster.listen", message);
                 }
             }
             _ => found.add(
@@ -77,8 +113,8 @@ impl Config {
     }
 }
 
-const NEEDS_TLS: &str =
-    "is not a loopback address, so the nodes need certificates; set cluster.tls";
+const NEEDS_TLS: &str = "is not a loopback address, so the nodes need certificates; run `glimpse cluster init` on the \
+    first node and `glimpse cluster join --token` on the others, or set cluster.tls";
 
 /// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
 /// addresses are allowed.

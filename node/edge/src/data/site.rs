@@ -2,6 +2,8 @@
 //! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
 //! that needs it. `peer_service` describes the protocol.
 
+mod certificates;
+
 use std::{
     collections::{BTreeSet, HashMap},
     net::SocketAddr,
@@ -12,11 +14,13 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use glimpse_config::peer_tls::site::SiteTls;
 use glimpse_protocol::rendezvous;
 use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
 use rustls::ClientConfig;
 use tokio::{net::lookup_host, time::timeout};
 
+use self::certificates::RevocationSync;
 use super::{DataPlane, FetchMethod, Image, Reader};
 use crate::{
     caller,
@@ -25,12 +29,13 @@ use crate::{
 };
 
 pub(crate) const ONLY_IF_CACHED: &str = "only-if-cached";
+pub(crate) const REVOCATIONS_PATH: &str = "/v1/revocations";
 
 /// This edge's view of its site: its own id and the other edges.
 pub(crate) struct Site {
     /// This edge's id for rendezvous hashing. It is tied to the data directory, and therefore to the cached chunks.
     pub(crate) id: u64,
-    tls: Arc<ClientConfig>,
+    pub(crate) tls: SiteTls,
     peers: ArcSwap<Vec<Peer>>,
 }
 
@@ -42,7 +47,7 @@ pub(crate) struct Peer {
 }
 
 impl Site {
-    pub(crate) fn new(id: u64, tls: Arc<ClientConfig>) -> Self {
+    pub(crate) fn new(id: u64, tls: SiteTls) -> Self {
         Self {
             id,
             tls,
@@ -187,7 +192,10 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
         return;
     };
     let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();
+    let mut revocations = RevocationSync::default();
+    tracing::info!(id = site.tls.id, "loaded the site certificate");
     loop {
+        revocations.step(&plane, site).await;
         for name in &config.site.peers {
             // If a name cannot be resolved, as when the link is down, keep its last addresses.
             if let Ok(Ok(found)) = timeout(config.health_timeout, lookup_host(name)).await {
@@ -201,7 +209,8 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
             if let Some(peer) = known.iter().find(|peer| peer.endpoint.url == *url) {
                 return Some(peer.clone());
             }
-            let endpoint = Endpoint::peer(url, ClientConfig::clone(&site.tls), config).ok()?;
+            let endpoint =
+                Endpoint::peer(url, ClientConfig::clone(&site.tls.client), config).ok()?;
             Some(Peer { id: None, endpoint })
         });
         site.peers.store(Arc::new(peers.collect()));

@@ -8,6 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ struct Connection {
     address: IpAddr,
     /// The address as text, formatted once because every request logs it.
     address_text: String,
+    opened: Instant,
     /// True if the connection timed out because the client accepted no data.
     slow: AtomicBool,
     /// True if data to be sent could not be read from disk.
@@ -50,12 +52,18 @@ impl Client {
         Self(Arc::new(Connection {
             address,
             address_text: address.to_string(),
+            opened: Instant::now(),
             slow: AtomicBool::new(false),
             unreadable: AtomicBool::new(false),
             aborted,
             interim: Mutex::default(),
             has_interim: AtomicBool::new(false),
         }))
+    }
+
+    /// Returns when the connection was accepted, which is before its TLS handshake.
+    pub fn opened(&self) -> Instant {
+        self.0.opened
     }
 
     /// Sends an interim response, which hyper does not support. `head` is the status line and the headers, including

@@ -2,6 +2,7 @@
 
 mod authority;
 mod export;
+mod revoke;
 mod up;
 
 use clap::Subcommand;
@@ -40,6 +41,10 @@ pub(super) enum EdgeCommand {
     #[command(after_help = "Example:
   glimpse edge export debian-13 --socket disk.sock --endpoint http://127.0.0.1:9292")]
     Export(Box<export::Export>),
+    /// Revoke the site certificate of an edge; run it on any edge that stays in the site
+    #[command(after_help = "Example:
+  glimpse edge revoke 5f0c2a9e41d7b3688c1e0a4f9d27b6c3 --site-ca /mnt/site-ca")]
+    Revoke(revoke::Revoke),
 }
 
 pub(super) fn run(command: &EdgeCommand) -> CommandResult {
@@ -49,5 +54,6 @@ pub(super) fn run(command: &EdgeCommand) -> CommandResult {
         EdgeCommand::Bootset(command) => boot_sets::run(command),
         EdgeCommand::Status(common) => status::run_for_edge(common),
         EdgeCommand::Export(export) => export.run(),
+        EdgeCommand::Revoke(revoke) => revoke.run(),
     }
 }

@@ -114,8 +114,11 @@ impl Up {
             Err(cause) => warn_or_fail(format!("upstream {}: {cause}", upstream.base()))?,
         }
         if let Some(dir) = &self.site_ca {
-            let name = EdgeSiteConfig::default().name;
-            authority::ensure_certificate(&absolute_path(dir)?, &name, &site)?;
+            let site = EdgeSiteConfig {
+                tls: site,
+                ..EdgeSiteConfig::default()
+            };
+            authority::ensure_certificate(&absolute_path(dir)?, &site)?;
         }
         let written = write_temp_file(&file, &format!("{HEADING}{settings}"), PUBLIC_FILE_MODE)?;
         let config = Config::load(Some(written.path()), std::env::vars_os())?;

@@ -71,7 +71,14 @@ fn every_command_takes_json_output_and_names_a_node_in_the_same_way() {
         "replicate",
     ];
     let needs_files = [
-        "check", "cluster", "edge up", "policy", "registry", "serve", "store",
+        "check",
+        "cluster",
+        "edge revoke",
+        "edge up",
+        "policy",
+        "registry",
+        "serve",
+        "store",
     ];
     for (name, command) in walk("glimpse", &built()) {
         if command.has_subcommands() {

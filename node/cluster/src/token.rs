@@ -1,0 +1,224 @@
+//! Join tokens, with which a node that has no certificate yet becomes a member.
+//!
+//! A token is not stored anywhere. It carries its own expiry and a MAC that any holder of the cluster CA's key can
+//! check. It also fixes the Raft id of the node that joins with it. The registry accepts each id for one data directory
+//! only and never forgets an id, so a token works once, whichever nodes restart or lead.
+
+use std::{fmt, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use glimpse_config::{peer_tls::authority::Authority, sections::cluster::parse};
+use glimpse_host::data_dir::new_raft_id;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor,
+    },
+    crypto::{self, WebPkiSupportedAlgorithms, ring},
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::ParsedCertificate,
+};
+use serde::{Deserialize, Serialize};
+
+/// The start of every token. The digit is the version of the format.
+const PREFIX: &str = "glimpse1-";
+
+/// The length of the checksum that reveals a token which was copied incompletely.
+const CHECKSUM_BYTES: usize = 4;
+
+/// What the joining node sends to prove that it has a token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JoinSecret {
+    /// The token's expiry, in seconds since the Unix epoch.
+    expires: u64,
+    mac: [u8; 32],
+}
+
+impl fmt::Debug for JoinSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JoinSecret")
+    }
+}
+
+impl JoinSecret {
+    /// Checks that this cluster made the token for the node `raft_id`, and that it has not expired.
+    pub(crate) fn verify(&self, authority: &Authority, raft_id: u64) -> Result<(), &'static str> {
+        // Comparing a `blake3::Hash` takes constant time.
+        if mac(authority, raft_id, self.expires) != self.mac {
+            return Err("the token is not valid for this cluster");
+        }
+        match UnixTime::now().as_secs() <= self.expires {
+            true => Ok(()),
+            false => Err(
+                "the token has expired: run `glimpse cluster token` on a member to get a new one",
+            ),
+        }
+    }
+}
+
+fn mac(authority: &Authority, raft_id: u64, expires: u64) -> blake3::Hash {
+    let key = authority.derive_secret("glimpse 2026-12 join token");
+    blake3::keyed_hash(
+        &key,
+        &[raft_id.to_le_bytes(), expires.to_le_bytes()].concat(),
+    )
+}
+
+/// The contents of a join token.
+pub(crate) struct JoinToken {
+    /// The member to contact, as `name@host:port`.
+    pub(crate) member: String,
+    /// The Raft id that the joining node gets.
+    pub(crate) raft_id: u64,
+    pub(crate) secret: JoinSecret,
+    /// The digest of the cluster CA's certificate.
+    fingerprint: [u8; 32],
+}
+
+impl JoinToken {
+    /// Creates a token for joining through `member`. `expires` is in seconds since the Unix epoch.
+    pub(crate) fn new(authority: &Authority, member: String, expires: u64) -> Self {
+        let raft_id = new_raft_id();
+        let mac = mac(authority, raft_id, expires).into();
+        Self {
+            member,
+            raft_id,
+            secret: JoinSecret { expires, mac },
+            fingerprint: blake3::hash(authority.certificate()).into(),
+        }
+    }
+
+    /// Returns the token as one word that needs no quotes in a shell.
+    pub(crate) fn encode(&self) -> String {
+        let mut bytes = self.fingerprint.to_vec();
+        bytes.extend(self.raft_id.to_le_bytes());
+        bytes.extend(self.secret.expires.to_le_bytes());
+        bytes.extend(self.secret.mac);
+        bytes.extend(self.member.as_bytes());
+        let checksum = blake3::hash(&bytes);
+        bytes.extend(&checksum.as_bytes()[..CHECKSUM_BYTES]);
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// Parses the result of [`JoinToken::encode`]. Returns `None` if `text` is anything else.
+    pub(crate) fn decode(text: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD
+            .decode(text.trim().strip_prefix(PREFIX)?)
+            .ok()?;
+        let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+        if !blake3::hash(body).as_bytes().starts_with(checksum) {
+            return None;
+        }
+        let (fingerprint, rest) = body.split_first_chunk::<32>()?;
+        let (raft_id, rest) = rest.split_first_chunk::<8>()?;
+        let (expires, rest) = rest.split_first_chunk::<8>()?;
+        let (mac, member) = rest.split_first_chunk::<32>()?;
+        let member = str::from_utf8(member).ok()?;
+        parse(member)?;
+        Some(Self {
+            member: member.to_owned(),
+            raft_id: u64::from_le_bytes(*raft_id),
+            secret: JoinSecret {
+                expires: u64::from_le_bytes(*expires),
+                mac: *mac,
+            },
+            fingerprint: *fingerprint,
+        })
+    }
+
+    /// Returns a TLS configuration that presents no certificate, and accepts only a member of the token's cluster.
+    pub(crate) fn client_config(&self) -> Result<Arc<ClientConfig>, Error> {
+        let provider = ring::default_provider();
+        let verifier = PinnedCaVerifier {
+            fingerprint: self.fingerprint,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let config = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_no_client_auth();
+        Ok(Arc::new(config))
+    }
+}
+
+/// Accepts a server whose certificate was issued by the CA with a given fingerprint. A member sends the CA's
+/// certificate after its own. Any member can admit a node, so the name does not matter.
+#[derive(Debug)]
+struct PinnedCaVerifier {
+    fingerprint: [u8; 32],
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for PinnedCaVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let pinned = intermediates
+            .iter()
+            .find(|ca| blake3::hash(ca) == self.fingerprint);
+        let mut roots = RootCertStore::empty();
+        roots.add(pinned.ok_or(CertificateError::UnknownIssuer)?.clone())?;
+        let server = ParsedCertificate::try_from(end_entity)?;
+        verify_server_cert_signed_by_trust_anchor(&server, &roots, &[], now, self.algorithms.all)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_config::peer_tls::authority::{create_root, generate_key};
+
+    use super::*;
+
+    fn authority() -> Authority {
+        let key = generate_key().unwrap();
+        Authority::from_pem(&create_root("test", &key).unwrap(), &key).unwrap()
+    }
+
+    #[test]
+    fn a_secret_is_valid_only_for_its_cluster_its_node_and_its_expiry() {
+        let (ours, later) = (authority(), UnixTime::now().as_secs() + 3600);
+        let text = JoinToken::new(&ours, "one@[::1]:9393".to_owned(), later).encode();
+        let JoinToken {
+            raft_id, secret, ..
+        } = JoinToken::decode(&text).unwrap();
+        assert_eq!(secret.verify(&ours, raft_id), Ok(()));
+        assert!(secret.verify(&ours, raft_id + 1).is_err());
+        assert!(secret.verify(&authority(), raft_id).is_err());
+        let extended = JoinSecret {
+            expires: later + 1,
+            ..secret
+        };
+        assert!(extended.verify(&ours, raft_id).is_err());
+        assert!((0..text.len()).all(|length| JoinToken::decode(&text[..length]).is_none()));
+    }
+}

@@ -1,0 +1,127 @@
+//! A TLS certificate that a process issues to itself from a CA whose key it holds, and renews before it expires.
+//!
+//! The certificate and its key exist only in memory. Renewal therefore needs no other process and no disk, and a
+//! process that was stopped for any length of time starts with a valid certificate.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use rustls::{
+    ClientConfig, ServerConfig, SignatureScheme,
+    client::{ResolvesClientCert, Resumption, danger::ServerCertVerifier},
+    crypto::ring,
+    pki_types::UnixTime,
+    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
+    sign::CertifiedKey,
+};
+
+use super::{TlsConfigs, authority::Authority};
+
+/// A certificate that is replaced, with a new key, when it is used after half of its lifetime.
+#[derive(Debug)]
+pub struct RenewingCertificate {
+    authority: Authority,
+    name: String,
+    lifetime_seconds: u64,
+    current: Mutex<IssuedCertificate>,
+}
+
+#[derive(Debug)]
+struct IssuedCertificate {
+    key: Arc<CertifiedKey>,
+    /// The expiry, in seconds since the Unix epoch.
+    expires: u64,
+}
+
+impl RenewingCertificate {
+    /// Issues the first certificate for `name`.
+    pub fn new(authority: Authority, name: &str, lifetime: Duration) -> Result<Self, String> {
+        let lifetime_seconds = lifetime.as_secs();
+        let expires = UnixTime::now().as_secs().saturating_add(lifetime_seconds);
+        let key = Arc::new(authority.issue(name, expires)?);
+        Ok(Self {
+            authority,
+            name: name.to_owned(),
+            lifetime_seconds,
+            current: Mutex::new(IssuedCertificate { key, expires }),
+        })
+    }
+
+    /// Returns the CA that issues the certificates.
+    pub fn authority(&self) -> &Authority {
+        &self.authority
+    }
+
+    /// Returns when the certificate for a new connection expires, in seconds since the Unix epoch.
+    pub fn expires(&self) -> u64 {
+        self.renew(0).1
+    }
+
+    /// Renews the certificate if that is due or if it expires before `min_expiry`. Returns it with its expiry.
+    pub(super) fn renew(&self, min_expiry: u64) -> (Arc<CertifiedKey>, u64) {
+        let (mut current, now) = (self.current.lock(), UnixTime::now().as_secs());
+        let expires = match current.expires.saturating_sub(now) <= self.lifetime_seconds / 2 {
+            true => now.saturating_add(self.lifetime_seconds),
+            false => current.expires,
+        };
+        let expires = expires.max(min_expiry);
+        if expires != current.expires {
+            match self.authority.issue(&self.name, expires) {
+                Ok(key) => {
+                    let key = Arc::new(key);
+                    *current = IssuedCertificate { key, expires };
+                    tracing::info!(expires, "renewed the certificate for connections to peers");
+                }
+                Err(cause) => {
+                    tracing::error!(
+                        cause,
+                        "cannot renew the certificate for connections to peers"
+                    );
+                }
+            }
+        }
+        (Arc::clone(&current.key), current.expires)
+    }
+}
+
+impl ResolvesServerCert for RenewingCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.renew(0).0)
+    }
+}
+
+impl ResolvesClientCert for RenewingCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.renew(0).0)
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// Builds TLS configurations that ask `own` for the certificate at each handshake. Sessions are never resumed, because
+/// a resumed session skips the checks for expiry and revocation.
+pub fn tls_configs<R: ResolvesServerCert + ResolvesClientCert + 'static>(
+    own: Arc<R>,
+    clients: Arc<dyn ClientCertVerifier>,
+    servers: Arc<dyn ServerCertVerifier>,
+) -> Result<TlsConfigs, rustls::Error> {
+    let provider = Arc::new(ring::default_provider());
+    let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(clients)
+        .with_cert_resolver(Arc::<R>::clone(&own));
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    let mut client = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(servers)
+        .with_client_cert_resolver(own);
+    client.resumption = Resumption::disabled();
+    Ok(TlsConfigs {
+        server: Arc::new(server),
+        client: Arc::new(client),
+    })
+}

@@ -1,0 +1,273 @@
+//! Mutual TLS between the edges of a site, with renewal and revocation.
+//!
+//! `glimpse edge up` gives each edge an intermediate CA of its own, from which the edge issues its TLS certificates.
+//! The edge can therefore renew them while it is offline, and revoking the intermediate CA excludes it for good. An
+//! edge whose certificate file holds an ordinary certificate presents that one unchanged.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use glimpse_host::{data_dir, tls::read_pair};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
+    SignatureScheme,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::ring,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::danger::{ClientCertVerified, ClientCertVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+
+use super::{
+    authority::{self, Authority},
+    client_verifier, load_ca_certificates, load_ca_roots,
+    renewal::{RenewingCertificate, tls_configs},
+    revocations::{self, Revocations},
+};
+use crate::EdgeSiteConfig;
+
+/// The file in an edge's data directory that holds the revocations that it has learned.
+const REVOKED: &str = "REVOKED";
+
+/// The TLS state of one edge. Cheap to clone.
+#[derive(Clone)]
+pub struct SiteTls {
+    /// The configuration for connections from other edges.
+    pub server: Arc<ServerConfig>,
+    /// The configuration for connections to other edges.
+    pub client: Arc<ClientConfig>,
+    /// The ID by which this edge's certificate is revoked.
+    pub id: String,
+    verifier: Arc<SiteVerifier>,
+    /// The certificate from `edge.site.tls`, with its key.
+    configured: Arc<CertifiedKey>,
+    revocations_file: PathBuf,
+}
+
+impl SiteTls {
+    /// Loads the edge's certificate, and the revocations in its data directory `data_dir` and beside its CA file.
+    pub fn open(site: &EdgeSiteConfig, data_dir: &Path) -> Result<Self, String> {
+        let tls = Self::from_files(site)?;
+        tls.revocations()
+            .merge(&revocations::read_list(&data_dir.join(REVOKED))?);
+        tls.read_revocations_file()?;
+        Ok(tls)
+    }
+
+    /// Checks that the edge's own CA file accepts the certificate that the edge would present now, and returns its ID.
+    pub fn verify_files(site: &EdgeSiteConfig) -> Result<String, String> {
+        let tls = Self::from_files(site)?;
+        let presented = tls.presented();
+        let (own, others) = presented
+            .cert
+            .split_first()
+            .ok_or("there is no certificate")?;
+        let name = ServerName::try_from(site.name.as_str()).map_err(|cause| cause.to_string())?;
+        let verified = tls
+            .verifier
+            .verify_server_cert(own, others, &name, &[], UnixTime::now());
+        verified.map_err(|cause| cause.to_string())?;
+        Ok(tls.id)
+    }
+
+    fn from_files(site: &EdgeSiteConfig) -> Result<Self, String> {
+        let (files, provider) = (&site.tls, Arc::new(ring::default_provider()));
+        let (chain, key) = read_pair(&files.cert, &files.key).map_err(|cause| cause.to_string())?;
+        let own = chain.first().ok_or("there is no certificate")?;
+        let id = revocations::certificate_id(own).ok_or("the certificate cannot be parsed")?;
+        let mut renewing = None;
+        if authority::is_ca(own) {
+            let authority = Authority::new(own.clone(), &key)?;
+            let issued =
+                RenewingCertificate::new(authority, &site.name, site.certificate_lifetime)?;
+            renewing = Some(Arc::new(issued));
+        }
+        let configured = CertifiedKey::from_der(chain, key, &provider);
+        let configured = Arc::new(configured.map_err(|cause| cause.to_string())?);
+
+        let authorities = load_ca_certificates(files).map_err(|cause| cause.to_string())?;
+        let roots = Arc::new(load_ca_roots(files).map_err(|cause| cause.to_string())?);
+        let clients = client_verifier(&roots).map_err(|cause| cause.to_string())?;
+        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
+        let verifier = Arc::new(SiteVerifier {
+            clients,
+            servers: servers.map_err(|cause| cause.to_string())?,
+            revocations: Revocations::new(&authorities),
+            renewing: renewing.clone(),
+        });
+        let clients: Arc<dyn ClientCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
+        let servers: Arc<dyn ServerCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
+        let configs = match renewing {
+            Some(own) => tls_configs(own, clients, servers),
+            None => {
+                let own = SingleCertAndKey::from(Arc::clone(&configured));
+                tls_configs(Arc::new(own), clients, servers)
+            }
+        };
+        let configs = configs.map_err(|cause| cause.to_string())?;
+        Ok(Self {
+            server: configs.server,
+            client: configs.client,
+            id,
+            verifier,
+            configured,
+            revocations_file: revocations::revocations_file(files),
+        })
+    }
+
+    /// Returns the certificate chain for a new connection.
+    fn presented(&self) -> Arc<CertifiedKey> {
+        match &self.verifier.renewing {
+            Some(own) => own.renew(0).0,
+            None => Arc::clone(&self.configured),
+        }
+    }
+
+    /// Returns when the certificate for a new connection expires, in seconds since the Unix epoch.
+    pub fn expires(&self) -> Option<u64> {
+        let presented = self.presented();
+        authority::expiry(presented.cert.first()?)
+    }
+
+    /// Returns the revocations that apply to new connections.
+    pub fn revocations(&self) -> &Revocations {
+        &self.verifier.revocations
+    }
+
+    /// Adds the revocations that `glimpse edge revoke` has left for this edge. Blocks on disk I/O.
+    pub fn read_revocations_file(&self) -> Result<(), String> {
+        self.revocations()
+            .merge(&revocations::read_list(&self.revocations_file)?);
+        Ok(())
+    }
+
+    /// Durably saves the revocations in the data directory `data_dir`. Blocks on disk I/O.
+    pub fn save_revocations(&self, data_dir: &Path) -> Result<(), String> {
+        let saved = data_dir::replace(data_dir, REVOKED, &self.revocations().to_list());
+        saved.map_err(|cause| cause.to_string())
+    }
+}
+
+/// Verifies the certificate of another edge against the site's CA and its revocations.
+#[derive(Debug)]
+struct SiteVerifier {
+    clients: Arc<dyn ClientCertVerifier>,
+    servers: Arc<WebPkiServerVerifier>,
+    revocations: Revocations,
+    /// This edge's certificate, unless it comes unchanged from a file.
+    renewing: Option<Arc<RenewingCertificate>>,
+}
+
+impl SiteVerifier {
+    fn reject_revoked(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
+        // A certificate without an ID cannot be parsed, so it is no part of the verified path.
+        let others = intermediates.iter().filter_map(revocations::certificate_id);
+        let mut ids = others.chain(revocations::certificate_id(end_entity));
+        match ids.any(|id| self.revocations.contains(&id)) {
+            true => Err(CertificateError::Revoked.into()),
+            false => Ok(()),
+        }
+    }
+}
+
+impl ServerCertVerifier for SiteVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified =
+            self.servers
+                .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)?;
+        self.reject_revoked(end_entity, intermediates)?;
+        // Of two edges whose clocks differ, the one that is behind accepts the other's certificate. It then takes the
+        // same expiry for its own, so that the other accepts that too. A certificate without an intermediate CA was not
+        // issued by an edge, and says nothing about a clock.
+        if let Some(own) = &self.renewing
+            && !intermediates.is_empty()
+            && let Some(expires) = authority::expiry(end_entity)
+        {
+            own.renew(expires);
+        }
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.servers
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.servers
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.servers.supported_verify_schemes()
+    }
+}
+
+impl ClientCertVerifier for SiteVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.clients.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self
+            .clients
+            .verify_client_cert(end_entity, intermediates, now)?;
+        self.reject_revoked(end_entity, intermediates)?;
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.clients
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.clients
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.clients.supported_verify_schemes()
+    }
+}

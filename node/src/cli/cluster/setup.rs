@@ -1,0 +1,153 @@
+//! `glimpse cluster init`, `token` and `join`: the commands that build a cluster.
+
+use std::{
+    io::{BufRead as _, Read as _},
+    path::{Path, PathBuf},
+};
+
+use clap::{ArgGroup, Args};
+use glimpse_cli::{
+    arguments::ConfigAndOutput,
+    output::{CommandError, CommandResult, print_message},
+    progress::WaitNotice,
+};
+use glimpse_cluster::{JoinTokens, create_ca, create_tokens, join, join_with_token};
+use glimpse_config::{Config, ConfigError};
+use glimpse_host::{data_dir::DataDir, timestamp};
+use glimpse_registry::image::Timestamp;
+use serde_json::json;
+
+/// The number of tokens that `init` prints, which makes a cluster of three nodes.
+const INITIAL_TOKENS: usize = 2;
+
+/// The maximum size of a file with a token.
+const MAX_TOKEN_FILE_BYTES: u64 = 4096;
+
+/// What `join` waits for.
+const ADMISSION: &str = "the contacted member to admit this node, which needs a quorum";
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("cluster").required(true).args(["member", "token", "token_file"])))]
+pub(in crate::cli) struct Join {
+    /// Name and cluster address of any member, in a cluster with your own certificates or with none
+    #[arg(value_name = "NAME@HOST:PORT")]
+    member: Option<String>,
+    /// Token from `cluster init` or `cluster token`; "-" reads it from standard input
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<String>,
+    /// File that contains the token, which keeps it out of the process list
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Replace the member that has this node's name and has lost its disk
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    common: ConfigAndOutput,
+}
+
+/// Loads the configuration of a node that is about to get the cluster's CA.
+fn load_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
+    Config::load_without_cluster_ca(common.config.config.as_deref(), std::env::vars_os())
+}
+
+pub(super) fn init(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
+    let config = load_without_ca(common)?;
+    create_ca(&config, replace_ca)?;
+    let root = &config.node.data_dir;
+    let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
+    let next = match replace_ca {
+        true => {
+            "Copy the file CLUSTER_CA from there to the data directory of every other member, and restart all nodes."
+        }
+        false => "Start this node, or restart it if it is running.",
+    };
+    let heading = format!("Created the cluster CA in {}.\n{next}\n", root.display());
+    print_tokens(common, &config, INITIAL_TOKENS, &heading)
+}
+
+/// Creates a CA for the new cluster that `snapshot restore` begins, if the node needs one. A snapshot contains no CA,
+/// and a new one keeps the old cluster's nodes and tokens out.
+pub(super) fn prepare_restore(common: &ConfigAndOutput) -> Result<(), CommandError> {
+    if common.config.load().is_err() {
+        create_ca(&load_without_ca(common)?, false)?;
+        print_message(
+            "created a new cluster CA: run `glimpse cluster token` for each node that is to join",
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn token(common: &ConfigAndOutput, count: u8) -> CommandResult {
+    print_tokens(common, &load_without_ca(common)?, count.into(), "")
+}
+
+/// Creates `count` tokens, and prints a join command with each below `heading`.
+fn print_tokens(
+    common: &ConfigAndOutput,
+    config: &Config,
+    count: usize,
+    heading: &str,
+) -> CommandResult {
+    let JoinTokens { tokens, expires } = create_tokens(config, count)?;
+    let expires_at = timestamp::text(Timestamp(expires.saturating_mul(1_000_000)));
+    let file = common.config.config.as_ref();
+    let option = file.map_or_else(String::new, |file| format!(" --config {}", file.display()));
+    let command = |token: &String| format!("  glimpse cluster join --token {token}{option}\n");
+    let commands: String = tokens.iter().map(command).collect();
+    let text = format!(
+        "{heading}To add a node, run one of these commands on it while this node is running, and then start it:\n\n\
+         {commands}\nEach token works once, until {expires_at}. Keep it secret.\n"
+    );
+    let report = json!({"node": config.node.name, "tokens": tokens, "expires_at": expires_at});
+    Ok(common.output().print(&report, 0, || text))
+}
+
+impl Join {
+    pub(super) async fn run(&self) -> CommandResult {
+        let (config, message) = match &self.member {
+            Some(member) => {
+                let config = self.common.config.load()?;
+                let _notice = WaitNotice::start(ADMISSION);
+                let message = join(&config, member, self.replace).await?;
+                (config, message)
+            }
+            None => {
+                let config = load_without_ca(&self.common)?;
+                let token = self.read_token()?;
+                let _notice = WaitNotice::start(ADMISSION);
+                let message = join_with_token(&config, &token, self.replace).await?;
+                (config, message)
+            }
+        };
+        let data_dir = DataDir::look(&config.node.data_dir).ok().flatten();
+        let cluster_id = data_dir.map(|(identity, _)| identity.cluster_id);
+        let report = json!({
+            "node": config.node.name,
+            "result": "joined",
+            "cluster_id": cluster_id,
+            "message": message.trim_end(),
+        });
+        Ok(self.common.output().print(&report, 0, || message))
+    }
+
+    fn read_token(&self) -> Result<String, CommandError> {
+        let path = match (&self.token, &self.token_file) {
+            (Some(token), _) if token != "-" => return Ok(token.clone()),
+            (None, Some(path)) if path != Path::new("-") => path,
+            _ => return read_token_from_stdin(),
+        };
+        glimpse_text::read_at_most(path, MAX_TOKEN_FILE_BYTES)
+            .map_err(|cause| CommandError::Usage(format!("{}: {cause}", path.display())))
+    }
+}
+
+/// Reads one line, so that a token can also be pasted into a terminal.
+fn read_token_from_stdin() -> Result<String, CommandError> {
+    let mut token = String::new();
+    let read = std::io::stdin()
+        .lock()
+        .take(MAX_TOKEN_FILE_BYTES)
+        .read_line(&mut token);
+    read.map_err(|cause| CommandError::Usage(format!("standard input: {cause}")))?;
+    Ok(token)
+}

@@ -1,0 +1,151 @@
+//! Tests for the renewal and revocation of the certificates that `glimpse edge up` gives to the edges of a site.
+
+use std::{
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use glimpse_tests::{Node, Setup, eventually, free_port, glimpse};
+use serde_json::Value;
+use tempfile::tempdir;
+use toml::Table;
+
+const EXPIRY: &str = "edge_site_certificate_expiry_seconds";
+const REVOKED: &str = "edge_site_revoked_certificates";
+
+fn address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+/// Starts one edge for each certificate lifetime, with a certificate from the site CA in `ca`.
+async fn start_site(upstream: &Node, ca: &Path, lifetimes: &[&str]) -> Vec<Node> {
+    let url = format!("http://{}", upstream.address());
+    let peers: Vec<String> = lifetimes.iter().map(|_| address()).collect();
+    let mut edges = Vec::new();
+    for (listen, lifetime) in peers.iter().zip(lifetimes) {
+        let (setup, api, admin) = (Setup::new(), address(), address());
+        let words = [
+            &[
+                "edge",
+                "up",
+                "--no-start",
+                "--cache-size",
+                "64MiB",
+                "--upstream",
+                &url,
+            ][..],
+            &["--listen", &api, "--admin-listen", &admin],
+            &["--site-listen", listen, "--site-ca", ca.to_str().unwrap()],
+        ];
+        let output = glimpse(setup.folder(), &words.concat(), &[]).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        let files = ["cert", "key", "ca"]
+            .map(|kind| (kind.to_owned(), format!("glimpse-edge.{kind}.pem").into()));
+        let setup = setup
+            .set("edge.upstream", url.as_str())
+            .set("edge.health_interval", "100ms")
+            .set("edge.site.listen", listen.as_str())
+            .set("edge.site.peers", peers.clone())
+            .set("edge.site.certificate_lifetime", *lifetime)
+            .set("edge.site.tls", Table::from_iter(files));
+        edges.push(setup.start().await);
+    }
+    edges
+}
+
+async fn wait_for_peers(edge: &Node, count: usize) {
+    eventually(&format!("{count} peers are up"), async || {
+        let output = edge.command(&["edge", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let peers = status["edge"]["site"]["peers"].as_array()?;
+        (peers.iter().filter(|peer| peer["up"] == true).count() == count).then_some(())
+    })
+    .await;
+}
+
+async fn wait_for_metric(edge: &Node, name: &str, min: f64) -> f64 {
+    eventually(name, async || {
+        Some(edge.metric(name).await).filter(|value| *value >= min)
+    })
+    .await
+}
+
+fn now() -> f64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs_f64()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
+    let (mut upstream, ca) = (Node::start().await, tempdir().unwrap());
+    let mut edges = start_site(&upstream, ca.path(), &["4s", "4s"]).await;
+    drop(ca);
+    upstream.kill();
+    wait_for_peers(&edges[0], 1).await;
+    let expiry = wait_for_metric(&edges[1], EXPIRY, 1.0).await;
+    assert!(expiry <= now() + 4.0, "{expiry}");
+    edges[1].kill();
+    eventually("the certificate has expired", async || {
+        (now() > expiry + 1.0).then_some(())
+    })
+    .await;
+    wait_for_metric(&edges[0], EXPIRY, expiry + 1.0).await;
+    edges[1].spawn();
+    wait_for_peers(&edges[1], 1).await;
+    wait_for_peers(&edges[0], 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edge_takes_the_later_expiry_of_a_peer_whose_clock_may_be_ahead() {
+    let (upstream, ca) = (Node::start().await, tempdir().unwrap());
+    let edges = start_site(&upstream, ca.path(), &["1h", "3650d"]).await;
+    let later = wait_for_metric(&edges[1], EXPIRY, 1.0).await;
+    assert_eq!(wait_for_metric(&edges[0], EXPIRY, later).await, later);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_restart() {
+    let (upstream, ca, other_ca) = (Node::start().await, tempdir().unwrap(), tempdir().unwrap());
+    let mut edges = start_site(&upstream, ca.path(), &["1h"; 3]).await;
+    start_site(&upstream, other_ca.path(), &["1h"]).await;
+    for edge in &edges {
+        wait_for_peers(edge, 2).await;
+    }
+    let issued = std::fs::read_to_string(ca.path().join("issued.txt")).unwrap();
+    let (id, _) = issued.lines().nth(2).unwrap().split_once(' ').unwrap();
+    let file = edges[2].folder().join("glimpse-edge.cert.pem");
+    for (certificate, dir, code, message) in [
+        ("no-such-file", &ca, 2, "neither a certificate ID"),
+        (id, &other_ca, 1, "not the site's CA"),
+        (id, &ca, 0, id),
+        (file.to_str().unwrap(), &ca, 0, id),
+    ] {
+        let words = [
+            "edge",
+            "revoke",
+            certificate,
+            "--site-ca",
+            dir.path().to_str().unwrap(),
+        ];
+        let output = edges[0].command(&words).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
+        assert!(
+            output.stdout.contains(message) || output.stderr.contains(message),
+            "{output:?}"
+        );
+    }
+    for edge in &edges[..2] {
+        assert_eq!(wait_for_metric(edge, REVOKED, 1.0).await, 1.0);
+    }
+    for (edge, peers) in edges.iter().zip([1, 1, 0]) {
+        wait_for_peers(edge, peers).await;
+    }
+
+    for edge in &mut edges {
+        edge.kill();
+    }
+    edges[1].restart().await;
+    wait_for_metric(&edges[1], REVOKED, 1.0).await;
+}
