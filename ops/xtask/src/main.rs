@@ -76,6 +76,9 @@ enum Task {
         /// With stores whose copies are lost and rot, and the workers that heal them
         #[arg(long)]
         healing: bool,
+        /// Lose one node's disk at a step of an upload that writes two copies
+        #[arg(long, conflicts_with = "healing")]
+        disk_loss: bool,
     },
     /// Run one table of measurements beside its peers
     Bench(Bench),
@@ -145,8 +148,9 @@ fn main() -> ExitCode {
             seeds,
             seed,
             healing,
+            disk_loss,
         } => Workspace::find()
-            .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing))
+            .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing, disk_loss))
             .map(|()| true),
         Task::Bench(options) => bench(&options),
     };

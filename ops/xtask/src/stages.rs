@@ -158,6 +158,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "registry/src/",
             "cache/",
             "node/cluster/src/",
+            "node/data/src/copies/",
             "node/workers/src/",
             "ops/xtask/src/simulation.rs",
         ],

@@ -22,6 +22,13 @@ use crate::{
 /// The lease expiry value that marks an upload as revoked.
 const REVOKED_LEASE: Timestamp = Timestamp(0);
 
+impl Upload {
+    /// Returns true if the upload's lease has been revoked, so that the upload can only be aborted.
+    pub fn is_revoked(&self) -> bool {
+        self.lease_until == REVOKED_LEASE
+    }
+}
+
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn begin_upload(&mut self, id: ImageId, upload: Upload, quota: Option<u64>) -> Step {
         let before = self.image(id)?;
@@ -71,7 +78,7 @@ impl<V: StateView> CommandContext<'_, V> {
         lease_until: Timestamp,
     ) -> Step {
         let mut state = self.own_upload(id, upload)?;
-        if state.upload.lease_until == REVOKED_LEASE || self.view.image(id)?.is_none() {
+        if state.upload.is_revoked() || self.view.image(id)?.is_none() {
             return Err(Rejection::UploadLost.into());
         }
         let already = state.upload.reserved;
@@ -154,7 +161,7 @@ impl<V: StateView> CommandContext<'_, V> {
     /// `seen`, the expiry that the proposer observed.
     pub(super) fn revoke_upload(&mut self, id: ImageId, upload: UploadId, seen: Timestamp) -> Step {
         let mut state = self.own_upload(id, upload)?;
-        if state.upload.lease_until != REVOKED_LEASE {
+        if !state.upload.is_revoked() {
             if state.upload.lease_until > seen {
                 return Err(Rejection::UploadAlive.into());
             }

@@ -1,8 +1,8 @@
 //! Stores a copy of another node's upload or import, and removes it again if the image does not get that data.
 //!
 //! The sender never asks for the removal, because a delayed request could remove the copy of a later upload. Instead
-//! this node holds a lock on the image's key until the registry shows the outcome. Every upload on this node waits for
-//! that lock.
+//! this node holds a lock on the image's key until the registry shows the outcome. Uploads and imports on this node take
+//! the same lock.
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
@@ -12,6 +12,7 @@ use axum::{
 };
 use futures_util::stream;
 use glimpse_registry::{Error as RegistryError, Registry, View, image::ImageId};
+use glimpse_replication::planted::is_planted;
 use glimpse_store::{StoreError, Write};
 use tokio::{
     sync::{OwnedMutexGuard, oneshot},
@@ -109,8 +110,14 @@ impl IncomingCopy {
         };
         match written {
             Ok(stored) => {
+                let manifest = stored.manifest;
                 drop(reply.send(Ok(stored)));
-                if self.outcome().await == Some(UploadState::Failed) {
+                let is_unwanted = match self.outcome().await {
+                    Some(UploadState::Failed) => true,
+                    Some(UploadState::Recorded) => self.is_superseded(manifest),
+                    Some(UploadState::Running) | None => false,
+                };
+                if is_unwanted && !is_planted("a peer keeps the copy of a failed upload") {
                     self.remove().await;
                 }
             }
@@ -126,9 +133,10 @@ impl IncomingCopy {
     /// Locks the key, checks that the sender's upload owns it, and opens the object.
     async fn open(&self) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
         let (store, image) = (&self.store, self.request.image);
+        // Catch up first, so that the holder of the lock sees at once if its upload has ended.
+        self.registry.read().await.map_err(StoreError::unavailable)?;
         let lock = lock_key(&self.locks, &store.name, image).await?;
-        let view = self.registry.read().await;
-        let state = view.and_then(|view| self.state(&view));
+        let state = self.state(&self.registry.read_local());
         if state.map_err(StoreError::unavailable)? != UploadState::Running {
             return Err(StoreError::unavailable("the upload has ended"));
         }
@@ -169,6 +177,17 @@ impl IncomingCopy {
             sleep(OUTCOME_POLL).await;
         }
         None
+    }
+
+    /// Returns true if the image has other data than the copy with this manifest, and lists no copy on this node. A
+    /// later upload may have succeeded before this node saw the earlier one fail.
+    fn is_superseded(&self, manifest: [u8; 32]) -> bool {
+        let Ok(Some(image)) = self.registry.image_local(self.request.image) else {
+            return false;
+        };
+        let me = self.store.elsewhere.as_ref().map(|all| all.node());
+        let is_listed = image.copies().any(|copy| copy.holder() == me.as_deref());
+        !is_listed && image.manifest.is_some_and(|one| one.name != manifest)
     }
 
     async fn remove(&self) {

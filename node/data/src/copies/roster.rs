@@ -1,5 +1,5 @@
-//! The cluster as uploads and workers see it: which nodes are up, which are draining, which have their own disks, and therefore
-//! which node is responsible for an image.
+//! The cluster as uploads and workers see it: which nodes are up, which are draining, which have their own disks, and
+//! therefore which node is responsible for an image.
 //!
 //! Each node periodically writes a heartbeat to the registry. Another node counts as down if it has
 //! written none while this node wrote `HEARTBEATS_PER_TIMEOUT` of its own. No clocks are compared, and a partitioned

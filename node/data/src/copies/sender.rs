@@ -1,6 +1,6 @@
 //! Streams an upload to peers while it is written to this node's directory, and collects their copies.
 
-use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+use std::{collections::VecDeque, io, sync::{Arc, atomic::{AtomicBool, Ordering}}, time::Duration};
 
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use glimpse_cluster::Peer;
 use glimpse_registry::{command::UploadedData, copies::HOLDER, image::Location};
+use glimpse_replication::planted::is_planted;
 use glimpse_store::{StoreError, Stored, Write};
 use tokio::{sync::mpsc, time::timeout};
 
@@ -20,21 +21,29 @@ use crate::{stores::clustered::ClusteredFileStore, upload::pipeline::TransferErr
 /// Maximum size of a peer's reply in bytes.
 const MAX_REPLY_BYTES: usize = 64 << 10;
 
+/// How long to wait for the reply of a peer that did not take all of the data.
+const FAILED_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// The copies of one upload on peers, from the first byte until they are durable.
 pub struct PeerCopies {
     store: Arc<ClusteredFileStore>,
     request: CopyRequest,
     needed: usize,
-    /// The peers that receive the data as it arrives, each with the body of its response.
-    receiving: Vec<(Peer, ReplyBody)>,
+    /// The peers that receive the data as it arrives, each with its pending reply.
+    receiving: Vec<(Peer, PendingReply)>,
     /// The peers that have not been tried, best first.
     spare: VecDeque<Peer>,
     /// A message for each failed attempt.
     failures: Vec<String>,
 }
 
-/// The body of a peer's response. The mutex only makes the body `Sync`.
-type ReplyBody = parking_lot::Mutex<Body>;
+/// The reply that a peer sends once it has all of the data.
+struct PendingReply {
+    /// The mutex only makes the body `Sync`.
+    body: parking_lot::Mutex<Body>,
+    /// Whether the peer was sent all of the data.
+    is_sent: Arc<AtomicBool>,
+}
 
 impl PeerCopies {
     /// Opens streams to as many peers as the plan needs, and returns a writer that writes to those and to `local`.
@@ -85,7 +94,7 @@ impl PeerCopies {
                 }
             }
         }
-        while copies.len() <= self.needed {
+        while copies.len() <= self.needed && !is_planted("a failed peer is not replaced") {
             let peer = self.spare.pop_front().ok_or_else(|| self.too_few())?;
             match self.send_object(&peer, data).await? {
                 Ok(copy) => copies.push(copy),
@@ -120,7 +129,7 @@ impl PeerCopies {
     }
 
     /// Sends the head of the request, and waits until the peer accepts the copy.
-    async fn open(&self, peer: &Peer) -> Result<(PeerStream, ReplyBody), CopyFailure> {
+    async fn open(&self, peer: &Peer) -> Result<(PeerStream, PendingReply), CopyFailure> {
         let (stream, body) = PeerStream::new(self.store.peer_timeout);
         let request = self.request.to_http(body);
         let request = request.map_err(|_| CopyFailure::Failed)?;
@@ -128,7 +137,8 @@ impl PeerCopies {
         let response = timeout(self.store.peer_timeout, call).await;
         match response.unwrap_or_else(|late| Err(late.into())) {
             Ok(response) if response.status().is_success() => {
-                Ok((stream, response.into_body().into()))
+                let (body, is_sent) = (response.into_body().into(), Arc::clone(&stream.is_sent));
+                Ok((stream, PendingReply { body, is_sent }))
             }
             Ok(response) => Err(CopyFailure::from_status(response.status())),
             Err(error) => {
@@ -142,16 +152,22 @@ impl PeerCopies {
     async fn read_reply(
         &self,
         peer: &Peer,
-        reply: ReplyBody,
+        reply: PendingReply,
         data: &UploadedData,
     ) -> Result<Location, CopyFailure> {
-        let reply = to_bytes(reply.into_inner(), MAX_REPLY_BYTES);
-        let Ok(Ok(reply)) = timeout(self.store.timeout, reply).await else {
+        let limit = match reply.is_sent.load(Ordering::Relaxed) {
+            true => self.store.timeout,
+            // The peer has failed or stalled. Read its reason only if it has already sent one.
+            false => FAILED_REPLY_TIMEOUT,
+        };
+        let reply = to_bytes(reply.body.into_inner(), MAX_REPLY_BYTES);
+        let Ok(Ok(reply)) = timeout(limit, reply).await else {
             return Err(CopyFailure::Unreachable);
         };
         let reply: CopyReply = serde_json::from_slice(&reply).map_err(|_| CopyFailure::Failed)?;
         let stored = reply?;
-        if stored.manifest != data.manifest.name {
+        if stored.manifest != data.manifest.name && !is_planted("a peer's manifest is not compared")
+        {
             return Err(CopyFailure::Differs);
         }
         let mut copy = data.location.clone();
@@ -182,6 +198,7 @@ struct PeerStream {
     /// Carries the data, and then `None` to end the body.
     pieces: mpsc::Sender<Option<Bytes>>,
     timeout: Duration,
+    is_sent: Arc<AtomicBool>,
 }
 
 impl PeerStream {
@@ -194,7 +211,8 @@ impl PeerStream {
                 None => Err(io::Error::other("the upload was aborted")),
             }
         });
-        (Self { pieces, timeout }, Body::from_stream(body))
+        let is_sent = Arc::default();
+        (Self { pieces, timeout, is_sent }, Body::from_stream(body))
     }
 
     /// Returns false if the peer has failed or accepts no data.
@@ -204,7 +222,7 @@ impl PeerStream {
 
     /// Tells the peer that the data is complete. A failure shows in the peer's reply.
     async fn end(self) {
-        self.send(None).await;
+        self.is_sent.store(self.send(None).await, Ordering::Relaxed);
     }
 }
 

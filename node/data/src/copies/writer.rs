@@ -8,9 +8,9 @@ use axum::{
 };
 use glimpse_cache::Manifest;
 use glimpse_format::Inspector;
-use glimpse_registry::{command::UploadedData, image::Image};
+use glimpse_registry::{command::UploadedData, image::{Image, ImageId}};
 use glimpse_store::{StoreError, Write};
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{sync::{OwnedMutexGuard, oneshot}, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -29,6 +29,19 @@ use crate::{
     upload::pipeline::{self, PreReservedQuota, Received, TransferError, UploadLimits},
 };
 
+/// Locks the image's key against copies from peers, if `store` can get any. A caller of [`open`] must hold the lock until
+/// its object is recorded or removed, or its cleanup could remove the copy of a later upload.
+pub async fn lock(
+    plane: &DataPlane,
+    store: &NamedStore,
+    image: ImageId,
+) -> Result<Option<OwnedMutexGuard<()>>, StoreError> {
+    match store.elsewhere {
+        Some(_) => lock_key(&plane.data.copy_locks, &store.name, image).await.map(Some),
+        None => Ok(None),
+    }
+}
+
 /// Opens the image's object in `store`, and its copies on peers if it needs any. `writer` identifies the upload or
 /// import that owns the image ([`CopyRequest::writer`]).
 pub async fn open(
@@ -40,8 +53,6 @@ pub async fn open(
 ) -> Result<(Box<dyn Write>, Option<PeerCopies>), TransferError> {
     let policy = CopyPolicy::from_config(&plane.config);
     let plan = plan(&plane.registry, &policy, store, image, size).await?;
-    // The lock need not be kept, because this node accepts no further copy from an earlier upload.
-    drop(lock_key(&plane.data.copy_locks, &store.name, image.id).await?);
     let local = store.store.put(&image.id.to_string(), size).await?;
     let Some((plan, clustered)) = plan.zip(store.elsewhere.clone()) else {
         return Ok((local, None));

@@ -7,6 +7,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use glimpse_cache::ManifestName;
+use glimpse_registry::{View, image::ImageId};
 use glimpse_store::StoreError;
 use http::{Method, Request, header, request::Parts};
 use percent_encoding::percent_decode_str;
@@ -54,11 +55,34 @@ async fn serve_data(
     let named = plane.stores.get(&name).ok_or(StoreError::NotFound)?;
     let what = next().ok_or_else(unknown)?;
     if let ("keys", Ok(id)) = (kind.as_str(), what.parse())
-        && !plane.quarantine(named, id).await?
+        && (is_key_in_use(plane, named, id, from).await? || !plane.quarantine(named, id).await?)
     {
         return Err(StoreError::InUse);
     }
     serve_store(named, &kind, &what, request).await
+}
+
+/// Returns true if the object under an image's key may belong to the image, or to an upload or import that is still
+/// running. A request to remove what a failed one left may arrive after the next one has begun. The node `from` may
+/// remove the objects of its own import.
+async fn is_key_in_use(
+    plane: &DataPlane,
+    named: &NamedStore,
+    id: ImageId,
+    from: u64,
+) -> Result<bool, StoreError> {
+    let check = |view: View| {
+        let Some(image) = view.image(id)? else {
+            return Ok(false);
+        };
+        let task = image.import.as_ref().and_then(|import| import.task);
+        let task = task.map(|task| view.task(task)).transpose()?.flatten();
+        Ok(image.is_in(&named.name)
+            || image.upload.as_ref().is_some_and(|upload| !upload.is_revoked())
+            || task.is_some_and(|task| task.run.node != from))
+    };
+    let view = plane.registry.read().await;
+    view.and_then(check).map_err(StoreError::unavailable)
 }
 
 fn unknown() -> StoreError {

@@ -35,7 +35,7 @@ impl UploadTask {
         for delay in retry_delays().take(REMOVE_ATTEMPTS) {
             let named = &self.job.store;
             let removed = match url {
-                Some(url) => objects::remove(named.store.as_ref(), url).await.map(drop),
+                Some(url) => objects::remove(named.own().as_ref(), url).await.map(drop),
                 None => self.remove_key().await,
             };
             let Err(error) = removed else { return };

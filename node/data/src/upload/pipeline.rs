@@ -50,7 +50,7 @@ pub struct UploadLimits<'a> {
 
 impl UploadLimits<'_> {
     /// Returns the configured limits, with neither hashes nor a signature.
-    pub(super) fn from_config(config: &Config, declared: Option<u64>) -> Self {
+    pub(crate) fn from_config(config: &Config, declared: Option<u64>) -> Self {
         let limits = &config.limits;
         Self {
             declared,

@@ -18,7 +18,7 @@ use glimpse_registry::{
     task::STAGING,
 };
 use glimpse_store::StoreError;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -50,6 +50,8 @@ pub(super) struct UploadTask {
     result_sender: Option<ResultSender>,
     /// Whether removing the data failed. If so, the upload must stay in the registry so that the removal is retried.
     pub(super) removal_failed: bool,
+    /// The lock from [`writer::lock`], which is held until the task ends.
+    key_lock: Option<OwnedMutexGuard<()>>,
 }
 
 impl UploadTask {
@@ -64,6 +66,7 @@ impl UploadTask {
             lease: Arc::new(lease),
             result_sender: Some(sender),
             removal_failed: false,
+            key_lock: None,
         }
     }
 
@@ -189,6 +192,7 @@ impl UploadTask {
     /// Receives the data and makes it durable (steps 2 and 3). After an error, either nothing is left in the store or
     /// `removal_failed` is set.
     async fn store_data(&mut self) -> Result<(UploadedData, Manifest), TransferError> {
+        self.key_lock = writer::lock(&self.plane, &self.job.store, self.lease.id).await?;
         let key = self.job.image.id.to_string();
         let config = &self.plane.config;
         // Staged data is inspected and hashed later, during the import.

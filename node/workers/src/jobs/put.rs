@@ -49,6 +49,7 @@ impl ImportJob {
         check: impl FnOnce(&Received) -> Result<(), TransferError>,
     ) -> Result<UploadedData, TransferError> {
         let WriteSpec { to, key, size, .. } = spec;
+        let _lock = writer::lock(&self.services, to, self.image).await?;
         // Quarantine and remove any object that an earlier attempt wrote under this key but did not record.
         if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
             return Err(StoreError::Exists.into());
