@@ -5,6 +5,7 @@
 //! The listener is separate from the API and binds to loopback by default. It has its own connections, so it keeps
 //! responding while the API is at its limits or draining.
 
+mod cluster;
 pub(crate) mod doctor;
 mod scrape;
 mod workers;
@@ -95,6 +96,9 @@ pub struct Status {
     pub cache: CacheStatus,
     /// Current connections and transfers.
     pub load: Load,
+    /// The feature level, the health of the cluster and the numbers of images that lack copies.
+    #[serde(flatten)]
+    pub cluster: cluster::ClusterReport,
     /// Warnings, such as settings that are insecure or have no effect.
     pub warnings: Vec<Problem>,
 }
@@ -236,6 +240,7 @@ impl Admin {
                 misses: cache.misses,
                 corrupt: cache.corrupt_slots + cache.corrupt_sources,
             },
+            cluster: cluster::report(&self.app),
             load: Load {
                 connections: self.app.metrics.http_connections.get(),
                 max_connections: limits.connections,
@@ -272,6 +277,7 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
     blocking(move || {
         let app = &admin.app;
+        let _scraping = scrape::SCRAPING.lock();
         app.metrics.observe(app);
         scrape::observe_workers(&app.metrics, &admin.workers, &app.registry);
         metrics_response(&app.metrics)

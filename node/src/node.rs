@@ -92,7 +92,8 @@ impl Node {
         if let Some(certificate) = &certificate {
             api = api.with_tls(Arc::clone(certificate), config.api.tls.handshake_timeout);
         }
-        let admin = glimpse_http::admin::bind(&config)?;
+        let token = glimpse_http::admin::required_token(&config, &data_dir)?;
+        let admin = glimpse_http::admin::bind(&config, token)?;
         let mut listener = match config.cluster.listen.as_str() {
             "" => None,
             listen => {
@@ -116,7 +117,7 @@ impl Node {
             let registry = backend.open(&config, &data_dir, Some(cluster), clock)?;
             peers = serve_peers(&registry);
             let id = tokio::select! {
-                id = bootstrap::cluster_id(cluster, &registry, &api, admin.as_ref()) => id?,
+                id = bootstrap::cluster_id(cluster, &registry, &api, admin.as_ref().map(|admin| &admin.server)) => id?,
                 () = stop => {
                     drop(registry.stop().await);
                     return Err(StartError::Stopped);

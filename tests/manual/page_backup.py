@@ -14,6 +14,7 @@ from nodes import (
     expect_voters,
     install,
     lose_disk,
+    make_token,
     set_up_three,
     start,
     wait_until_ready,
@@ -45,7 +46,7 @@ def back_up_and_restore(lab: Lab) -> None:
     first.follow(BACKUP.block("Restore", 0))
     start(first)
     for node in others:
-        node.follow(BACKUP.block("Restore", 1))
+        node.follow(BACKUP.block("Restore", 1), {"TOKEN": make_token(first)})
     expect_voters(nodes)
     wait_until(lambda: first.follow(BACKUP.block("Restore", 2)), "the copies have settled and all checks pass")
     for node in nodes:
@@ -91,7 +92,7 @@ def recover_quorum(lab: Lab) -> None:
     survivor.follow(BACKUP.block(QUORUM, 2))
     wait_until_ready(survivor)
     for node in lost:
-        node.follow(CLUSTER.block(SET_UP, 2), {"node-1@10.0.0.1": f"{survivor.name}@{survivor.address}"})
+        node.follow(CLUSTER.block(SET_UP, 1), {"TOKEN": make_token(survivor)})
     expect_voters(nodes)
     after = upload(lost[0], "after")
     for node in nodes:

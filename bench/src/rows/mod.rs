@@ -13,6 +13,7 @@ mod list_flat;
 mod memory;
 mod migration;
 mod nodes;
+mod reconnect;
 mod restart;
 mod serve;
 mod show_list;
@@ -53,6 +54,8 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         "list-flat",
         "memory",
         "restart",
+        "reconnect",
+        "keep-alive",
     ])?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     let needs_reference = ["show", "list", "create", "upload", "download", "memory"]
@@ -89,6 +92,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     record("list-flat", list_flat::run(options, &mut rows));
     record("memory", memory::run(options, &reference_memory, &mut rows));
     record("restart", restart::run(options, &mut rows));
+    record("reconnect", reconnect::run(options, &mut rows));
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }

@@ -15,7 +15,7 @@ use glimpse_http::{
     admin::panic_message,
     cors,
     error::ApiError,
-    framing,
+    framing, range,
     request_id::{REQUEST_ID, adopt_or_generate, generate_id},
     serve::{Client, Service},
 };
@@ -34,7 +34,7 @@ use crate::{
     resource::Resource,
     responses, router,
     service::Api,
-    transfer::resumable,
+    transfer::{chunks::continuation, resumable},
 };
 
 impl Service for Api {
@@ -198,7 +198,10 @@ async fn handle_request(
             if is_data && *request.method() == Method::GET {
                 // Shed load before doing any expensive work.
                 let max_delay = api.app.config.limits.max_lateness;
-                if api.app.overload.should_reject(max_delay) {
+                if api.app.overload.should_reject(max_delay)
+                    && !(matches!(resource, Some(Resource::File(_)))
+                        && range::is_small(request.headers()))
+                {
                     api.app.metrics.refuse_download("overload");
                     return Err(ApiError::busy("requests"));
                 }
@@ -214,6 +217,12 @@ async fn handle_request(
             let context = match resource {
                 // Skip authentication: the event stream accepts the tickets from earlier downloads instead of a token.
                 Some(Resource::Events) => Arc::default(),
+                Some(Resource::Chunks(id)) => {
+                    match continuation::authenticate(&api.app, id, request.headers()) {
+                        Some(context) => context,
+                        None => caller::authenticate_caller(&api.app, &call).await?,
+                    }
+                }
                 _ => caller::authenticate_caller(&api.app, &call).await?,
             };
             line.caller = Some(context.clone());

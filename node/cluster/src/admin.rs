@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::join_all;
 use glimpse_config::{
     Config,
-    peer_tls::{PeerTls, TlsConfigs},
+    peer_tls::TlsConfigs,
 };
 use glimpse_registry::{
     Registry,
@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use crate::{
     Cluster, Refusal,
     connection::{self, PeerIdentity},
+    credentials::Credentials,
     founders,
     handler::PeerHandler,
     health::{CopyCounts, Quorum},
@@ -477,8 +478,7 @@ pub(crate) async fn request_node(
     address: &str,
     wants: ConnectionPurpose,
 ) -> Result<Reply, String> {
-    let tls =
-        PeerTls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
+    let tls = Credentials::open(config).map_err(|error| error.to_string())?;
     let tls = tls.map(|tls| tls.configs());
     // The contacted node may have to wait for the Raft leader, so allow for registry timeouts too.
     let limit = config.cluster.timeout + config.registry.timeout * 2;
@@ -524,7 +524,8 @@ fn format_connect_error(error: &io::Error, under_tls: bool) -> String {
         _ => return error.to_string(),
     };
     format!(
-        "{speaks}: check that the address is its cluster.listen, and that its cluster.tls matches this node's"
+        "{speaks}: check that the address is its cluster.listen, and that its cluster.tls matches this node's. \
+         After `glimpse cluster init`, restart the node and join the others with --token"
     )
 }
 

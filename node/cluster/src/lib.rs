@@ -13,8 +13,10 @@ mod connection;
 mod credentials;
 mod founders;
 pub mod handler;
+pub mod health;
 mod init;
 mod joining;
+mod leader_log;
 mod listener;
 mod members;
 pub mod membership_controller;
@@ -22,6 +24,7 @@ pub mod messages;
 mod owners;
 mod peer_client;
 mod plan;
+mod probes;
 mod raft_sender;
 mod snapshots;
 mod token;
@@ -78,6 +81,7 @@ pub struct Cluster {
     max_copies: usize,
     unresponsive: UnresponsivePeers,
     slow_peers: SlowPeers,
+    probes: probes::Probes,
     peers: PeerQueues,
     pools: PeerPools,
     snapshot_receiver: SnapshotReceiver,
@@ -111,6 +115,7 @@ impl Cluster {
                 + config.import.concurrent_jobs * config.import.max_parallel_stores,
             unresponsive: UnresponsivePeers::default(),
             slow_peers: SlowPeers::default(),
+            probes: probes::Probes::default(),
             peers: PeerQueues::default(),
             pools: PeerPools::default(),
             snapshot_receiver: SnapshotReceiver::new(data_dir.root()),

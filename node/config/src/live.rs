@@ -1,4 +1,4 @@
-//! The configuration of a running node, part of which can be changed by a reload.
+//! The configuration of a running node or edge, part of which can be changed by a reload.
 //!
 //! Every access sees the current version. Old versions are kept until the node exits, so readers can hold plain
 //! references without locks, reference counts or reload notifications.
@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use crate::{Config, renamed};
+use crate::{AuthMode, Config, renamed};
 
 /// The maximum number of configuration versions per process. A reload that changes nothing creates no version.
 const MAX_VERSIONS: usize = 1024;
@@ -19,14 +19,16 @@ const MAX_VERSIONS: usize = 1024;
 /// A function that copies one key from the second configuration into the first.
 type CopyKey = fn(&mut Config, &Config);
 
-/// The keys that a reload can change, each with a function that copies its value between configurations. List a key
-/// here only if the node reads it on every request, or if `glimpse_node::reload` passes the new value to its users.
+/// Pairs each key with a function that copies its value between configurations.
+macro_rules! keys {
+    ($($key:literal $($field:ident).+;)*) => {
+        &[$(($key, |to, from| to.$($field).+.clone_from(&from.$($field).+))),*]
+    };
+}
+
+/// The keys that a reload can change on a node. List a key here only if the node reads it on every request, or if the
+/// reload passes the new value to its users.
 const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
-    macro_rules! keys {
-        ($($key:literal $($field:ident).+;)*) => {
-            &[$(($key, |to, from| to.$($field).+.clone_from(&from.$($field).+))),*]
-        };
-    }
     keys! {
         "api.public_endpoint" api.public_endpoint;
         "api.enable_proxy_headers_parsing" api.enable_proxy_headers_parsing;
@@ -72,17 +74,52 @@ const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
     }
 };
 
-/// Whether a change of the key takes effect without a restart. A renamed key may be given by either name.
+/// The keys that a reload can change on an edge, under the same rule as [`RELOADABLE_KEYS`].
+const EDGE_RELOADABLE_KEYS: &[(&str, CopyKey)] = keys! {
+    "api.public_endpoint" api.public_endpoint;
+    "api.name_match" api.name_match;
+    "auth.policy_file" auth.policy_file;
+    "auth.policy_dirs" auth.policy_dirs;
+    "auth.enforce_new_defaults" auth.enforce_new_defaults;
+    "edge.allowed_redirects" edge.allowed_redirects;
+    "edge.authorization_ttl" edge.right_ttl;
+    "edge.offline_grace" edge.offline_grace;
+    "edge.unverified" edge.unverified;
+    "edge.mismatch_backoff" edge.mismatch_pause;
+    "edge.link.rate" edge.link.rate;
+    "edge.link.rate_window" edge.link.rate_window;
+    "edge.link.prefetch_window" edge.link.prefetch_window;
+    "edge.link.target_delay" edge.link.target_delay;
+    "edge.link.retry_timeout" edge.link.patience;
+    "edge.site.peers" edge.site.peers;
+    "edge.boot_sets.window" edge.boot_sets.window;
+    "edge.boot_sets.max_boots" edge.boot_sets.max_boots;
+    "limits.page_size" limits.page_bytes;
+    "limits.json_body" limits.json_body_bytes;
+    "limits.max_request_id_length" limits.max_request_id_length;
+    "limits.max_scheduling_delay" limits.max_lateness;
+    "limits.upload_drain_size" limits.upload_drain_size;
+    "limits.upload_drain_timeout" limits.upload_drain_timeout;
+    "log.level" log.level;
+    "log.access" log.access;
+};
+
+/// Whether a change of the key takes effect without a restart: on an edge for the keys of `[edge]`, and on a node for
+/// all others. A renamed key may be given by either name.
 pub fn is_live(key: &str) -> bool {
     let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
     let key = renamed::dotted(section, renamed::current_name(section, name));
-    RELOADABLE_KEYS.iter().any(|(live, _)| *live == key)
+    let keys = match key.starts_with("edge.") {
+        true => EDGE_RELOADABLE_KEYS,
+        false => RELOADABLE_KEYS,
+    };
+    keys.iter().any(|(live, _)| *live == key)
 }
 
 /// A configuration that can be replaced while other threads read it.
 pub struct LiveConfig {
     first: Config,
-    later: Box<[OnceLock<Config>]>,
+    later: Box<[OnceLock<Box<Config>>]>,
     /// The number of filled slots in `later`.
     count: AtomicUsize,
 }
@@ -97,10 +134,27 @@ impl LiveConfig {
         }
     }
 
+    /// Returns the keys that this node or edge can reload.
+    fn reloadable_keys(&self) -> Vec<(&'static str, CopyKey)> {
+        if !self.edge.is_on() {
+            return RELOADABLE_KEYS.to_vec();
+        }
+        // An edge has a policy only if it verifies tokens itself.
+        let has_policy = self.auth.mode == AuthMode::Keystone;
+        let mut keys = EDGE_RELOADABLE_KEYS.to_vec();
+        keys.retain(|(key, _)| has_policy || !key.starts_with("auth."));
+        keys
+    }
+
+    /// Returns true if this node or edge applies a change of the key, given by its current name, without a restart.
+    pub fn can_reload(&self, key: &str) -> bool {
+        self.reloadable_keys().iter().any(|(live, _)| *live == key)
+    }
+
     /// Returns a copy of the current configuration with the reloadable keys taken from `new`.
     pub fn with_live_keys_of(&self, new: &Config) -> Config {
         let mut next = Config::clone(self);
-        for (_, take) in RELOADABLE_KEYS {
+        for (_, take) in self.reloadable_keys() {
             take(&mut next, new);
         }
         next.overrides.clone_from(&new.overrides);
@@ -114,7 +168,7 @@ impl LiveConfig {
         let placed = self
             .later
             .get(count)
-            .is_some_and(|place| place.set(next).is_ok());
+            .is_some_and(|place| place.set(Box::new(next)).is_ok());
         if placed {
             self.count.store(count + 1, Ordering::Release);
         }
@@ -128,7 +182,7 @@ impl Deref for LiveConfig {
     fn deref(&self) -> &Config {
         let last = self.count.load(Ordering::Acquire).checked_sub(1);
         last.and_then(|last| self.later.get(last)?.get())
-            .unwrap_or(&self.first)
+            .map_or(&self.first, |config| &**config)
     }
 }
 
@@ -139,9 +193,11 @@ mod tests {
     #[test]
     fn every_live_key_is_one_of_the_configuration() {
         let known = super::super::schema::default_table();
-        for (key, _) in RELOADABLE_KEYS {
+        for (key, _) in RELOADABLE_KEYS.iter().chain(EDGE_RELOADABLE_KEYS) {
             let (section, name) = key.split_once('.').unwrap();
-            assert!(known[section].get(name).is_some(), "{key}");
+            let mut parts = name.split('.');
+            let found = parts.try_fold(&known[section], |table, part| table.get(part));
+            assert!(found.is_some(), "{key}");
         }
     }
 

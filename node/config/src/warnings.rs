@@ -1,5 +1,6 @@
 //! Warns about valid settings that are insecure, have no effect or are probably mistakes.
 
+mod admin_auth;
 pub(crate) mod pinned_sets;
 
 use std::net::SocketAddr;
@@ -74,7 +75,7 @@ impl Config {
             found.add("admin.listen", message);
         }
         let tls = &self.cluster.tls;
-        if !self.cluster.listen.is_empty() && tls.is_empty() {
+        if !self.cluster.listen.is_empty() && tls.is_empty() && !self.has_cluster_ca() {
             let message = "is not set, so any process on this machine can join the cluster and remove its nodes";
             found.add("cluster.tls", message);
         }
@@ -110,6 +111,7 @@ impl Config {
             let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";
             found.add("api.cors.allow_credentials", message);
         }
+        self.warn_admin_auth(&mut found);
         self.warn_limits_keystone(&mut found);
         self.warn_key_manager(&mut found);
         self.warn_no_effect(&mut found);

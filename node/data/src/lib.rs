@@ -11,6 +11,7 @@
 //! - `manifests` caches decoded manifests and computes missing ones from the data.
 //! - `peers` exchanges chunks with other nodes, so that one node reads from a store for the whole cluster.
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
+//! - `snapshots` names, writes and verifies the scheduled snapshots of the registry.
 //! - `cached` tracks cached images, pins and the prefetch queue.
 //! - `imports`, `key_deletion` and `worker_state` hold what the API shares with the workers.
 
@@ -29,6 +30,7 @@ pub mod peers;
 pub mod plane;
 pub(crate) mod responses;
 pub mod services;
+pub mod snapshots;
 mod state;
 pub mod stored_boots;
 pub mod stores;

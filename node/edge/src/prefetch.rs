@@ -57,6 +57,7 @@ pub(crate) async fn serve_prefetch(
     }
     let reader = Reader::new(plane, caller, granted.image, Priority::Prefetch);
     let slot = reader.slot()?;
+    reader.request_continuation().await?;
     reader.image.touch();
     let indexes = match only_set {
         true => reader.boot_set().await,

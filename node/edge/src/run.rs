@@ -77,12 +77,12 @@ impl RunningEdge {
         let mut api = bind_api(&config, &metrics)?;
         let site = &config.edge.site;
         let keys = (!site.listen.is_empty())
-            .then(|| glimpse_config::peer_tls::read(&site.tls))
+            .then(|| glimpse_config::peer_tls::site::SiteTls::open(site, data_dir.root()))
             .transpose();
         let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
         let site = keys
             .as_ref()
-            .map(|keys| Site::new(data_dir.identity().raft_id, Arc::clone(&keys.client)));
+            .map(|keys| Site::new(data_dir.identity().raft_id, keys.clone()));
         let built = tokio::task::spawn_blocking(move || {
             build(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
@@ -118,7 +118,8 @@ impl RunningEdge {
                 cause,
             })?);
         }
-        let admin = glimpse_http::admin::bind(config)?.map(|server| {
+        let token = glimpse_http::admin::required_token(config, &data_dir)?;
+        let admin = glimpse_http::admin::bind(config, token)?.map(|server| {
             glimpse_http::admin::spawn(server, admin::router(Arc::clone(&edge), stopping.clone()))
         });
         for endpoint in &edge.upstream.endpoints {

@@ -14,7 +14,7 @@ use glimpse_http::{
     access::AccessLogEntry,
     cors,
     error::ApiError,
-    framing,
+    framing, range,
     request_id::{REQUEST_ID, adopt_or_generate},
     serve::{Client, Service},
 };
@@ -145,7 +145,9 @@ async fn handle_request(
         return apply_unverified_policy(edge, &head, response);
     };
     line.image = Some(id);
-    if edge.overload.should_reject(edge.config.limits.max_lateness) {
+    if edge.overload.should_reject(edge.config.limits.max_lateness)
+        && !(local == LocalRoute::File && range::is_small(&head.headers))
+    {
         edge.metrics.refuse_download("overload");
         return Err(ApiError::busy("requests"));
     }

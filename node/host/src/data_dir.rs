@@ -5,6 +5,7 @@
 //! FORMAT        cluster id, raft id, the version of every format; written last at the first start
 //! REGISTRY      exists once a replicated registry has been created
 //! MEMBERS       the members of the cluster; absent on a standalone node
+//! CLUSTER_CA    the certificate and the key of the cluster's CA, if the cluster issues its own certificates
 //! DATABASE      replaces REGISTRY if the registry is in a database; `registry/` then holds a local copy
 //! IMPORT        exists while `glimpse registry import` is unfinished; a replicated node waits to start
 //! JOINING       replaces DATABASE after the node has joined a Raft group, until it creates its registry
@@ -60,7 +61,9 @@ const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
 pub const SOCKET: &str = "SOCKET";
 
 /// Entries that a directory may contain before it is initialized. `images` may exist when a backup is restored.
-const ALLOWED_BEFORE_INIT: [&str; 9] = [
+const ALLOWED_BEFORE_INIT: [&str; 11] = [
+    CLUSTER_CA,
+    "CLUSTER_CA.new",
     "LOCK",
     SOCKET,
     IMPORT,
@@ -71,6 +74,9 @@ const ALLOWED_BEFORE_INIT: [&str; 9] = [
     "lost+found",
     "images",
 ];
+
+/// The file that holds the certificate and the private key of the cluster's CA.
+pub const CLUSTER_CA: &str = "CLUSTER_CA";
 
 /// The file that lists the members of the cluster.
 const MEMBERS: &str = "MEMBERS";
@@ -300,6 +306,12 @@ impl DataDir {
         Self::create_or_open(root, now, Some(founder)).map(drop)
     }
 
+    /// Durably saves the cluster's CA in `root`, which need not exist or be initialized yet.
+    pub fn save_cluster_ca(root: &Path, pem: &str) -> Result<(), DataDirError> {
+        make_folder(root)?;
+        replace(root, CLUSTER_CA, pem)
+    }
+
     /// Durably saves the list that [`DataDir::members`] returns. This process must have `root` open.
     pub fn keep_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
         write(root, MEMBERS, members)
@@ -325,6 +337,16 @@ impl DataDir {
 /// Reads the directories that each store uses or has used, without locking the data directory.
 pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
     Ok(read(root, "STORES")?.unwrap_or_default())
+}
+
+/// Reads the cluster ID of a data directory, which may be in use. Returns `None` if it is not initialized.
+pub fn read_cluster_id(root: &Path) -> Result<Option<String>, DataDirError> {
+    Ok(read_identity(root)?.map(|identity| identity.cluster_id))
+}
+
+/// Reads the members of the cluster, without locking the data directory.
+pub fn read_members<T: DeserializeOwned>(root: &Path) -> Result<Option<T>, DataDirError> {
+    read(root, MEMBERS)
 }
 
 /// Returns true if a replicated registry was ever created here, judging by the `REGISTRY` marker file or by files that

@@ -19,7 +19,7 @@ use prometheus_client::{
 };
 
 pub use self::labels::{
-    BuildLabel, CallLabels, OutcomeLabel, ReasonLabel, RequestLabels, RouteLabel, StoreLabel,
+    BuildLabel, CallLabels, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel, StoreLabel,
     WorkerLabels,
 };
 pub use self::registration::Description;
@@ -140,6 +140,24 @@ metrics! {
     task_oldest: Gauge = "task_oldest_seconds",
         "Age of the oldest unfinished task, or 0 if there is none";
 
+    cluster_certificate_expiry: Gauge = "cluster_certificate_expiry_seconds",
+        "Expiry of this node's cluster certificate, in seconds since the Unix epoch, or 0 if it has none";
+
+    cluster_voters: Gauge = "cluster_voters",
+        "Voters in the cluster, or 0 on a node without a cluster or with a database backend";
+    cluster_quorum_margin: Gauge = "cluster_quorum_margin",
+        "Further voters that may fail before the quorum is lost. It is negative if this node reaches no quorum";
+    cluster_peer_reachable: Family<PeerLabel, Gauge> = "cluster_peer_reachable",
+        "1 if a peer answered this node's last probe, otherwise 0";
+    cluster_peer_lag: Family<PeerLabel, Gauge> = "cluster_peer_lag_entries",
+        "Committed log entries that a peer has not applied. The series is absent while that is unknown";
+    cluster_peer_far_behind: Family<PeerLabel, Gauge> = "cluster_peer_far_behind",
+        "1 if a peer has lacked a committed log entry for longer than cluster.timeout";
+    cluster_peer_draining: Family<PeerLabel, Gauge> = "cluster_peer_draining",
+        "1 if a peer is being drained";
+    cluster_peer_feature_level: Family<PeerLabel, Gauge> = "cluster_peer_feature_level",
+        "Registry feature level of a peer's version, or 0 if the peer has never been seen";
+
     registry_term: Gauge = "registry_term",
         "Current Raft term";
     registry_leader: Gauge = "registry_leader",
@@ -170,6 +188,9 @@ metrics! {
     registry_torn_writes: Gauge = "registry_torn_writes",
         "Torn or corrupt writes found at the end of the Raft log whose saved files an operator has not yet removed. \
          See the warnings in /status";
+    snapshot_age: Gauge = "snapshot_age_seconds",
+        "Age of the newest scheduled snapshot that this node has verified. It is 0 if no snapshots are scheduled, and \
+         the time since the Unix epoch if there is none yet";
     registry_images: Gauge = "registry_images",
         "Images in the registry";
     reaper_pending_deletes: Gauge = "reaper_pending_deletes",
@@ -226,6 +247,9 @@ metrics! {
         "Images whose copies are all defective";
     images_short: Gauge = "images_short_of_copies",
         "Images that have fewer healthy copies than required, excluding lost images";
+    images_short_reachable: Gauge = "images_short_of_reachable_copies",
+        "Images that have fewer healthy copies than required on the nodes that are reachable now, excluding lost \
+         images. Unlike images_short_of_copies, it does not wait for workers.node_down_timeout";
     images_with_one_copy: Gauge = "images_with_one_copy",
         "Images that exist only on the disk of one node, in a cluster of several nodes";
     audit_unchecked: Gauge = "audit_unchecked_copies",
@@ -325,6 +349,10 @@ metrics! {
         "Bytes of served image data that were already cached when requested";
     edge_from_site: Counter = "edge_from_site_bytes_total",
         "Bytes of chunks received from other edges of the site";
+    edge_site_certificate_expiry: Gauge = "edge_site_certificate_expiry_seconds",
+        "Expiry of this edge's site certificate, in seconds since the Unix epoch, or 0 if it has none";
+    edge_site_revoked: Gauge = "edge_site_revoked_certificates",
+        "Revoked site certificates that this edge knows and rejects";
     edge_to_site: Counter = "edge_to_site_bytes_total",
         "Bytes of chunks sent to other edges of the site";
     edge_peers: Gauge = "edge_site_peers",

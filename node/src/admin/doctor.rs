@@ -53,6 +53,10 @@ const CHECKS: &[(&str, CheckFn)] = &[
     ("upkeep", |admin| {
         Box::pin(async { Ok(check_maintenance(admin)) })
     }),
+    ("snapshots", |admin| {
+        let found = glimpse_workers::snapshotter::diagnose_snapshots(&admin.app, &admin.workers);
+        Box::pin(async { Ok(found) })
+    }),
     ("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),

@@ -93,6 +93,8 @@ impl MetricsSource for App {
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
+        let expiry = self.cluster.as_ref().and_then(|cluster| cluster.certificate_expiry());
+        metrics.cluster_certificate_expiry.set(expiry.unwrap_or(0).cast_signed());
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
         observe_stores(metrics, &self.stores);
@@ -170,6 +172,10 @@ pub(super) fn observe_workers(
         let is_dry = notes::settings(registry, worker.name).dry_run;
         let age = report.backlog_age(registry.clock());
         let last_pass = report.last_pass.unwrap_or_default();
+        if worker.name == glimpse_workers::snapshotter::NAME {
+            let seconds = registry.clock().since(last_pass).as_secs();
+            metrics.snapshot_age.set(seconds.cast_signed());
+        }
         for (family, value) in [
             (&metrics.worker_backlog, report.backlog),
             (&metrics.worker_backlog_age, age.as_secs()),

@@ -94,10 +94,10 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     match command {
         SnapshotCommand::Inspect { file, output } => inspect(file, output.output),
         SnapshotCommand::List { common } => {
-            scheduled_snapshots::list(&common.config.load()?, common.output())
+            scheduled_snapshots::list(&common.config.load_node()?, common.output())
         }
         SnapshotCommand::Fetch { name, file, common } => {
-            scheduled_snapshots::fetch(&common.config.load()?, name, file, common.output())
+            scheduled_snapshots::fetch(&common.config.load_node()?, name, file, common.output())
         }
         SnapshotCommand::Save {
             file,
@@ -105,7 +105,7 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
             skip_damaged,
             common,
         } => {
-            let config = common.config.load()?;
+            let config = common.config.load_node()?;
             if *skip_damaged {
                 return salvage_damaged(&config, file, now, common.output());
             }
@@ -118,7 +118,7 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
             Ok(common.output().print(&saved_file(file), 0, String::new))
         }
         SnapshotCommand::Restore { file, common } => {
-            let config = common.config.load()?;
+            let config = common.config.load_node()?;
             if config.registry.is_database() {
                 let message = "registry.type is a database; use `glimpse registry restore` instead";
                 return Err(message.to_owned().into());
@@ -184,6 +184,9 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
         return Err(format!("{} is not a directory", folder.display()));
     }
     let admin = AdminListener::of(config);
+    let _notice = glimpse_cli::progress::WaitNotice::start(format!(
+        "the node at {admin} to write the snapshot, which in a cluster needs a quorum"
+    ));
     let (code, answer) = admin.call("POST /snapshot", SNAPSHOT_TIMEOUT)?;
     if code != 200 {
         let cause = answer["error"].as_str();

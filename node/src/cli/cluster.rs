@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use clap::Subcommand;
 use glimpse_cli::{
+    progress::WaitNotice,
     arguments::ConfigAndOutput,
     client::block_on,
     output::{CommandResult, Output, columns_with_header, print, print_message},
@@ -154,8 +155,10 @@ pub(super) fn run(command: &ClusterCommand) -> CommandResult {
 }
 
 async fn show_status(common: &ConfigAndOutput) -> CommandResult {
-    let config = common.config.load()?;
+    let config = common.config.load_node()?;
+    let notice = WaitNotice::start("this node and the leader to report the status");
     let status = request_local_status(&config, AdminRequest::Status).await?;
+    drop(notice);
     let status = status.ok_or_else(|| "the node returned no cluster status".to_owned())?;
     let code = u8::from(status.leader.is_none());
     let advice = if status.leader.is_none() {
@@ -164,7 +167,7 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     } else {
         ""
     };
-    let text = || table(&status) + advice;
+    let text = || table(&status) + health_lines(&status).as_str() + advice;
     Ok(common.output().print(&status, code, text))
 }
 
@@ -175,7 +178,8 @@ async fn change(
     node: Option<&str>,
     result: &str,
 ) -> CommandResult {
-    let config = common.config.load()?;
+    let config = common.config.load_node()?;
+    let _notice = WaitNotice::start("the cluster to carry out the change, which needs a quorum and a leader");
     request_local_status(&config, request).await?;
     let report = json!({"node": node, "result": result});
     Ok(common.output().print(&report, 0, String::new))
@@ -188,7 +192,8 @@ async fn drain(common: &ConfigAndOutput, node: &str, cancel: bool, waits: bool) 
         let request = AdminRequest::Drain(node.to_owned(), false);
         return change(common, request, Some(node), "cancelled").await;
     }
-    let (config, output) = (common.config.load()?, common.output());
+    let (config, output) = (common.config.load_node()?, common.output());
+    let _notice = WaitNotice::start(format!("the cluster to drain {node}, which needs a quorum"));
     request_local_status(&config, AdminRequest::Drain(node.to_owned(), true)).await?;
 
     let mut last_line = String::new();
@@ -224,6 +229,29 @@ async fn drain(common: &ConfigAndOutput, node: &str, cancel: bool, waits: bool) 
     }
 }
 
+/// Lists the conditions that apply to a node.
+fn state_cell(conditions: &[(bool, &str)]) -> String {
+    let applying = conditions.iter().filter(|(applies, _)| *applies);
+    match Vec::from_iter(applying.map(|(_, name)| *name)).as_slice() {
+        [] => "ok".to_owned(),
+        names => names.join(", "),
+    }
+}
+
+/// Formats the margin of the quorum and the numbers of images that lack copies.
+fn health_lines(status: &ClusterStatus) -> String {
+    let quorum = status.quorum.map(|it| {
+        format!("quorum: {} of {} voters reachable, margin {}\n", it.reachable, it.voters, it.margin)
+    });
+    let images = status.images.map(|it| {
+        format!(
+            "images: {} lost, {} short of reachable copies, {} with one copy\n",
+            it.lost, it.short_of_reachable_copies, it.with_one_copy
+        )
+    });
+    quorum.into_iter().chain(images).collect()
+}
+
 fn table(status: &ClusterStatus) -> String {
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -247,13 +275,19 @@ fn table(status: &ClusterStatus) -> String {
                 "" => "?".to_owned(),
                 version => version.to_owned(),
             },
+            node.feature_level.map_or("?".to_owned(), |level| level.to_string()),
+            state_cell(&[
+                (node.unreachable, "unreachable"),
+                (node.far_behind, "far behind"),
+                (node.draining, "draining"),
+            ]),
         ]
     });
     let leader = status.leader.as_deref().unwrap_or("none");
     format!(
         "{}\nleader {leader}, term {}, committed {}, reported by {}\n",
         columns_with_header(
-            "name role address behind last_contact fsync slow version",
+            "name role address behind last_contact fsync slow version feature_level state",
             rows
         ),
         status.term,

@@ -59,7 +59,7 @@ enum Command {
   glimpse status -c glimpse.toml
   glimpse status --endpoint http://127.0.0.1:9295 -o json")]
     Status(AdminOptions),
-    /// Reload the configuration of a running node
+    /// Reload the configuration of a running node or edge
     ///
     /// Lists the changed keys that were applied and those that need a restart. If the configuration is invalid,
     /// nothing changes and the exit code is 2.
@@ -102,7 +102,7 @@ enum Command {
     /// Show and control the background workers of a running node
     #[command(after_help = "Example:\n  glimpse worker list -c glimpse.toml")]
     Worker(worker::WorkerCommand),
-    /// Run health checks on a running node; exit code 1 if there are problems
+    /// Run health checks on a running node or edge; exit code 1 if there are problems
     ///
     /// Reports each problem with its remedy, and changes nothing. Run it on the node's own machine.
     #[command(after_help = "Examples:

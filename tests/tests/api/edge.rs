@@ -7,6 +7,7 @@ mod data;
 mod link;
 mod mock_upstream;
 mod offline;
+mod operating;
 mod projects;
 mod proxy;
 mod site;

@@ -253,7 +253,7 @@ impl Policy {
 }
 
 /// Evaluates the `context_is_admin` rule with the caller's own project as the target.
-pub(crate) fn is_admin(policy: &Policy, context: &Context) -> bool {
+pub fn is_admin(policy: &Policy, context: &Context) -> bool {
     let own_project = Target {
         owner: context.project_id.as_deref(),
         ..Target::default()

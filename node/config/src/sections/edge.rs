@@ -114,6 +114,9 @@ pub struct EdgeSiteConfig {
     pub peers: Vec<String>,
     /// The DNS name in the certificates of all edges of the site.
     pub name: String,
+    /// The lifetime of the TLS certificates that this edge issues to itself, if `tls.cert` is an intermediate CA.
+    #[serde(with = "values::duration")]
+    pub certificate_lifetime: Duration,
     /// This edge's certificate and key, and the site's CA.
     pub tls: ClusterTls,
 }
@@ -184,6 +187,7 @@ impl Default for EdgeSiteConfig {
             listen: String::new(),
             peers: Vec::new(),
             name: "edge.site".to_owned(),
+            certificate_lifetime: Duration::from_secs(90 * 24 * 3600),
             tls: ClusterTls::default(),
         }
     }

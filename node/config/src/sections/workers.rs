@@ -80,6 +80,16 @@ pub struct WorkersConfig {
     pub snapshotter: SnapshotterConfig,
 }
 
+impl WorkersConfig {
+    /// Returns how long a worker waits after a step that lasted `took`, to leave capacity for clients. `load` is the
+    /// client load from 0 to 1. The delay is capped, so the worker always makes progress.
+    pub fn throttle_delay(&self, took: Duration, load: f64) -> Duration {
+        let times = f64::from(self.rest) + f64::from(self.rest_under_load) * load;
+        let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
+        rest.map_or(self.max_rest, |rest| rest.min(self.max_rest))
+    }
+}
+
 impl Default for WorkersConfig {
     fn default() -> Self {
         Self {

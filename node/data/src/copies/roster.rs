@@ -93,6 +93,17 @@ pub async fn set_draining(registry: &Registry, raft_id: u64, is: bool) -> Result
     registry.put_note(&draining_key(raft_id), note).await
 }
 
+/// Returns the names of the members that are being drained.
+pub fn draining_nodes(view: &View) -> Result<Vec<String>, Error> {
+    let (cluster, mut names) = (view.cluster()?, Vec::new());
+    for node in cluster.live() {
+        if view.note(&draining_key(node.raft_id))?.is_some() {
+            names.push(node.name.clone());
+        }
+    }
+    Ok(names)
+}
+
 /// Returns a node's last heartbeat, which is empty if the node has written none.
 pub fn read_heartbeat(view: &View, raft_id: u64) -> Result<Heartbeat, Error> {
     let note = view.note(&heartbeat_key(raft_id))?;

@@ -213,9 +213,9 @@ impl Authorizer {
 /// last outage. This drops those revoked during an outage before the next one starts, and keeps the others usable.
 pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
     let (authorizer, plane) = (&authorizer, &authorizer.plane);
-    let config = &plane.config.edge;
     let mut failures = 0_u32;
     loop {
+        let config = &plane.config.edge;
         // Back off exponentially while the upstream neither renews nor denies some of the authorizations.
         for _ in 0..1 << failures.min(5) {
             upstream::sleep_health_interval(config).await;
@@ -235,7 +235,7 @@ pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
             .collect()
             .await;
         let is_settled = results.iter().all(|result| match result {
-            Ok(authorization) => authorization.age < config.right_ttl,
+            Ok(authorization) => authorization.age < plane.config.edge.right_ttl,
             Err(failure) => failure.is_lasting(),
         });
         failures = if is_settled { 0 } else { failures + 1 };

@@ -188,7 +188,7 @@ async fn get(
 
 /// Periodically resolves the site's addresses and checks the health of each peer, for as long as the edge runs.
 pub(crate) async fn watch(plane: Arc<DataPlane>) {
-    let (Some(site), config) = (&plane.site, &plane.config.edge) else {
+    let Some(site) = &plane.site else {
         return;
     };
     let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();
@@ -196,6 +196,9 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
     tracing::info!(id = site.tls.id, "loaded the site certificate");
     loop {
         revocations.step(&plane, site).await;
+        let config = &plane.config.edge;
+        // Forget the peers that a reload has removed.
+        addresses.retain(|name, _| config.site.peers.iter().any(|peer| peer.as_str() == *name));
         for name in &config.site.peers {
             // If a name cannot be resolved, as when the link is down, keep its last addresses.
             if let Ok(Ok(found)) = timeout(config.health_timeout, lookup_host(name)).await {

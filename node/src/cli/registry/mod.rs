@@ -179,7 +179,7 @@ impl CommandContext {
 }
 
 pub(super) fn run(command: &RegistryCommand) -> CommandResult {
-    let config = command.common.config.load()?;
+    let config = command.common.config.load_node()?;
     let mismatch = match (&command.action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
             "\"replicated\", but this command needs a database"

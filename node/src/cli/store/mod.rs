@@ -67,7 +67,7 @@ enum Action {
 }
 
 pub(super) fn run(command: &StoreCommand) -> CommandResult {
-    let config = command.common.config.load()?;
+    let config = command.common.config.load_node()?;
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));
     if let Action::Check { name: Some(name) } = &command.action {

@@ -342,7 +342,10 @@ impl<const READS: bool> Auditor<READS> {
             }
             Some(_) | None => false,
         };
-        if counts && !is_marked {
+        // A copy with a finding is recorded regardless, which keeps the finding and schedules the next recheck.
+        let is_unchecked = self.ledger.finding(id, &check.copy).is_none()
+            && check.failed_at_peer(&self.storage, seen).await;
+        if counts && !is_marked && !is_unchecked {
             self.ledger
                 .record(check, seen, registry.clock(), &self.config);
             self.mark(check, seen).await?;
@@ -351,6 +354,7 @@ impl<const READS: bool> Auditor<READS> {
             pass.bytes += check.offset;
             match seen {
                 VerifyOutcome::Healthy => pass.sound += 1,
+                VerifyOutcome::Defect(..) if is_unchecked => pass.unchecked += 1,
                 VerifyOutcome::Defect(..) => pass.defective += u64::from(counts),
             }
             if self.verifiers.is_empty() {
@@ -505,7 +509,9 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         for image in &images {
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
-                    && let VerifyOutcome::Defect(defect, cause) = verifier.check_size().await
+                    && let seen = verifier.check_size().await
+                    && !verifier.failed_at_peer(&scanner.storage, &seen).await
+                    && let VerifyOutcome::Defect(defect, cause) = seen
                 {
                     let holder = verifier.copy.holder();
                     let node = holder.map_or(String::new(), |name| format!(" (on node {name})"));
