@@ -9,10 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_config::{
-    Config,
-    peer_tls::TlsConfigs,
-};
+use glimpse_config::{Config, peer_tls::TlsConfigs};
 use glimpse_registry::{
     Registry,
     cluster::{Cluster as Known, Node},

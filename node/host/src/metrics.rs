@@ -19,8 +19,8 @@ use prometheus_client::{
 };
 
 pub use self::labels::{
-    BuildLabel, CallLabels, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel, StoreLabel,
-    WorkerLabels,
+    BuildLabel, CallLabels, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel,
+    StoreLabel, WorkerLabels,
 };
 pub use self::registration::Description;
 use self::registration::{NewMetric, metrics, register};

@@ -93,8 +93,13 @@ impl MetricsSource for App {
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
-        let expiry = self.cluster.as_ref().and_then(|cluster| cluster.certificate_expiry());
-        metrics.cluster_certificate_expiry.set(expiry.unwrap_or(0).cast_signed());
+        let expiry = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.certificate_expiry());
+        metrics
+            .cluster_certificate_expiry
+            .set(expiry.unwrap_or(0).cast_signed());
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
         observe_stores(metrics, &self.stores);

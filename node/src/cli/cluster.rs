@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use clap::Subcommand;
 use glimpse_cli::{
-    progress::WaitNotice,
     arguments::ConfigAndOutput,
     client::block_on,
     output::{CommandResult, Output, columns_with_header, print, print_message},
+    progress::WaitNotice,
 };
 use glimpse_cluster::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
 use indicatif::HumanBytes;
@@ -179,7 +179,8 @@ async fn change(
     result: &str,
 ) -> CommandResult {
     let config = common.config.load_node()?;
-    let _notice = WaitNotice::start("the cluster to carry out the change, which needs a quorum and a leader");
+    let _notice =
+        WaitNotice::start("the cluster to carry out the change, which needs a quorum and a leader");
     request_local_status(&config, request).await?;
     let report = json!({"node": node, "result": result});
     Ok(common.output().print(&report, 0, String::new))
@@ -241,7 +242,10 @@ fn state_cell(conditions: &[(bool, &str)]) -> String {
 /// Formats the margin of the quorum and the numbers of images that lack copies.
 fn health_lines(status: &ClusterStatus) -> String {
     let quorum = status.quorum.map(|it| {
-        format!("quorum: {} of {} voters reachable, margin {}\n", it.reachable, it.voters, it.margin)
+        format!(
+            "quorum: {} of {} voters reachable, margin {}\n",
+            it.reachable, it.voters, it.margin
+        )
     });
     let images = status.images.map(|it| {
         format!(
@@ -275,7 +279,8 @@ fn table(status: &ClusterStatus) -> String {
                 "" => "?".to_owned(),
                 version => version.to_owned(),
             },
-            node.feature_level.map_or("?".to_owned(), |level| level.to_string()),
+            node.feature_level
+                .map_or("?".to_owned(), |level| level.to_string()),
             state_cell(&[
                 (node.unreachable, "unreachable"),
                 (node.far_behind, "far behind"),

@@ -134,7 +134,10 @@ impl IncomingCopy {
     async fn open(&self) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
         let (store, image) = (&self.store, self.request.image);
         // Catch up first, so that the holder of the lock sees at once if its upload has ended.
-        self.registry.read().await.map_err(StoreError::unavailable)?;
+        self.registry
+            .read()
+            .await
+            .map_err(StoreError::unavailable)?;
         let lock = lock_key(&self.locks, &store.name, image).await?;
         let state = self.state(&self.registry.read_local());
         if state.map_err(StoreError::unavailable)? != UploadState::Running {

@@ -1,6 +1,14 @@
 //! Streams an upload to peers while it is written to this node's directory, and collects their copies.
 
-use std::{collections::VecDeque, io, sync::{Arc, atomic::{AtomicBool, Ordering}}, time::Duration};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
@@ -212,7 +220,14 @@ impl PeerStream {
             }
         });
         let is_sent = Arc::default();
-        (Self { pieces, timeout, is_sent }, Body::from_stream(body))
+        (
+            Self {
+                pieces,
+                timeout,
+                is_sent,
+            },
+            Body::from_stream(body),
+        )
     }
 
     /// Returns false if the peer has failed or accepts no data.

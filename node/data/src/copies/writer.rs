@@ -8,9 +8,15 @@ use axum::{
 };
 use glimpse_cache::Manifest;
 use glimpse_format::Inspector;
-use glimpse_registry::{command::UploadedData, image::{Image, ImageId}};
+use glimpse_registry::{
+    command::UploadedData,
+    image::{Image, ImageId},
+};
 use glimpse_store::{StoreError, Write};
-use tokio::{sync::{OwnedMutexGuard, oneshot}, time::timeout};
+use tokio::{
+    sync::{OwnedMutexGuard, oneshot},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -37,7 +43,9 @@ pub async fn lock(
     image: ImageId,
 ) -> Result<Option<OwnedMutexGuard<()>>, StoreError> {
     match store.elsewhere {
-        Some(_) => lock_key(&plane.data.copy_locks, &store.name, image).await.map(Some),
+        Some(_) => lock_key(&plane.data.copy_locks, &store.name, image)
+            .await
+            .map(Some),
         None => Ok(None),
     }
 }

@@ -78,7 +78,10 @@ async fn is_key_in_use(
         let task = image.import.as_ref().and_then(|import| import.task);
         let task = task.map(|task| view.task(task)).transpose()?.flatten();
         Ok(image.is_in(&named.name)
-            || image.upload.as_ref().is_some_and(|upload| !upload.is_revoked())
+            || image
+                .upload
+                .as_ref()
+                .is_some_and(|upload| !upload.is_revoked())
             || task.is_some_and(|task| task.run.node != from))
     };
     let view = plane.registry.read().await;
