@@ -14,6 +14,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     cached::tracker::CachedImageTracker,
+    copies::locks::CopyLocks,
     counters::Counters,
     download::{
         outages::Outages, recents::RecentDownloads, runs::MultiChunkReads,
@@ -68,7 +69,7 @@ pub struct DataState {
     pub(crate) cleanup_locks: KeyedLocks<ImageId>,
     /// Locks by store and image, held while this node receives a copy from a peer and until that copy is recorded or
     /// removed.
-    pub(crate) copy_locks: Arc<KeyedLocks<(String, ImageId)>>,
+    pub(crate) copy_locks: Arc<CopyLocks>,
     /// The upload tasks, which finish their cleanup even if the client disconnects.
     pub(crate) tasks: TaskTracker,
 }

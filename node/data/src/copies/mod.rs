@@ -13,6 +13,7 @@
 //! If the upload fails, each peer sees that in the registry and removes its own copy. `writer` connects these steps to
 //! a real node; the simulation has its own connection.
 
+pub mod locks;
 pub mod plan;
 pub mod policy;
 pub mod protocol;

@@ -3,13 +3,19 @@
 //! The request is `PUT /copies/{store}/{image}/{writer}/{size}`, and its chunked body is the data. The peer sends the
 //! status as soon as it has opened the object. A body that ends normally tells the peer to keep the data, and a broken
 //! connection tells it to discard the data. The response body is a [`CopyReply`] in JSON.
+//!
+//! An upload may repeat the request, because a reply was lost or because it is resumable. If the peer has the copy by
+//! then, it sends the status 208 and the same reply at once.
 
 use axum::body::Body;
-use glimpse_registry::image::ImageId;
+use glimpse_registry::{image::ImageId, task::TaskId};
 use glimpse_store::StoreError;
 use http::{Method, Request, StatusCode, request::Parts};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
+
+/// The status with which a peer says that it already has the copy.
+pub(super) const ALREADY_STORED: StatusCode = StatusCode::ALREADY_REPORTED;
 
 /// Identifies the copy that a peer is asked to store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,13 +24,18 @@ pub struct CopyRequest {
     pub store: String,
     /// The image.
     pub image: ImageId,
-    /// The ID of the upload, or for an import the incarnation of the process that runs it.
+    /// The ID of the upload, or the result of [`Self::import_writer`].
     pub writer: u128,
     /// The size in bytes, if known.
     pub size: Option<u64>,
 }
 
 impl CopyRequest {
+    /// Returns the number that identifies an import task while the process `incarnation` runs it.
+    pub fn import_writer(task: TaskId, incarnation: u128) -> u128 {
+        u128::from_be_bytes(task.0) ^ incarnation
+    }
+
     pub(super) fn to_http(&self, body: Body) -> http::Result<Request<Body>> {
         let store = utf8_percent_encode(&self.store, NON_ALPHANUMERIC);
         let size = self.size.map_or_else(String::new, |size| size.to_string());

@@ -1,8 +1,8 @@
 //! Stores a copy of another node's upload or import, and removes it again if the image does not get that data.
 //!
-//! The sender never asks for the removal, because a delayed request could remove the copy of a later upload. Instead
-//! this node holds a lock on the image's key until the registry shows the outcome. Uploads and imports on this node take
-//! the same lock.
+//! A delayed request to remove the copy could hit the copy of a later upload. This node therefore decides by itself: it
+//! holds a lock on the image's key until the registry shows the outcome. Uploads and imports on this node take the same
+//! lock. Only the cleanup of a dead upload or a failed import sends such a request, which `peer_server` checks first.
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
@@ -11,18 +11,18 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
-use glimpse_registry::{Error as RegistryError, Registry, View, image::ImageId};
+use glimpse_registry::{Error as RegistryError, Registry, View};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{StoreError, Write};
 use tokio::{
     sync::{OwnedMutexGuard, oneshot},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 
-use super::protocol::{CopyFailure, CopyReply, CopyRequest, StoredCopy};
+use super::locks::{CopyLocks, lock_key};
+use super::protocol::{ALREADY_STORED, CopyFailure, CopyReply, CopyRequest, StoredCopy};
 use crate::{
-    keyed_locks::KeyedLocks,
     stores::{
         named::NamedStore,
         objects::{self, CommitFailure, CommitLeftover},
@@ -33,23 +33,6 @@ use crate::{
 
 /// How often to check in the local registry whether the upload has ended.
 const OUTCOME_POLL: Duration = Duration::from_millis(50);
-
-/// How long to wait for the lock on a key. Its holder normally releases it one poll after its upload has ended.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The locks on the keys that this node receives copies for, by store and image.
-pub type CopyLocks = KeyedLocks<(String, ImageId)>;
-
-/// Waits until no copy of an earlier upload is pending under the image's key, and locks the key.
-pub async fn lock_key(
-    locks: &CopyLocks,
-    store: &str,
-    image: ImageId,
-) -> Result<OwnedMutexGuard<()>, StoreError> {
-    let locked = timeout(LOCK_TIMEOUT, locks.lock((store.to_owned(), image))).await;
-    locked
-        .map_err(|_| StoreError::unavailable("an earlier upload of the image is being cleaned up"))
-}
 
 /// The state of the upload or import that a copy belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +71,17 @@ impl IncomingCopy {
     ) where
         F: Future<Output = Result<StoredCopy, CommitFailure>>,
     {
+        let CopyRequest {
+            store,
+            image,
+            writer,
+            ..
+        } = &self.request;
+        let key = (store.clone(), *image, *writer);
+        if let Some(stored) = self.locks.finished.lock().get(&key) {
+            let reply = serde_json::to_vec(&CopyReply::Ok(stored.clone())).unwrap_or_default();
+            return drop(respond.send((ALREADY_STORED, reply).into_response()));
+        }
         let (_lock, writer) = match self.open().await {
             Ok(opened) => opened,
             Err(error) => {
@@ -111,8 +105,14 @@ impl IncomingCopy {
         match written {
             Ok(stored) => {
                 let manifest = stored.manifest;
+                self.locks
+                    .finished
+                    .lock()
+                    .insert(key.clone(), stored.clone());
                 drop(reply.send(Ok(stored)));
-                let is_unwanted = match self.outcome().await {
+                let outcome = self.outcome().await;
+                self.locks.finished.lock().remove(&key);
+                let is_unwanted = match outcome {
                     Some(UploadState::Failed) => true,
                     Some(UploadState::Recorded) => self.is_superseded(manifest),
                     Some(UploadState::Running) | None => false,
@@ -160,7 +160,9 @@ impl IncomingCopy {
             return Ok(UploadState::Recorded);
         }
         let writer = match image.import.as_ref().and_then(|import| import.task) {
-            Some(task) => view.task(task)?.map(|task| task.run.incarnation),
+            Some(task) => view
+                .task(task)?
+                .map(|task| CopyRequest::import_writer(task.id, task.run.incarnation)),
             None => image.upload.as_ref().map(|upload| upload.id.0),
         };
         Ok(match writer == Some(self.request.writer) {

@@ -22,7 +22,7 @@ use tokio::{sync::mpsc, time::timeout};
 
 use super::{
     plan::CopyPlan,
-    protocol::{CopyFailure, CopyReply, CopyRequest},
+    protocol::{ALREADY_STORED, CopyFailure, CopyReply, CopyRequest},
 };
 use crate::{stores::clustered::ClusteredFileStore, upload::pipeline::TransferError};
 
@@ -138,13 +138,14 @@ impl PeerCopies {
 
     /// Sends the head of the request, and waits until the peer accepts the copy.
     async fn open(&self, peer: &Peer) -> Result<(PeerStream, PendingReply), CopyFailure> {
-        let (stream, body) = PeerStream::new(self.store.peer_timeout);
+        let (mut stream, body) = PeerStream::new(self.store.peer_timeout);
         let request = self.request.to_http(body);
         let request = request.map_err(|_| CopyFailure::Failed)?;
         let call = self.store.cluster.call(peer.raft_id, request);
         let response = timeout(self.store.peer_timeout, call).await;
         match response.unwrap_or_else(|late| Err(late.into())) {
             Ok(response) if response.status().is_success() => {
+                stream.is_unneeded = response.status() == ALREADY_STORED;
                 let (body, is_sent) = (response.into_body().into(), Arc::clone(&stream.is_sent));
                 Ok((stream, PendingReply { body, is_sent }))
             }
@@ -206,6 +207,8 @@ struct PeerStream {
     /// Carries the data, and then `None` to end the body.
     pieces: mpsc::Sender<Option<Bytes>>,
     timeout: Duration,
+    /// Whether the peer already has the copy, so that nothing is sent.
+    is_unneeded: bool,
     is_sent: Arc<AtomicBool>,
 }
 
@@ -224,6 +227,7 @@ impl PeerStream {
             Self {
                 pieces,
                 timeout,
+                is_unneeded: false,
                 is_sent,
             },
             Body::from_stream(body),
@@ -232,7 +236,7 @@ impl PeerStream {
 
     /// Returns false if the peer has failed or accepts no data.
     async fn send(&self, piece: Option<Bytes>) -> bool {
-        self.pieces.send_timeout(piece, self.timeout).await.is_ok()
+        self.is_unneeded || self.pieces.send_timeout(piece, self.timeout).await.is_ok()
     }
 
     /// Tells the peer that the data is complete. A failure shows in the peer's reply.

@@ -20,10 +20,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    locks::lock_key,
     plan::plan,
     policy::CopyPolicy,
     protocol::{CopyFailure, CopyRequest, StoredCopy},
-    receiver::{IncomingCopy, lock_key},
+    receiver::IncomingCopy,
     sender::PeerCopies,
 };
 use crate::{
@@ -35,8 +36,9 @@ use crate::{
     upload::pipeline::{self, PreReservedQuota, Received, TransferError, UploadLimits},
 };
 
-/// Locks the image's key against copies from peers, if `store` can get any. A caller of [`open`] must hold the lock until
-/// its object is recorded or removed, or its cleanup could remove the copy of a later upload.
+/// Locks the image's key against copies from peers, if `store` can get any. A caller of [`open`] must hold the lock while
+/// it writes, and while it removes its object without checking the registry. It could otherwise remove the copy of a
+/// later upload.
 pub async fn lock(
     plane: &DataPlane,
     store: &NamedStore,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use glimpse_auth::signatures::Signature;
 use glimpse_data::{
-    copies::writer,
+    copies::{protocol::CopyRequest, writer},
     stores::{named::NamedStore, objects},
     upload::pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
 };
@@ -60,8 +60,8 @@ impl ImportJob {
             false => {
                 let image = self.services.registry.image_local(self.image)?;
                 let image = image.ok_or(TransferError::Lost)?;
-                let process = self.services.registry.incarnation();
-                writer::open(&self.services, to, &image, process, size).await?
+                let id = CopyRequest::import_writer(self.id, self.services.registry.incarnation());
+                writer::open(&self.services, to, &image, id, size).await?
             }
         };
         let limits = UploadLimits {

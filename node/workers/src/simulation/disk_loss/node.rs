@@ -10,9 +10,10 @@ use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestBuilder};
 use glimpse_config::WorkersConfig;
 use glimpse_data::{
     copies::{
+        locks::CopyLocks,
         policy::CopyPolicy,
         protocol::{CopyRequest, StoredCopy},
-        receiver::{CopyLocks, IncomingCopy},
+        receiver::IncomingCopy,
     },
     stores::{
         clustered::ClusteredFileStore,

@@ -9,8 +9,7 @@ use bytes::Bytes;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
     copies::{
-        plan::plan, policy::CopyPolicy, protocol::CopyRequest, receiver::lock_key,
-        sender::PeerCopies,
+        locks::lock_key, plan::plan, policy::CopyPolicy, protocol::CopyRequest, sender::PeerCopies,
     },
     stores::objects::{self, CommitFailure, CommitLeftover},
     upload::{
