@@ -30,8 +30,8 @@ use crate::{
     wire::{ConnectionPurpose, Reply, UNEXPECTED_REPLY},
 };
 
-const TOKEN_USED: &str =
-    "the token has already been used: run `glimpse cluster token` on a member to get a new one";
+const TOKEN_USED: &str = "the token has already been used: run `glimpse cluster token` on a member to get a new one. \
+    If an earlier attempt of this node used it, also pass --replace";
 
 /// Verifies the join token of a new connection, and rejects a TLS connection that has neither a token nor a
 /// certificate. Returns the CA that the token's holder receives once it has joined.
@@ -63,7 +63,7 @@ pub(crate) async fn handle_join(
     registry: &Registry,
     identity: &PeerIdentity,
     ca: Option<ClusterCa>,
-    node: Member,
+    mut node: Member,
     (version, features): (String, u32),
     replaces: bool,
 ) -> Result<Reply, Refusal> {
@@ -79,9 +79,16 @@ pub(crate) async fn handle_join(
     if has_token && known.nodes.iter().any(is_taken) {
         return Err(TOKEN_USED.into());
     }
+    let mut members = cluster.members.all();
+    if has_token {
+        // The registry accepts an id with one disk marker only. Each request gets a marker of its own here, so only one
+        // of several concurrent requests with the same token succeeds, whatever they contain.
+        node.disk = Some(new_marker());
+        members.push(node.clone());
+    }
     let joined = Reply::Joined {
         cluster_id: cluster.members.cluster_id().to_owned(),
-        members: cluster.members.all(),
+        members,
         ca,
     };
     // After a registry is imported from an SQL database, the nodes that used that database are already registered. They
@@ -196,7 +203,9 @@ async fn redeem(
         }
         Some(rustls::Error::InvalidCertificate(_)) => "Check the clocks of both machines.",
         _ => {
-            "Check that the node is running, and that it was started after `glimpse cluster init`."
+            "Check that the node is running, and that it was started after `glimpse cluster init`. If \
+             `glimpse cluster status` on a member lists this node anyway, the token has been used: get a new one with \
+             `glimpse cluster token`, and join with --replace."
         }
     };
     Err(format!("{name} ({address}): {error}. {advice}"))
@@ -248,7 +257,7 @@ async fn join_through(
             .find(|one| one.raft_id == raft_id)
             .and_then(|own| own.disk);
     }
-    let own = Member {
+    let mut own = Member {
         disk: Some(own_disk.unwrap_or_else(new_marker)),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
     };
@@ -271,6 +280,12 @@ async fn join_through(
     else {
         return Err(UNEXPECTED_REPLY.to_owned());
     };
+    if token.is_some() {
+        // The member has chosen this node's disk marker.
+        let registered = members.iter().rfind(|member| member.raft_id == raft_id);
+        own.disk
+            .clone_from(&registered.ok_or(UNEXPECTED_REPLY)?.disk);
+    }
     members.retain(|member| member.raft_id != own.raft_id && member.name != own.name);
     let founder = InitialIdentity {
         cluster_id: cluster_id.clone(),
@@ -289,10 +304,11 @@ async fn join_through(
         joins: true,
         members,
     };
+    let new_token = token.map_or("", |_| " and a new token from `glimpse cluster token`");
     let incomplete = |error: String| {
         format!(
             "this node was added to the cluster, but its data directory could not be created: {error}; join again \
-            with --replace"
+            with --replace{new_token}"
         )
     };
     if let Some(ca) = ca.filter(|_| token.is_some()) {

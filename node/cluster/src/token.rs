@@ -1,8 +1,8 @@
 //! Join tokens, with which a node that has no certificate yet becomes a member.
 //!
 //! A token is not stored anywhere. It carries its own expiry and a MAC that any holder of the cluster CA's key can
-//! check. It also fixes the Raft id of the node that joins with it. The registry accepts each id for one data directory
-//! only and never forgets an id, so a token works once, whichever nodes restart or lead.
+//! check. It also fixes the Raft id of the node that joins with it. The registry accepts each id from one request only
+//! and never forgets an id, so a token works once, whichever nodes restart or lead.
 
 use std::{fmt, sync::Arc};
 

@@ -68,7 +68,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
 
 /// Returns the problem, if any, with a directory that the node creates when it is missing. `makes_parents` says whether
 /// the node also creates its parents.
-fn check_directory(path: &Path, makes_parents: bool) -> Option<String> {
+pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String> {
     let shown = path.display();
     match path.metadata() {
         Ok(found) if !found.is_dir() => Some(format!("{shown} is not a directory")),

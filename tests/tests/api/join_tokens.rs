@@ -136,6 +136,24 @@ async fn of_several_nodes_that_use_one_token_at_once_only_one_joins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_data_directory_that_cannot_be_created_does_not_use_up_the_token() {
+    let shared = tempdir().unwrap();
+    let mut first = named(shared.path(), "one").prepare();
+    let token = tokens(&first, "init").await.remove(0);
+    first.restart().await;
+    let parent = shared.path().join("unmounted");
+    let second = named(shared.path(), "two")
+        .set("node.data_dir", parent.join("data").to_str().unwrap())
+        .prepare();
+    assert_fails(
+        try_join(&second, &token).await,
+        "cannot join: node.data_dir",
+    );
+    std::fs::create_dir(parent).unwrap();
+    assert_succeeds(try_join(&second, &token).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_without_the_first_node_and_after_a_long_stop() {
     let shared = tempdir().unwrap();
     let short_lived =

@@ -98,11 +98,48 @@ async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_takes_the_later_expiry_of_a_peer_whose_clock_may_be_ahead() {
-    let (upstream, ca) = (Node::start().await, tempdir().unwrap());
-    let edges = start_site(&upstream, ca.path(), &["1h", "3650d"]).await;
-    let later = wait_for_metric(&edges[1], EXPIRY, 1.0).await;
-    assert_eq!(wait_for_metric(&edges[0], EXPIRY, later).await, later);
+async fn a_kept_certificate_is_recorded_once_and_revoking_an_unlisted_id_warns() {
+    let (upstream, ca, setup) = (Node::start().await, tempdir().unwrap(), Setup::new());
+    let (url, dir) = (
+        format!("http://{}", upstream.address()),
+        ca.path().to_str().unwrap(),
+    );
+    let (api, admin, site) = (address(), address(), address());
+    let up = [
+        &["edge", "up", "--no-start", "--upstream", &url][..],
+        &["--listen", &api, "--admin-listen", &admin],
+        &["--site-listen", &site, "--site-ca", dir],
+    ]
+    .concat();
+    let run = async |words: &[&str]| {
+        let output = glimpse(setup.folder(), words, &[]).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        output.stderr
+    };
+    run(&up).await;
+    let file = ca.path().join("issued.txt");
+    let issued = std::fs::read_to_string(&file).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    for _ in 0..2 {
+        run(&up).await;
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), issued);
+    }
+    for (id, warns) in [
+        (&issued[..32], false),
+        ("0123456789abcdef0123456789abcdef", true),
+    ] {
+        let stderr = run(&[
+            "edge",
+            "revoke",
+            id,
+            "--site-ca",
+            dir,
+            "-c",
+            "glimpse-edge.toml",
+        ])
+        .await;
+        assert_eq!(stderr.contains("does not list"), warns, "{stderr}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -54,17 +54,16 @@ impl RenewingCertificate {
 
     /// Returns when the certificate for a new connection expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> u64 {
-        self.renew(0).1
+        self.renew().1
     }
 
-    /// Renews the certificate if that is due or if it expires before `min_expiry`. Returns it with its expiry.
-    pub(super) fn renew(&self, min_expiry: u64) -> (Arc<CertifiedKey>, u64) {
+    /// Renews the certificate if that is due. Returns it with its expiry.
+    pub(super) fn renew(&self) -> (Arc<CertifiedKey>, u64) {
         let (mut current, now) = (self.current.lock(), UnixTime::now().as_secs());
         let expires = match current.expires.saturating_sub(now) <= self.lifetime_seconds / 2 {
             true => now.saturating_add(self.lifetime_seconds),
             false => current.expires,
         };
-        let expires = expires.max(min_expiry);
         if expires != current.expires {
             match self.authority.issue(&self.name, expires) {
                 Ok(key) => {
@@ -86,13 +85,13 @@ impl RenewingCertificate {
 
 impl ResolvesServerCert for RenewingCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.renew(0).0)
+        Some(self.renew().0)
     }
 }
 
 impl ResolvesClientCert for RenewingCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.renew(0).0)
+        Some(self.renew().0)
     }
 
     fn has_certs(&self) -> bool {

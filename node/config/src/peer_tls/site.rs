@@ -44,6 +44,8 @@ pub struct SiteTls {
     /// The ID by which this edge's certificate is revoked.
     pub id: String,
     verifier: Arc<SiteVerifier>,
+    /// This edge's certificate, unless it comes unchanged from a file.
+    renewing: Option<Arc<RenewingCertificate>>,
     /// The certificate from `edge.site.tls`, with its key.
     configured: Arc<CertifiedKey>,
     revocations_file: PathBuf,
@@ -98,11 +100,10 @@ impl SiteTls {
             clients,
             servers: servers.map_err(|cause| cause.to_string())?,
             revocations: Revocations::new(&authorities),
-            renewing: renewing.clone(),
         });
         let clients: Arc<dyn ClientCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
         let servers: Arc<dyn ServerCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
-        let configs = match renewing {
+        let configs = match renewing.clone() {
             Some(own) => tls_configs(own, clients, servers),
             None => {
                 let own = SingleCertAndKey::from(Arc::clone(&configured));
@@ -115,6 +116,7 @@ impl SiteTls {
             client: configs.client,
             id,
             verifier,
+            renewing,
             configured,
             revocations_file: revocations::revocations_file(files),
         })
@@ -122,8 +124,8 @@ impl SiteTls {
 
     /// Returns the certificate chain for a new connection.
     fn presented(&self) -> Arc<CertifiedKey> {
-        match &self.verifier.renewing {
-            Some(own) => own.renew(0).0,
+        match &self.renewing {
+            Some(own) => own.renew().0,
             None => Arc::clone(&self.configured),
         }
     }
@@ -159,8 +161,6 @@ struct SiteVerifier {
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
     revocations: Revocations,
-    /// This edge's certificate, unless it comes unchanged from a file.
-    renewing: Option<Arc<RenewingCertificate>>,
 }
 
 impl SiteVerifier {
@@ -192,15 +192,6 @@ impl ServerCertVerifier for SiteVerifier {
             self.servers
                 .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)?;
         self.reject_revoked(end_entity, intermediates)?;
-        // Of two edges whose clocks differ, the one that is behind accepts the other's certificate. It then takes the
-        // same expiry for its own, so that the other accepts that too. A certificate without an intermediate CA was not
-        // issued by an edge, and says nothing about a clock.
-        if let Some(own) = &self.renewing
-            && !intermediates.is_empty()
-            && let Some(expires) = authority::expiry(end_entity)
-        {
-            own.renew(expires);
-        }
         Ok(verified)
     }
 

@@ -17,6 +17,8 @@ use glimpse_host::{data_dir::DataDir, timestamp};
 use glimpse_registry::image::Timestamp;
 use serde_json::json;
 
+use crate::cli::host_checks::check_directory;
+
 /// The number of tokens that `init` prints, which makes a cluster of three nodes.
 const INITIAL_TOKENS: usize = 2;
 
@@ -102,11 +104,20 @@ fn print_tokens(
     Ok(common.output().print(&report, 0, || text))
 }
 
+/// Checks that the data directory can be written, before the cluster records the node and its token is used up.
+fn check_data_dir(config: &Config) -> Result<(), String> {
+    match check_directory(&config.node.data_dir, false) {
+        Some(problem) => Err(format!("cannot join: node.data_dir: {problem}")),
+        None => Ok(()),
+    }
+}
+
 impl Join {
     pub(super) async fn run(&self) -> CommandResult {
         let (config, message) = match &self.member {
             Some(member) => {
                 let config = self.common.config.load()?;
+                check_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join(&config, member, self.replace).await?;
                 (config, message)
@@ -114,6 +125,7 @@ impl Join {
             None => {
                 let config = load_without_ca(&self.common)?;
                 let token = self.read_token()?;
+                check_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join_with_token(&config, &token, self.replace).await?;
                 (config, message)

@@ -23,7 +23,7 @@ use tempfile::NamedTempFile;
 const CERT: &str = "ca.pem";
 const KEY: &str = "ca.key";
 /// The file that lists each issued certificate's ID with the host name of its edge.
-const ISSUED: &str = "issued.txt";
+pub(super) const ISSUED: &str = "issued.txt";
 
 const SECRET_FILE_MODE: u32 = 0o600;
 pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
@@ -32,15 +32,20 @@ pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 /// Valid existing files are kept, in which case `dir` need not exist.
 pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<(), String> {
     let (cert_file, files) = (dir.join(CERT), &site.tls);
-    if SiteTls::verify_files(site).is_ok() {
-        return match !cert_file.exists() || read(&cert_file)? == read(&files.ca)? {
-            true => Ok(()),
-            false => Err(format!(
+    if let Ok(id) = SiteTls::verify_files(site) {
+        if !cert_file.exists() {
+            return Ok(());
+        }
+        if read(&cert_file)? != read(&files.ca)? {
+            return Err(format!(
                 "{} was issued by a CA other than {}; remove it to get a new certificate",
                 files.cert.display(),
                 cert_file.display()
-            )),
-        };
+            ));
+        }
+        // Release 8c8fe7e did not record the certificates that it issued.
+        record_issued(dir, &id);
+        return Ok(());
     }
     if !cert_file.exists() {
         create_ca(dir)?;
@@ -52,12 +57,7 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
     write_file(&files.ca, &read(&cert_file)?, PUBLIC_FILE_MODE)?;
     let id = SiteTls::verify_files(site).map_err(|cause| invalid_ca(dir, &cause))?;
     print_message(&format!("issued {} with the ID {id}", files.cert.display()));
-    if let Err(cause) = record_issued(dir, &id) {
-        let cause = path_error(&dir.join(ISSUED), cause);
-        print_message(&format!(
-            "warning: {cause}; note the ID, which `glimpse edge revoke` needs"
-        ));
-    }
+    record_issued(dir, &id);
     Ok(())
 }
 
@@ -90,8 +90,25 @@ fn create_ca(dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Notes the certificate `id` in the CA's directory, so that it can be revoked after the edge is lost.
-fn record_issued(dir: &Path, id: &str) -> io::Result<()> {
+/// Returns true if the CA's directory lists the certificate `id`.
+pub(super) fn is_recorded(dir: &Path, id: &str) -> bool {
+    let issued = glimpse_text::read(&dir.join(ISSUED)).unwrap_or_default();
+    issued.lines().any(|line| line.starts_with(id))
+}
+
+/// Lists the certificate `id` once in the CA's directory, so that it can be revoked after the edge is lost.
+fn record_issued(dir: &Path, id: &str) {
+    if !is_recorded(dir, id)
+        && let Err(cause) = append_issued(dir, id)
+    {
+        let cause = path_error(&dir.join(ISSUED), cause);
+        print_message(&format!(
+            "warning: {cause}; note the ID {id}, which `glimpse edge revoke` needs"
+        ));
+    }
+}
+
+fn append_issued(dir: &Path, id: &str) -> io::Result<()> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let mut file = OpenOptions::new()
         .create(true)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use glimpse_cli::{
     arguments::ConfigAndOutput,
-    output::{CommandError, CommandResult},
+    output::{CommandError, CommandResult, print_message},
 };
 use glimpse_config::peer_tls::revocations::{self, MAX_REVOCATIONS, Revocations};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -56,6 +56,13 @@ impl Revoke {
             return Err(cause.into());
         }
         authority::write_file(&path, &known.to_list(), PUBLIC_FILE_MODE)?;
+        // A certificate's file cannot be mistyped.
+        if id == self.certificate && !authority::is_recorded(&self.site_ca, &id) {
+            print_message(&format!(
+                "warning: {} does not list {id}. Check the ID: if it is mistyped, the edge is still a member",
+                self.site_ca.join(authority::ISSUED).display()
+            ));
+        }
         let report = json!({"id": id, "result": "revoked", "file": path.to_string_lossy()});
         let text = || {
             format!("revoked {id}: this edge passes that on to the others while it is running\n")
