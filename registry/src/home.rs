@@ -27,6 +27,11 @@ pub trait Home: Send + Sync {
     /// Returns the backend's current status.
     fn status(&self) -> Status;
 
+    /// Returns when the backend last became unavailable, even if it has recovered since. `None` if it never did.
+    fn last_outage_start(&self) -> Option<tokio::time::Instant> {
+        None
+    }
+
     /// Shuts the backend down gracefully.
     async fn stop(&self) -> Result<()>;
 

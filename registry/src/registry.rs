@@ -88,6 +88,12 @@ impl Registry {
         status
     }
 
+    /// Returns when the database last became unavailable, even if it has recovered since. `None` if it never did, or if
+    /// the backend is Raft.
+    pub fn last_outage_start(&self) -> Option<Instant> {
+        self.backend.last_outage_start()
+    }
+
     /// Returns the reason if the registry is closed, according to this node's local state.
     pub fn closed(&self) -> Option<Arc<str>> {
         self.reader.closed()

@@ -95,7 +95,7 @@ def expect_voters(nodes: list[Machine]) -> None:
 
 
 def wait_until_replicated(nodes: list[Machine]) -> None:
-    """Waits until every image has the copies that the placement rule asks for, on the nodes that are to keep them."""
+    """Waits until every image has exactly two copies and the replicators are idle."""
 
     def replicator(node: Machine, action: str) -> Any:
         return json.loads(node.run(f"glimpse worker {action} replicator --config {CONFIG} -o json"))[0]["report"]
@@ -108,7 +108,7 @@ def wait_until_replicated(nodes: list[Machine]) -> None:
         return Counter(name for node in nodes for name in node.run(f"ls {STORE}").split())
 
     wait_until(lambda: nodes[0].run(f"glimpse doctor copies --config {CONFIG}"), "every image has two copies")
-    # The node that received an upload may still have to hand its copy over.
+    # A replicator may still have to delete a surplus copy.
     for node in nodes:
         passes = replicator(node, "show")["passes"]
         replicator(node, "run")

@@ -77,7 +77,7 @@ def recover_quorum(lab: Lab) -> None:
     nodes = set_up_three(lab)
     image = upload(nodes[2], "before")
     wait_until_replicated(nodes)
-    # The ID of the image decides which two nodes keep it, and one of those must survive.
+    # The node that received the upload and one other node keep the image. The other one survives.
     survivor = nodes[0] if image.id.encode() in nodes[0].run(f"ls {STORE}").split() else nodes[1]
     lost = [node for node in nodes if node is not survivor]
     for node in lost:

@@ -119,6 +119,9 @@ pub struct NodeStatus {
     /// Whether the node has lacked a committed entry for longer than `cluster.timeout`.
     #[serde(default)]
     pub far_behind: bool,
+    /// Whether the node is reachable, but its registry has stopped or is unavailable.
+    #[serde(default)]
+    pub not_serving: bool,
     /// Whether the node is being drained.
     #[serde(default)]
     pub draining: bool,
@@ -380,6 +383,7 @@ fn build_status(
             feature_level: None,
             unreachable: false,
             far_behind: false,
+            not_serving: false,
             draining: false,
         })
     });
@@ -418,10 +422,9 @@ fn add_health(
         let record = record.filter(|one| !one.version.is_empty());
         node.feature_level = record.map(|one| one.features);
         node.unreachable = unreachable.contains(&node.name);
-        node.far_behind = health
-            .peers
-            .get(&node.name)
-            .is_some_and(|peer| peer.far_behind);
+        let peer = health.peers.get(&node.name);
+        node.far_behind = peer.is_some_and(|peer| peer.far_behind);
+        node.not_serving = peer.is_some_and(|peer| peer.not_serving.is_some());
         node.draining = draining.contains(&node.name);
     }
 }

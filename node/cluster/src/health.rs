@@ -27,6 +27,9 @@ pub struct PeerReport {
     /// Why the last probe failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Why the peer serves no requests, although it is reachable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_serving: Option<String>,
     /// The number of committed log entries that the peer has not applied, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub behind: Option<u64>,
@@ -43,7 +46,7 @@ pub struct PeerReport {
 pub struct Quorum {
     /// The number of voters.
     pub voters: u32,
-    /// The number of voters that this node reaches, including itself.
+    /// The number of voters that this node reaches, including itself. Voters whose registry has stopped do not count.
     pub reachable: u32,
     /// The number of further voters that may fail. Negative if the reachable voters are no quorum.
     pub margin: i64,
@@ -118,16 +121,20 @@ impl Quorum {
 
 impl PeerReport {
     fn problem(&self, name: &str) -> Option<ClusterProblem> {
-        let (description, remedy) = match (&self.error, self.behind) {
-            (Some(error), _) => (
+        let (description, remedy) = match (&self.error, &self.not_serving, self.behind) {
+            (Some(error), _, _) => (
                 format!("is unreachable: {error}"),
                 "start it or repair the network; if it is lost, replace it or remove it (docs/cluster.md)",
             ),
-            (None, Some(entries)) if self.far_behind => (
+            (None, Some(reason), _) => (
+                format!("serves no requests: {reason}"),
+                "run `glimpse doctor node` on that node and read its log",
+            ),
+            (None, None, Some(entries)) if self.far_behind => (
                 format!("is far behind: it has not applied {entries} log entries"),
                 "wait if it has just started or joined; otherwise check its disk, its network and its log",
             ),
-            (None, _) => return None,
+            (None, None, _) => return None,
         };
         Some(ClusterProblem {
             subject: format!("node {name}"),
@@ -158,10 +165,13 @@ impl Cluster {
             .filter(|node| node.raft_id != self.members.own_id)
         {
             let probe = self.probes.last(node.raft_id);
-            let (error, lag) = probe.map_or((None, None), |probe| (probe.error, probe.lag));
+            let (error, not_serving, lag) = probe.map_or((None, None, None), |probe| {
+                (probe.error, probe.not_serving, probe.lag)
+            });
             let report = PeerReport {
                 reachable: error.is_none(),
                 error,
+                not_serving,
                 behind: lag.map(|lag| lag.entries),
                 far_behind: lag.is_some_and(|lag| lag.time > self.config.timeout),
                 version: node.version.clone(),
@@ -180,7 +190,11 @@ impl Cluster {
             // A replaced node is still a voter for a moment, but has no address any more.
             let has_address = self.members.get(voter.raft_id).is_some();
             voters += 1;
-            reachable += u32::from(has_address && probe.is_none_or(|probe| probe.error.is_none()));
+            let can_vote = match voter.raft_id == self.members.own_id {
+                true => status.stopped.is_none(),
+                false => probe.is_none_or(|probe| probe.error.is_none() && !probe.is_stopped),
+            };
+            reachable += u32::from(has_address && can_vote);
         }
         let quorum = (status.run > 0 && voters > 0).then(|| Quorum::new(voters, reachable));
         ClusterHealth { peers, quorum }
@@ -211,16 +225,25 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_is_behind_is_a_problem_only_if_it_is_far_behind() {
+    fn a_reachable_peer_is_a_problem_only_if_it_is_far_behind_or_serves_nothing() {
         let peer = |far_behind| PeerReport {
             reachable: true,
             error: None,
+            not_serving: None,
             behind: Some(7),
             far_behind,
             version: String::new(),
             feature_level: 0,
         };
         assert_eq!(peer(false).problem("a"), None);
+        let stopped = PeerReport {
+            not_serving: Some("why".to_owned()),
+            ..peer(false)
+        };
+        assert_eq!(
+            stopped.problem("a").unwrap().description,
+            "serves no requests: why"
+        );
         assert!(
             peer(true)
                 .problem("a")

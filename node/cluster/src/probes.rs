@@ -17,17 +17,26 @@ use axum::{
 };
 use futures_util::future::join_all;
 use glimpse_registry::Registry;
-use http::{HeaderName, HeaderValue, Request, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::{Cluster, RequestPurpose};
+use crate::{Cluster, RequestPurpose, peer_client::Peer};
 
 /// The pause between two probes of a peer.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Response header with the index of the last log entry that the peer has applied.
 const APPLIED_HEADER: HeaderName = HeaderName::from_static("applied-index");
+
+/// Response header with the reason why the peer's registry has stopped.
+const STOPPED_HEADER: HeaderName = HeaderName::from_static("registry-stopped");
+
+/// Response header with the reason why the peer's registry is unavailable.
+const UNAVAILABLE_HEADER: HeaderName = HeaderName::from_static("registry-unavailable");
+
+/// The maximum length of a reason in a header.
+const MAX_REASON_CHARS: usize = 300;
 
 /// The result of the last probe of a peer.
 #[derive(Debug, Clone)]
@@ -37,6 +46,10 @@ pub(crate) struct Probe {
     pub(crate) error: Option<String>,
     /// `None` if the peer did not report its position in the log.
     pub(crate) lag: Option<Lag>,
+    /// Why the peer serves no requests, although it answered.
+    pub(crate) not_serving: Option<String>,
+    /// Whether the peer's registry has stopped, so that it cannot vote.
+    pub(crate) is_stopped: bool,
 }
 
 /// How far a peer is behind the entries that this node knows to be committed.
@@ -82,7 +95,31 @@ pub(crate) fn respond(registry: &Registry) -> Response {
         let applied = HeaderValue::from(status.applied);
         response.headers_mut().insert(APPLIED_HEADER, applied);
     }
+    for (name, reason) in [
+        (STOPPED_HEADER, status.stopped.as_deref()),
+        (UNAVAILABLE_HEADER, status.away.as_deref()),
+    ] {
+        if let Some(value) = reason.and_then(encode_reason) {
+            response.headers_mut().insert(name, value);
+        }
+    }
     response
+}
+
+/// Shortens a reason, and replaces the characters that a header cannot carry with spaces.
+fn encode_reason(reason: &str) -> Option<HeaderValue> {
+    let chars = reason.chars().take(MAX_REASON_CHARS);
+    let text = String::from_iter(chars.map(|c| if c.is_ascii_graphic() { c } else { ' ' }));
+    HeaderValue::from_str(text.trim()).ok()
+}
+
+/// Returns why the peer that sent these headers serves no requests.
+fn decode_reason(headers: &HeaderMap) -> Option<String> {
+    let text = |name: HeaderName| headers.get(name)?.to_str().ok();
+    let stopped = text(STOPPED_HEADER).map(|why| format!("its registry has stopped: {why}"));
+    stopped.or_else(|| {
+        text(UNAVAILABLE_HEADER).map(|why| format!("its registry is unavailable: {why}"))
+    })
 }
 
 /// Probes a peer for as long as it is a member.
@@ -96,12 +133,17 @@ pub(crate) async fn watch(raft_id: u64, cluster: Arc<Cluster>) {
 
 async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
     let (sent_at, committed) = (Instant::now(), cluster.status().committed);
-    let answer = timeout(cluster.config.timeout, request_applied(cluster, raft_id)).await;
-    let (applied, error) = match answer {
-        Ok(Ok(applied)) => (applied, None),
-        Ok(Err(error)) => (None, Some(error.to_string())),
-        Err(_) => (None, Some("no response within cluster.timeout".to_owned())),
+    let answer = timeout(cluster.config.timeout, request_headers(cluster, raft_id)).await;
+    let (headers, error) = match answer {
+        Ok(Ok(headers)) => (headers, None),
+        Ok(Err(error)) => (HeaderMap::new(), Some(error.to_string())),
+        Err(_) => (
+            HeaderMap::new(),
+            Some("no response within cluster.timeout".to_owned()),
+        ),
     };
+    let applied = headers.get(APPLIED_HEADER);
+    let applied = applied.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let mut probes = cluster.probes.0.lock();
     let before = probes.get(&raft_id);
     if before.is_some_and(|before| before.sent_at > sent_at) {
@@ -112,11 +154,13 @@ async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
         sent_at,
         error,
         lag: applied.map(|applied| Lag::measure(before, applied, committed, sent_at)),
+        not_serving: decode_reason(&headers),
+        is_stopped: headers.contains_key(STOPPED_HEADER),
     };
     probes.insert(raft_id, probe);
 }
 
-async fn request_applied(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<Option<u64>> {
+async fn request_headers(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<HeaderMap> {
     let request = Request::head("/").body(Body::empty());
     let request = request.map_err(io::Error::other)?;
     let response = cluster
@@ -125,8 +169,7 @@ async fn request_applied(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<Opt
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
         return Err(io::Error::other("the peer does not serve this node"));
     }
-    let applied = response.headers().get(APPLIED_HEADER);
-    Ok(applied.and_then(|value| value.to_str().ok()?.parse().ok()))
+    Ok(response.into_parts().0.headers)
 }
 
 impl Cluster {
@@ -136,13 +179,16 @@ impl Cluster {
         join_all(peers.iter().map(|peer| probe(self, peer.raft_id))).await;
     }
 
+    /// Returns true if the last probe of a peer failed.
+    pub fn has_failed_probe(&self, peer: &Peer) -> bool {
+        let last = self.probes.last(peer.raft_id);
+        last.is_some_and(|probe| probe.error.is_some())
+    }
+
     /// Returns the names of the peers whose last probe failed.
     pub fn unreachable_peers(&self) -> Vec<String> {
         let mut peers = self.others(None);
-        peers.retain(|peer| {
-            let last = self.probes.last(peer.raft_id);
-            last.is_some_and(|probe| probe.error.is_some())
-        });
+        peers.retain(|peer| self.has_failed_probe(peer));
         peers.into_iter().map(|peer| peer.name).collect()
     }
 }
@@ -150,6 +196,22 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_reason_reaches_the_peer_and_a_stop_takes_precedence() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(decode_reason(&headers), None);
+        headers.insert(UNAVAILABLE_HEADER, encode_reason("no\nroute").unwrap());
+        assert_eq!(
+            decode_reason(&headers).unwrap(),
+            "its registry is unavailable: no route"
+        );
+        headers.insert(STOPPED_HEADER, encode_reason("disk\u{e9}error").unwrap());
+        assert_eq!(
+            decode_reason(&headers).unwrap(),
+            "its registry has stopped: disk error"
+        );
+    }
 
     #[test]
     fn a_stuck_peer_falls_behind_in_time_and_a_busy_one_does_not() {

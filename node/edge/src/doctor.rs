@@ -1,14 +1,12 @@
 //! The checks that `glimpse doctor` runs on an edge. They read only state that the edge already has in memory, and
 //! their results have the same form as those of a node.
 
+use glimpse_http::admin::doctor::{ADVICE, CheckReport};
 use serde_json::{Value, json};
 
 use crate::{Edge, reload, upstream::Endpoint};
 
 type CheckFn = fn(&Edge) -> Vec<Value>;
-
-/// The name of the check that only gives configuration advice. Its findings do not mark the edge as unhealthy.
-const ADVICE: &str = "configuration";
 
 /// All checks, by name.
 const CHECKS: &[(&str, CheckFn)] = &[
@@ -24,11 +22,9 @@ pub(crate) fn check_names() -> Vec<&'static str> {
 }
 
 /// Runs a check and returns its result, or `None` if there is no check with this name.
-pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<Value> {
+pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Value>> {
     let (_, check) = CHECKS.iter().find(|(known, _)| *known == name)?;
-    let findings = check(edge);
-    let is_healthy = findings.is_empty() || name == ADVICE;
-    Some(json!({"well": is_healthy, "found": findings.len(), "findings": findings}))
+    Some(CheckReport::new(name, check(edge), usize::MAX))
 }
 
 fn finding(subject: &str, problem: &str, remedy: &str) -> Value {

@@ -2,6 +2,7 @@
 //! middleware around every route, and the response formats.
 
 mod auth;
+pub mod doctor;
 
 use std::{any::Any, sync::Arc};
 

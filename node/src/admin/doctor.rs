@@ -11,7 +11,10 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use glimpse_config::Problem;
-use glimpse_http::admin::{error_response, json};
+use glimpse_http::admin::{
+    doctor::{ADVICE, CheckReport},
+    error_response, json,
+};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
     store_auditor::StoreAuditor, updater::Updater,
@@ -24,9 +27,6 @@ use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
 type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
-
-/// The name of the check that only gives configuration advice. Its findings do not mark the node as unhealthy.
-const ADVICE: &str = "configuration";
 
 /// All checks, by name. Worker-specific checks are implemented in the worker's own module.
 const CHECKS: &[(&str, CheckFn)] = &[
@@ -95,12 +95,8 @@ pub(super) async fn run_check(
         return unavailable("too many checks are running");
     };
     match admin.stopping.run_until_cancelled(examine(&admin)).await {
-        Some(Ok(mut findings)) => {
-            let found = findings.len();
-            findings.truncate(Report::MOST_FINDINGS);
-            let is_healthy = found == 0 || name == ADVICE;
-            let body =
-                serde_json::json!({"well": is_healthy, "found": found, "findings": findings});
+        Some(Ok(findings)) => {
+            let body = CheckReport::new(&name, findings, Report::MOST_FINDINGS);
             json(StatusCode::OK, &body)
         }
         Some(Err(error)) => unavailable(error),

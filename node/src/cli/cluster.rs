@@ -283,6 +283,7 @@ fn table(status: &ClusterStatus) -> String {
                 .map_or("?".to_owned(), |level| level.to_string()),
             state_cell(&[
                 (node.unreachable, "unreachable"),
+                (node.not_serving, "not serving"),
                 (node.far_behind, "far behind"),
                 (node.draining, "draining"),
             ]),

@@ -45,6 +45,8 @@ pub(crate) struct Shared {
     reads: mpsc::Sender<PendingRead>,
     /// Why the database is unavailable for reads, or `None` if it is available.
     unavailable_reason: Mutex<Option<Arc<str>>>,
+    /// When `unavailable_reason` last changed from `None` to a reason.
+    last_outage_start: Mutex<Option<Instant>>,
     is_invalid: AtomicBool,
     /// The last logged error, so that a repeated error is logged only once.
     last_logged: Mutex<String>,
@@ -77,7 +79,10 @@ impl Shared {
         // If only writes fail, the node stays ready, because it can still serve reads.
         let is_wrong = matches!(error, Error::WentBack { .. } | Error::Schema(_));
         if of_reads || is_wrong {
-            *self.unavailable_reason.lock() = Some(cause.as_str().into());
+            let mut reason = self.unavailable_reason.lock();
+            if reason.replace(cause.as_str().into()).is_none() {
+                *self.last_outage_start.lock() = Some(Instant::now());
+            }
             self.is_invalid.fetch_or(is_wrong, Ordering::Relaxed);
         }
         if std::mem::replace(&mut *self.last_logged.lock(), cause.clone()) != cause {
@@ -121,6 +126,7 @@ pub fn open(
         requests,
         reads,
         unavailable_reason: Mutex::default(),
+        last_outage_start: Mutex::default(),
         is_invalid: AtomicBool::default(),
         last_logged: Mutex::default(),
         durable: AtomicU64::default(),
@@ -273,6 +279,10 @@ impl glimpse_registry::home::Home for SqlBackend {
 
     /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
     /// leader.
+    fn last_outage_start(&self) -> Option<Instant> {
+        *self.shared.last_outage_start.lock()
+    }
+
     fn status(&self) -> Status {
         let (shared, view) = (&self.shared, self.reader.view());
         let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());

@@ -200,7 +200,7 @@ async fn a_restart_repeats_no_snapshot_but_makes_up_for_a_missed_damaged_or_futu
     damage(&directory.join(&third));
     node.restart().await;
     let fourth = wait_for_snapshot(&node, 4).await;
-    assert_eq!(file_names(directory), [third, fourth]);
+    assert_eq!(file_names(directory), [future, fourth]);
 }
 
 #[tokio::test]

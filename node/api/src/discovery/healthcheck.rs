@@ -51,7 +51,8 @@ pub(crate) fn node_failure(plane: &DataPlane) -> Option<&'static str> {
         return Some("REGISTRY STOPPED");
     }
     // A lost connection to a database is usually restored at once.
-    if status.away.is_some() && (is_stale || !config.is_database()) {
+    let outage_start = registry.last_outage_start();
+    if status.away.is_some() && outage_start.is_none_or(|start| start.elapsed() > max_age) {
         return Some("REGISTRY UNAVAILABLE");
     }
     // Only a member of a cluster reads its registry periodically, so `is_stale` says nothing about an idle single node.

@@ -53,7 +53,7 @@ impl Peers for Arc<Cluster> {
     }
 
     fn is_reachable(&self, peer: &Peer) -> bool {
-        Cluster::is_responsive(self, peer)
+        Cluster::is_responsive(self, peer) && !Cluster::has_failed_probe(self, peer)
     }
 
     fn record_unreachable(&self, peer: &Peer, error: &io::Error) {
@@ -146,6 +146,12 @@ impl ClusteredFileStore {
         others
             .iter()
             .any(|peer| peer.name == node && !self.cluster.is_reachable(peer))
+    }
+
+    /// Returns whether any peer is known to be unreachable.
+    pub fn has_unreachable_peer(&self) -> bool {
+        let others = self.cluster.peers(None);
+        others.iter().any(|peer| !self.cluster.is_reachable(peer))
     }
 
     /// Returns a view that skips the local directory, for when the local object differs from the one that `holder`

@@ -76,6 +76,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_store::file::free_space", "glimpse_store::file::room"),
     ("glimpse_workers", "glimpse_node::workers"),
     ("glimpse_workers::copies", "glimpse_node::workers"),
+    ("glimpse_workers::copies::heartbeat", "glimpse_node::workers::roster"),
     ("glimpse_workers::framework", "glimpse_node::workers"),
     ("glimpse_workers::jobs", "glimpse_node::jobs"),
     ("glimpse_workers::jobs::rollback", "glimpse_node::jobs::undo"),
@@ -132,6 +133,17 @@ mod tests {
         for (setting, target, expected) in [
             ("info,glimpse_node=debug", "glimpse_edge::run", true),
             ("info,glimpse_node=debug", "glimpse_cache", false),
+            (
+                "glimpse_node::workers::roster=debug",
+                "glimpse_workers::copies::heartbeat",
+                true,
+            ),
+            (
+                "glimpse_node::workers::cache_auditor=debug",
+                "glimpse_host::cache_audit",
+                true,
+            ),
+            ("glimpse_node::reload=debug", "glimpse_auth::reload", true),
             ("info,glimpse_node::api=debug", "glimpse_api::layers", true),
             ("info,glimpse_node::api=debug", "glimpse_data", false),
             (

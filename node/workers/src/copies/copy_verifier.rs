@@ -104,14 +104,19 @@ impl CopyVerifier {
     }
 
     /// Returns true if the check failed only because a peer did not answer, which says nothing about the copy. That is
-    /// the case if a file store is unreadable although this node's own directory answers that it lacks the object.
+    /// the case if a file store is unreadable, a peer is unreachable, and this node's own directory lacks the object.
     pub(crate) async fn failed_at_peer(
         &self,
         storage: &StorageContext,
         seen: &VerifyOutcome,
     ) -> bool {
         let named = storage.stores.get(&self.copy.store);
-        let Some(named) = named.filter(|named| named.elsewhere.is_some()) else {
+        let Some(named) = named.filter(|named| {
+            named
+                .elsewhere
+                .as_ref()
+                .is_some_and(|all| all.has_unreachable_peer())
+        }) else {
             return false;
         };
         matches!(seen, VerifyOutcome::Defect(Defect::Unreadable, _))

@@ -136,8 +136,32 @@ pub(super) fn shortfall(
     Some((problem, remedy))
 }
 
+/// Returns a finding for each store in which some nodes share a directory and others do not. Such a store counts as
+/// shared, so each image has one copy, even if that copy is on the disk of a single node.
+fn partly_shared_stores(roster: &Roster) -> Vec<Finding> {
+    let members = &roster.members;
+    let stores = BTreeSet::from_iter(members.iter().flat_map(|member| member.disks.keys()));
+    let is_partly_shared = |store: &&String| {
+        let disks = members.iter().filter_map(|member| member.disks.get(*store));
+        let disks = BTreeSet::from_iter(disks.filter(|ids| !ids.is_empty()));
+        roster.is_shared(store) && disks.len() > 1
+    };
+    let finding = |store: &String| {
+        Finding::new(
+            format!("store {store}"),
+            "is shared by only some nodes or directories, so an image on a node's own disk has one copy",
+            "mount the same directories on all nodes, or give each node its own (docs/copies.md)",
+        )
+    };
+    stores
+        .into_iter()
+        .filter(is_partly_shared)
+        .map(finding)
+        .collect()
+}
+
 /// Returns findings for nodes that are down or draining, nodes that a placement rule names but that are not members,
-/// and images that are lost or have too few copies.
+/// partly shared stores, and images that are lost or have too few copies.
 pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let storage = StorageContext::from_services(services);
     if let Some(cluster) = &services.cluster {
@@ -146,7 +170,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let unreachable = storage.machine.unreachable_nodes();
     let view = services.registry.read().await?;
     let roster = storage.roster(&view)?;
-    let (mut lost, mut short) = (Vec::new(), Vec::new());
+    let (mut lost, mut short) = (partly_shared_stores(&roster), Vec::new());
     for node in &roster.members {
         let (wrong, remedy) = match (node.is_down, node.is_draining) {
             (true, _) => ("is down", "bring it back, replace it or remove it"),
@@ -197,4 +221,26 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     lost.extend(single_copies::finding(&storage.placement, &roster, single));
     lost.append(&mut short);
     Ok(lost)
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_data::copies::roster::Member;
+
+    use super::*;
+
+    #[test]
+    fn a_store_is_reported_if_only_some_nodes_share_its_directory() {
+        let member = |disk: char| Member {
+            disks: [("local".to_owned(), BTreeSet::from([disk.to_string()]))].into(),
+            ..Member::default()
+        };
+        for (disks, count) in [("aaa", 0), ("abc", 0), ("aab", 1)] {
+            let roster = Roster {
+                members: disks.chars().map(member).collect(),
+                ..Roster::default()
+            };
+            assert_eq!(partly_shared_stores(&roster).len(), count, "{disks}");
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Decides when a snapshot is due and which snapshots are deleted. Only the first decision uses the clock.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use glimpse_config::Schedule;
 use glimpse_data::snapshots::destination::StoredSnapshot;
@@ -18,15 +18,21 @@ pub(super) fn due_at(schedule: &Schedule, newest: Timestamp, now: Timestamp) -> 
         .unwrap_or(now)
 }
 
-/// Returns the snapshots to delete, oldest first. `snapshots` are this cluster's, oldest first, and `verified` is the
-/// index of the newest one that was read back intact. That one is always kept, and counts towards `keep`.
-pub(super) fn expired(
-    snapshots: &[StoredSnapshot],
+/// Returns the snapshots to delete: first the damaged ones, then the oldest. `snapshots` are this cluster's, oldest
+/// first, and `verified` is the index of the newest one that was read back intact. That one and all later ones are
+/// always kept. It counts towards `keep`, and the damaged ones do not.
+pub(super) fn expired<'a>(
+    snapshots: &'a [StoredSnapshot],
     verified: usize,
+    damaged: &BTreeSet<StoredSnapshot>,
     keep: usize,
-) -> &[StoredSnapshot] {
-    let count = verified.saturating_sub(keep.saturating_sub(1));
-    snapshots.get(..count).unwrap_or_default()
+) -> Vec<&'a StoredSnapshot> {
+    let older = snapshots.iter().take(verified);
+    let (mut expired, others): (Vec<_>, Vec<_>) =
+        older.partition(|stored| damaged.contains(*stored));
+    let count = others.len().saturating_sub(keep.saturating_sub(1));
+    expired.extend(others.into_iter().take(count));
+    expired
 }
 
 #[cfg(test)]
@@ -50,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verified_snapshot_and_those_after_it_never_expire() {
+    fn damaged_snapshots_expire_first_and_the_verified_one_and_those_after_it_never() {
         let stored = |sequence| StoredSnapshot {
             name: SnapshotName {
                 cluster_id: "a".to_owned(),
@@ -69,7 +75,13 @@ mod tests {
             (0, 1, 0),
             (3, 0, 3),
         ] {
-            assert_eq!(expired(&all, verified, keep), &all[..count]);
+            assert_eq!(
+                expired(&all, verified, &BTreeSet::new(), keep),
+                Vec::from_iter(&all[..count])
+            );
         }
+        let damaged = BTreeSet::from([stored(3)]);
+        assert_eq!(expired(&all, 3, &damaged, 2), [&all[2], &all[0]]);
+        assert!(expired(&all, 1, &damaged, 2).is_empty());
     }
 }

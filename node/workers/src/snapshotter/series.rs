@@ -1,6 +1,6 @@
 //! This cluster's snapshots in the destination: finds the newest intact one, writes the next, and deletes the oldest.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use glimpse_data::{
     services::Services,
@@ -50,6 +50,8 @@ pub(super) struct Series {
     pub(super) newest: Option<Timestamp>,
     /// The newest snapshot that this process has read back intact.
     pub(super) verified: Option<StoredSnapshot>,
+    /// The snapshots in the destination that this process has found damaged.
+    damaged: BTreeSet<StoredSnapshot>,
     /// Whether an operator has asked for a snapshot that is not written yet.
     pub(super) is_requested: bool,
     /// The number of snapshots that this process has written.
@@ -62,6 +64,7 @@ impl Series {
             services,
             newest,
             verified: None,
+            damaged: BTreeSet::new(),
             is_requested: false,
             written: 0,
         }
@@ -100,7 +103,7 @@ impl Series {
         let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
         let verified = listing.snapshots.iter().position(is_verified).unwrap_or(0);
         let keep = self.services.config.workers.snapshotter.keep;
-        for stored in decide::expired(&listing.snapshots, verified, keep) {
+        for stored in decide::expired(&listing.snapshots, verified, &self.damaged, keep) {
             let name = stored.name.to_string();
             match listing.destination.store.delete(&stored.url).await {
                 Ok(()) => tracing::info!(snapshot = name, "deleted an expired snapshot"),
@@ -122,6 +125,7 @@ impl Series {
         let mut listing = spawn_blocking(move || open(&services)).await??;
         let mut snapshots = listing.destination.list().await?;
         snapshots.retain(|stored| stored.name.cluster_id == listing.cluster_id);
+        self.damaged.retain(|stored| snapshots.contains(stored));
         let mut intact = None;
         for stored in snapshots.iter().rev() {
             let checked = match Some(stored) == self.verified.as_ref() {
@@ -130,11 +134,13 @@ impl Series {
             };
             match checked {
                 Ok(()) => {
+                    self.damaged.remove(stored);
                     intact = Some(stored.clone());
                     break;
                 }
                 Err(error @ (StoreError::Damaged(_) | StoreError::NotFound)) => {
                     tracing::warn!(snapshot = %stored.name, %error, "a snapshot cannot be restored");
+                    self.damaged.insert(stored.clone());
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -495,6 +495,9 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
 /// Checks the size of every copy that this node must audit, once, and returns the findings.
 pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    if let Some(cluster) = &services.cluster {
+        cluster.probe_peers().await;
+    }
     let scanner = StoreScanner::new(StorageContext::from_services(services));
     let (mut row, mut findings) = (0, Vec::new());
     while findings.len() < Report::MOST_FINDINGS {
