@@ -50,11 +50,16 @@ pub(crate) async fn route_request(
             "A body is not expected with this request.",
         ));
     }
-    if matches!(resource, Resource::File(_))
-        && (chunks::tickets::is_requested(&api.app, request.headers())
-            || chunks::continuation::is_requested(&api.app, request.headers()))
-    {
+    let is_file = matches!(resource, Resource::File(_));
+    if is_file && chunks::tickets::is_requested(&api.app, request.headers()) {
         Box::pin(chunks::tickets::ensure_key(&api.app.registry, &api.edges)).await;
+    }
+    if is_file && chunks::continuation::is_requested(&api.app, request.headers()) {
+        Box::pin(chunks::continuation_keys::rotate(
+            &api.app.registry,
+            &api.edges,
+        ))
+        .await;
     }
     let reads_data = matches!(
         resource,

@@ -11,7 +11,9 @@ use std::{
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+use parking_lot::Mutex;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::headers::{copy_secret, via_edges};
 
@@ -44,8 +46,9 @@ pub(crate) struct Caller {
     pub(crate) is_oversized: bool,
     /// The client's project. An authorization sets it, if the project is known.
     pub(crate) project: OnceLock<Project>,
-    /// The continuation token of the download that the client started with this request.
-    pub(crate) continuation: OnceLock<HeaderValue>,
+    /// The continuation token of the download that the client started with this request, and when the edge last
+    /// received or requested one.
+    pub(crate) continuation: Mutex<Option<(HeaderValue, Instant)>>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -73,7 +76,7 @@ impl Caller {
             is_oversized: hash.count() > MAX_CREDENTIAL_BYTES as u64,
             address,
             project: OnceLock::new(),
-            continuation: OnceLock::new(),
+            continuation: Mutex::default(),
             headers: kept,
         })
     }

@@ -103,8 +103,11 @@ pub(crate) async fn file(
             out.insert(TICKET, ticket);
         }
         if let Some(Ok(project)) = granted.project.as_deref().map(HeaderValue::from_str) {
-            // Anonymous callers have an empty project, and must not get the subscriber key.
-            let key = plane.authorizations.subscriber_key.lock().clone();
+            // A caller gets only the key of its own project. Anonymous callers have an empty project, and get none.
+            let key = plane
+                .authorizations
+                .subscriber_keys
+                .for_project(project.as_bytes());
             out.extend(
                 key.filter(|_| !project.is_empty())
                     .map(|key| (SUBSCRIBER, key)),

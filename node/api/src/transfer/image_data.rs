@@ -284,7 +284,9 @@ async fn authorize_download(
         return Err(unknown_store(unknown));
     }
     log_rejected_member(app, context, &image)?;
-    if let Some(token) = continuation::issue(app, context, &image, headers) {
+    if continuation::is_requested(app, headers)
+        && let Some(token) = Box::pin(continuation::issue(app, &image, headers)).await
+    {
         edge_headers.insert(CONTINUATION, token);
     }
     Ok((image, age, edge_headers))

@@ -51,12 +51,12 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
         .map(|(id, ticket)| (id.to_string(), ticket))
         .collect();
     let body = json!({ "tickets": by_id });
-    let key = plane.authorizations.subscriber_key.lock().clone();
+    let keys = plane.authorizations.subscriber_keys.all();
     let request = || {
         let mut request = caller::anonymous(Method::POST, EVENTS_PATH);
         request
             .headers_mut()
-            .extend(key.clone().map(|key| (SUBSCRIBER, key)));
+            .extend(keys.iter().map(|key| (SUBSCRIBER, key.clone())));
         caller::with_json(request, &body)
     };
     let mut events = plane.upstream.request_ok(request).await?.into_body();

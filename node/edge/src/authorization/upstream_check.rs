@@ -19,7 +19,7 @@ use crate::{
     headers::{OFFLINE, copy_secret},
 };
 
-/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`) or of a subscriber key.
+/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`) or of a subscriber key's signature.
 const MAX_TICKET_BYTES: usize = 128;
 
 /// Maximum length in bytes of a project id. A longer one counts as unknown.
@@ -124,8 +124,10 @@ async fn request_authorization(
     };
     let project = project.filter(|project| project.len() <= MAX_PROJECT_BYTES);
     let subscriber_key = download.headers.get(SUBSCRIBER);
-    if let Some(key) = subscriber_key.and_then(|key| copy_secret(key, MAX_TICKET_BYTES)) {
-        *plane.authorizations.subscriber_key.lock() = Some(key);
+    if let Some(key) =
+        subscriber_key.and_then(|key| copy_secret(key, MAX_TICKET_BYTES + MAX_PROJECT_BYTES))
+    {
+        plane.authorizations.subscriber_keys.insert(key);
     }
     let grant = Grant {
         requested_at,

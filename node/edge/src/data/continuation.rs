@@ -1,13 +1,14 @@
 //! Lets a long download outlive the caller's auth token, with a continuation token from a Glimpse upstream.
 //!
 //! The edge requests the continuation token when a download starts, and never caches it with an authorization. An auth
-//! token that has expired therefore cannot start a download that fetches from the upstream.
+//! token that has expired therefore cannot start a download that fetches from the upstream. The token is valid
+//! for minutes, and the upstream renews it in its chunk responses.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use glimpse_protocol::tickets::CONTINUATION;
-use http::{HeaderValue, Method};
-use tokio::time::timeout;
+use http::{HeaderMap, HeaderValue, Method};
+use tokio::time::{Instant, timeout};
 
 use super::{FetchMethod, Reader};
 use crate::{error::EdgeError, headers};
@@ -15,7 +16,30 @@ use crate::{error::EdgeError, headers};
 /// Maximum length of a continuation token in bytes. A longer one could make the upstream reject a chunk request.
 const MAX_CONTINUATION_BYTES: usize = 4 << 10;
 
+/// How long a continuation token may go without renewal before the edge requests a new one.
+const REFRESH_AFTER: Duration = Duration::from_secs(60);
+
 impl Reader {
+    /// Returns the continuation token for a chunk request. If it has not been renewed lately, also requests a new one
+    /// in the background, which succeeds while the auth token is valid. That is needed after a pause, and if the
+    /// upstream is an edge, which renews nothing when it serves a chunk itself.
+    pub(super) fn continuation(&self) -> Option<HeaderValue> {
+        let mut stored = self.caller.continuation.lock();
+        let (token, refreshed_at) = stored.as_mut()?;
+        if refreshed_at.elapsed() >= REFRESH_AFTER {
+            *refreshed_at = Instant::now();
+            tokio::spawn(store_continuation(self.clone()));
+        }
+        Some(token.clone())
+    }
+
+    /// Stores the renewed continuation token from the headers of a chunk response, if there is one.
+    pub(super) fn store_renewed_continuation(&self, response: &HeaderMap) {
+        if let Some(token) = token_in(response) {
+            *self.caller.continuation.lock() = Some((token, Instant::now()));
+        }
+    }
+
     /// Requests a continuation token for this client's later chunk requests, and waits for it for at most
     /// `edge.health_timeout`. Fails only if the upstream denies the client access. After any other failure the download
     /// depends on the auth token alone.
@@ -44,7 +68,7 @@ async fn store_continuation(reader: Reader) -> Result<(), EdgeError> {
     let fetch = || fetch_continuation(reader);
     let flight = plane.images.continuations.run(key.into(), || None, fetch);
     if let Some(token) = flight.await.or(Err(EdgeError::Busy))?? {
-        caller.continuation.get_or_init(|| token);
+        *caller.continuation.lock() = Some((token, Instant::now()));
     }
     Ok(())
 }
@@ -58,6 +82,9 @@ async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeE
         request
     };
     let response = reader.plane.upstream.request_ok(make).await?;
-    let token = response.headers().get(CONTINUATION);
-    Ok(token.and_then(|token| headers::copy_secret(token, MAX_CONTINUATION_BYTES)))
+    Ok(token_in(response.headers()))
+}
+
+fn token_in(response: &HeaderMap) -> Option<HeaderValue> {
+    headers::copy_secret(response.get(CONTINUATION)?, MAX_CONTINUATION_BYTES)
 }

@@ -70,9 +70,10 @@ async fn fetch_by_index(
 ) -> Result<Bytes, EdgeError> {
     let id = reader.image.id;
     let path = format!("/v2/images/{id}/glimpse/v1/chunks?at={index}");
+    let continuation = reader.continuation();
     let make = || {
         let mut request = reader.request(&path);
-        if let Some(token) = reader.caller.continuation.get() {
+        if let Some(token) = &continuation {
             request.headers_mut().insert(CONTINUATION, token.clone());
         }
         request
@@ -82,6 +83,7 @@ async fn fetch_by_index(
     if head.status != StatusCode::OK {
         return Err(EdgeError::UpstreamStatus(head.status));
     }
+    reader.store_renewed_continuation(&head.headers);
     let frame = body.read_all(batch::HEADER_BYTES + len as usize).await?;
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
     let invalid = EdgeError::InvalidResponse("it does not contain the requested chunk");

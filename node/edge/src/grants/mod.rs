@@ -1,17 +1,20 @@
 //! Remembers the upstream's authorizations and denials. `authorization` fills this cache, and `data` invalidates its
 //! entries when the upstream's responses contradict them.
 
+mod subscriber_keys;
 mod table;
 
 use std::{sync::Arc, time::Duration};
 
 use glimpse_registry::image::ImageId;
-use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::table::Grant;
-use self::table::{GrantTable, SavedGrants};
+use self::{
+    subscriber_keys::SubscriberKeys,
+    table::{GrantTable, SavedGrants},
+};
 use crate::caller::Caller;
 
 /// An invalidation token, which identifies an image's state at the time of an authorization.
@@ -22,8 +25,7 @@ pub(crate) struct AuthorizationCache {
     /// Salt for the hashes that identify clients.
     pub(crate) salt: [u8; 32],
     pub(crate) table: Mutex<GrantTable>,
-    /// The latest subscriber key from a Glimpse upstream. It shows that this edge's event stream is not anonymous.
-    pub(crate) subscriber_key: Mutex<Option<HeaderValue>>,
+    pub(crate) subscriber_keys: SubscriberKeys,
     /// Notified when the set of invalidation tokens changes.
     pub(crate) tickets_changed: Notify,
     /// Notified when an authorization is revoked. The cache is then saved at once, so that a restart cannot restore it.
@@ -38,7 +40,7 @@ impl AuthorizationCache {
         Self {
             salt,
             table: Mutex::new(table),
-            subscriber_key: Mutex::default(),
+            subscriber_keys: SubscriberKeys::default(),
             tickets_changed: Notify::new(),
             revoked: Notify::new(),
         }

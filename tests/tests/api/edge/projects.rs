@@ -105,6 +105,37 @@ async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() 
 }
 
 #[tokio::test]
+async fn one_project_leaves_event_streams_for_the_others() {
+    let setup = Setup::trusted().set("api.events.max_streams", 8);
+    let centre = UpstreamNode::from_setup(setup).await;
+    let (id, _) = centre.image(1000, 5).await;
+    centre.admin().share(&id, "busy").await.expect(200);
+    let mut downloads = Vec::new();
+    for client in [busy_client(&centre.node), owner(&centre.node)] {
+        let client = client.with_header("glimpse-ticket", "?1");
+        downloads.push(client.download(&id).await.expect(200));
+    }
+    let busy = downloads[0].header("glimpse-subscriber").unwrap();
+    let other = downloads[1].header("glimpse-subscriber").unwrap();
+    let tickets = json!({"tickets": {&id: downloads[0].header("glimpse-ticket").unwrap()}});
+    let (altered, both) = (busy.replace(".busy", ".idle"), format!("{busy}, {other}"));
+    // A project gets its own quarter of the streams, and then the half that is open to all.
+    let mut attempts = vec![(busy, 200); 6];
+    attempts.extend([
+        (busy, 503),
+        (altered.as_str(), 503),
+        (other, 200),
+        (both.as_str(), 200),
+    ]);
+    let mut streams = Vec::new();
+    for (key, status) in attempts {
+        let client = centre.node.client().with_header("glimpse-subscriber", key);
+        streams.push(client.call("POST", EVENTS).json(&tickets).open().await);
+        assert_eq!(streams.last().unwrap().status().as_u16(), status, "{key}");
+    }
+}
+
+#[tokio::test]
 async fn anonymous_clients_leave_event_streams_for_edges() {
     let setup = Setup::trusted()
         .set("auth.allow_anonymous", true)

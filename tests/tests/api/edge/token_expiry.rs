@@ -166,6 +166,40 @@ async fn a_continuation_token_opens_only_the_chunks_of_its_image_beside_its_auth
 }
 
 #[tokio::test]
+async fn only_a_request_for_a_later_chunk_renews_a_continuation_token() {
+    let node = Setup::trusted().start().await;
+    let id = owner(&node)
+        .create_active(json!({}), random_bytes(3 * MIB, 1))
+        .await;
+    let mut current = continuation_token(&owner(&node), &id).await.unwrap();
+    for (index, renews) in [(1, true), (1, false), (0, false), (2, true), (2, false)] {
+        let holder = node.client().with_header(CONTINUATION, &current);
+        let path = format!("/v2/images/{id}/glimpse/v1/chunks?at={index}");
+        let response = holder.get(&path).await.expect(200);
+        let renewed = response.header(CONTINUATION).map(str::to_owned);
+        assert_eq!(renewed.is_some(), renews, "chunk {index}");
+        current = renewed.unwrap_or(current);
+    }
+}
+
+#[tokio::test]
+async fn a_continuation_token_needs_an_access_rule_for_the_chunks() {
+    let keystone = MockKeystone::start().await;
+    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    let node = keystone.setup().start().await;
+    let id = client_with_new_token(&node)
+        .create_active(json!({}), "data")
+        .await;
+    for (path, is_issued) in [("/v2/images/*/file", false), ("/v2/images/**", true)] {
+        let rules = json!([{"service": "image", "method": "GET", "path": path}]);
+        let restricted = token(json!({"application_credential": {"access_rules": rules}}));
+        keystone.respond_with("200 OK", &restricted.to_string());
+        let issued = continuation_token(&client_with_new_token(&node), &id).await;
+        assert_eq!(issued.is_some(), is_issued, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn continuation_tokens_expire_and_can_be_disabled() {
     let with_ttl = |ttl: &str| Setup::trusted().set("api.continuation_ttl", ttl).start();
     let (short, disabled) = tokio::join!(with_ttl("1s"), with_ttl("0s"));

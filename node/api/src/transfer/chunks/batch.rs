@@ -18,11 +18,11 @@ use glimpse_data::{
     stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_http::{error::ApiError, serve::Client};
-use glimpse_protocol::{batch, chunk_use::ChunkUse};
+use glimpse_protocol::{batch, chunk_use::ChunkUse, tickets::CONTINUATION};
 use http::{header, request::Parts};
 use http_body_util::BodyExt as _;
 
-use super::{edges::EdgeApiState, find_downloadable};
+use super::{continuation, edges::EdgeApiState, find_downloadable};
 use crate::{ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
@@ -65,6 +65,7 @@ pub(crate) async fn batch(
         ChunkBody::from_plane(plane, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
     begun.map_err(|error| unreadable(app, &error))?;
+    let renewed = continuation::renew(app, edges, &image, &request.headers, &indexes).await;
     let frames = Frames {
         edges: Arc::clone(edges),
         loaded: known,
@@ -77,7 +78,10 @@ pub(crate) async fn batch(
         io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
     });
     let body = Body::from_stream(frames.try_flatten());
-    let response = responses::typed("application/octet-stream", body);
+    let mut response = responses::typed("application/octet-stream", body);
+    response
+        .headers_mut()
+        .extend(renewed.map(|token| (CONTINUATION, token)));
     Ok(responses::with_header(response, header::ETAG, etag))
 }
 

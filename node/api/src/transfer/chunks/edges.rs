@@ -1,10 +1,13 @@
 //! The state of the endpoints that serve edges: chunk batches, boot sets and event streams.
 
-use std::sync::{Arc, Weak};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
 
-use glimpse_config::{Config, EventsConfig};
+use glimpse_config::{AuthMode, Config, EventsConfig};
 use glimpse_protocol::batch::Encoder;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::events::SharedSnapshot;
@@ -17,6 +20,9 @@ pub(crate) struct EdgeApiState {
     pub(super) streams: Arc<Semaphore>,
     /// The permits that a stream without a subscriber key needs in addition. There are half as many as of `streams`.
     pub(super) anonymous_streams: Arc<Semaphore>,
+    /// The permits that a stream with a subscriber key needs in addition, for each project that has a stream.
+    project_streams: parking_lot::Mutex<HashMap<String, Weak<Semaphore>>>,
+    max_streams_per_project: usize,
     /// Lets only one stream without a subscriber key at a time wait for the shared snapshot, so that such streams
     /// cannot delay the checks of the others until they time out.
     pub(super) anonymous_check_lock: Mutex<()>,
@@ -26,6 +32,7 @@ pub(crate) struct EdgeApiState {
     pub(super) encoder: Encoder,
     pub(super) boot_set_lock: Mutex<()>,
     pub(super) ticket_key_lock: Mutex<()>,
+    pub(super) continuation_keys_lock: Mutex<()>,
 }
 
 impl EdgeApiState {
@@ -36,12 +43,32 @@ impl EdgeApiState {
             stopping: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(max_streams)),
             anonymous_streams: Arc::new(Semaphore::new(max_streams.div_ceil(2))),
+            project_streams: parking_lot::Mutex::default(),
+            // Without authentication all callers are in one project.
+            max_streams_per_project: match config.auth.mode == AuthMode::None {
+                true => max_streams,
+                false => max_streams.div_ceil(4),
+            },
             anonymous_check_lock: Mutex::default(),
+            continuation_keys_lock: Mutex::default(),
             snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::new(config.cache.compressed_memory),
             boot_set_lock: Mutex::default(),
             ticket_key_lock: Mutex::default(),
         }
+    }
+
+    /// Takes one of the project's stream permits, if it has one left.
+    pub(super) fn project_permit(&self, project: &str) -> Option<OwnedSemaphorePermit> {
+        let mut projects = self.project_streams.lock();
+        let known = projects.get(project).and_then(Weak::upgrade);
+        let permits = known.unwrap_or_else(|| {
+            projects.retain(|_, permits| permits.strong_count() > 0);
+            let permits = Arc::new(Semaphore::new(self.max_streams_per_project));
+            projects.insert(project.to_owned(), Arc::downgrade(&permits));
+            permits
+        });
+        permits.try_acquire_owned().ok()
     }
 
     pub(super) fn shared_snapshot(&self) -> Arc<SharedSnapshot> {

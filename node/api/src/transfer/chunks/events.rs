@@ -5,7 +5,8 @@
 //! No token is required: unknown images and wrong tickets are reported immediately and identically, and the stream ends
 //! once no valid ticket remains. It also ends if this node shuts down or cannot be sure that it has seen all changes,
 //! so an empty line (a heartbeat) guarantees that nothing changed. Requests without a subscriber key (see
-//! `subscribers`) may use at most half of the stream slots.
+//! `subscribers`) may use at most half of the stream slots. A project may use a quarter, and its further requests count
+//! as having no key.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -80,8 +81,11 @@ pub(crate) async fn events(
     request: Request<Body>,
 ) -> ApiResult {
     // Take the permits before reading the body, because this endpoint is unauthenticated.
-    let has_key = subscribers::has_valid_key(&app.registry.read_local(), request.headers());
-    let anonymous_permit = (!has_key)
+    let project_permit = subscribers::projects(&app.registry.read_local(), request.headers())
+        .into_iter()
+        .find_map(|project| edges.project_permit(project));
+    let anonymous_permit = project_permit
+        .is_none()
         .then(|| take_permit(&edges.anonymous_streams, "anonymous event streams"))
         .transpose()?;
     let permit = take_permit(&edges.streams, "event streams")?;
@@ -94,6 +98,7 @@ pub(crate) async fn events(
         tickets,
         seen: None,
         anonymous_permit,
+        _project_permit: project_permit,
         _permit: permit,
     };
     let first = watch.remove_outdated(Instant::now()).await?;
@@ -152,8 +157,9 @@ struct EventStream {
     tickets: Vec<(ImageId, Hash)>,
     /// The ID of the snapshot used in the last check. While it is unchanged, no ticket needs checking again.
     seen: Option<(u64, Hash)>,
-    /// Set if the request had no valid subscriber key.
+    /// Set if the request had no valid subscriber key of a project with a free slot.
     anonymous_permit: Option<OwnedSemaphorePermit>,
+    _project_permit: Option<OwnedSemaphorePermit>,
     _permit: OwnedSemaphorePermit,
 }
 

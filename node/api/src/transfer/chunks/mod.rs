@@ -8,6 +8,7 @@
 mod batch;
 pub(crate) mod boot_sets;
 pub(crate) mod continuation;
+pub(crate) mod continuation_keys;
 pub(crate) mod edges;
 mod events;
 mod expansion;

@@ -35,7 +35,8 @@ pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
             return Ok(());
         }
         // If two nodes create a key at once, the second overwrites the first. Tickets made with the first key are then
-        // reported as outdated, which is harmless.
+        // reported as outdated, so edges authorize those downloads again. Subscriber keys made with it count as
+        // anonymous until the edge gets new ones.
         let key = hex::encode(rand::random::<[u8; 32]>());
         registry.put_note(KEY_NOTE, Some(key)).await
     };
@@ -113,7 +114,10 @@ impl TicketIssuer {
         // Without authentication all callers are in one project, to which no limit per project applies.
         let has_projects = app.config.auth.mode != AuthMode::None;
         let project = HeaderValue::from_str(context.project_id.as_deref().unwrap_or_default());
-        let subscriber = subscribers::issue(&self.view);
+        let subscriber = subscribers::issue(
+            &self.view,
+            context.project_id.as_deref().unwrap_or_default(),
+        );
         let fields = [
             (HEADER, ticket),
             (PROJECT, project.ok().filter(|_| has_projects)),
