@@ -92,7 +92,7 @@ fn create_ca(dir: &Path) -> Result<(), String> {
 
 /// Returns true if the CA's directory lists the certificate `id`.
 pub(super) fn is_recorded(dir: &Path, id: &str) -> bool {
-    let issued = glimpse_text::read(&dir.join(ISSUED)).unwrap_or_default();
+    let issued = glimpse_text::read(dir.join(ISSUED)).unwrap_or_default();
     issued.lines().any(|line| line.starts_with(id))
 }
 
