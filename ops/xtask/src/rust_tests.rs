@@ -44,6 +44,9 @@ const POWER_CUTS: &[&str] = &[
 const CLUSTERS: &[&str] = &[
     "backup::",
     "cluster::",
+    "cluster_health::",
+    "join_tokens::",
+    "site_certificates::",
     "data_loss::clusters_",
     "durable_uploads::",
     "erased_disks::",

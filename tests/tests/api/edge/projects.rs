@@ -137,7 +137,11 @@ async fn one_project_leaves_event_streams_for_the_others() {
 
 #[tokio::test]
 async fn anonymous_clients_leave_event_streams_for_edges() {
-    let setup = Setup::trusted()
+    let setup = Setup::trusted();
+    let policy = setup.folder().join("policy.yaml");
+    std::fs::write(&policy, "download_image: \"\"\n").unwrap();
+    let setup = setup
+        .set("auth.policy_file", policy.to_string_lossy().into_owned())
         .set("auth.allow_anonymous", true)
         .set("api.events.max_streams", 4)
         .set("api.events.timeout", "30s")
