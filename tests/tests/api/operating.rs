@@ -308,7 +308,20 @@ fn documented_metrics() -> BTreeSet<String> {
         .collect()
 }
 
-#[tokio::test]
+/// Returns the names of the metrics that a node shows.
+async fn shown_metrics(node: &Node) -> BTreeSet<String> {
+    let text = node.admin().get("/metrics").await.expect(200).text();
+    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    types
+        .filter_map(|line| {
+            let (name, kind) = line.split_once(' ')?;
+            let suffix = if kind == "counter" { "_total" } else { "" };
+            Some(format!("{name}{suffix}"))
+        })
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
     // Some metrics exist only for remote stores. The store does not have to be reachable.
     let away = Setup::new()
@@ -318,15 +331,14 @@ async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
     let node = away.last_store("rbd", rbd).start().await;
     // Metrics with a route label appear only after the first request.
     node.client().create_queued(json!({})).await;
-    let text = node.admin().get("/metrics").await.expect(200).text();
-    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let shown: BTreeSet<String> = types
-        .filter_map(|line| {
-            let (name, kind) = line.split_once(' ')?;
-            let suffix = if kind == "counter" { "_total" } else { "" };
-            Some(format!("{name}{suffix}"))
-        })
-        .collect();
+    let mut shown = shown_metrics(&node).await;
+    // Metrics with a peer label appear only in a cluster, once the peer has answered a probe.
+    let (_shared, members) = crate::cluster::start(2).await;
+    let of_member = eventually("the lag of a peer is shown", async || {
+        let names = shown_metrics(&members[0]).await;
+        names.contains("cluster_peer_lag_entries").then_some(names)
+    });
+    shown.extend(of_member.await);
     assert_eq!(shown, documented_metrics());
 }
 
