@@ -66,6 +66,7 @@ mod renamed_keys;
 mod repair;
 mod replicas;
 mod replicate;
+mod restored_names;
 mod resumable;
 mod rolling;
 mod rules;

@@ -179,6 +179,12 @@ impl Roster {
         holder.is_none() && !copy.is_exact() && copy.defect().is_none()
     }
 
+    /// Returns true if the copy's location names a holder that is not a member, for example after a restore.
+    pub fn has_holder_left(&self, copy: &Location) -> bool {
+        copy.holder()
+            .is_some_and(|name| self.member(name).is_none())
+    }
+
     /// Returns true if this node is responsible for the image. It then does the work that any node could do, such as
     /// auditing a copy in a shared store.
     pub fn owns(&self, image: ImageId) -> bool {

@@ -71,7 +71,7 @@ pub(crate) enum ObjectClass {
     /// The object's image has data, but its record lists none in this store. This store may be one that the record does
     /// list, under another name.
     Unrecorded,
-    /// The object is on this node's own disk, but the image's recorded copies in this store are on other nodes.
+    /// The object is on this node's own disk, but the image's recorded copies in this store are on other members.
     Stray,
     /// The object's image was deleted, or has neither data nor an upload in progress.
     Leftover,

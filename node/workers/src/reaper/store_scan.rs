@@ -11,7 +11,11 @@ use glimpse_data::{
     copies::roster::Roster,
     stores::{named::NamedStore, quarantine::Quarantined},
 };
-use glimpse_registry::{Error, View, image::ImageId, status::Status};
+use glimpse_registry::{
+    Error, View,
+    image::{ImageId, Location},
+    status::Status,
+};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Attempt, Listed};
 use serde_json::{Value, json};
@@ -72,7 +76,10 @@ impl StoreItem {
                 let is_others = is_object
                     && here.all(|copy| copy.holder().is_some() && !roster.is_me(copy.holder()))
                     && roster.is_per_node_store(store);
-                match is_others && !image.is_deleted() {
+                // If all holders have left the cluster, this object may be the last copy. The replicator records it.
+                let is_held =
+                    |copy: Location| copy.store == store && !roster.has_holder_left(&copy);
+                match is_others && image.copies().any(is_held) && !image.is_deleted() {
                     true => ObjectClass::Stray,
                     false => ObjectClass::ImageHasData,
                 }

@@ -111,16 +111,16 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
         if sound_at(&me).is_none() {
             return Some(ReplicationJob::MakeCopy(mine.cloned()));
         }
-        let has_left = |copy: &&Location| copy.holder().and_then(|at| roster.member(at)).is_none();
+        let has_left = |copy: &&Location| roster.has_holder_left(copy);
         let is_first = holders.iter().find(|node| sound_at(node).is_some()) == Some(&me);
         let gone = copies.iter().find(has_left).filter(|_| is_first);
         return gone.cloned().map(ReplicationJob::Forget);
     }
-    // The node that held the only copy has left the cluster. It may have written the copy to a directory that this node
-    // also mounts, so check whether the copy is here.
-    if let [copy] = copies.as_slice()
-        && matters
-        && roster.is_unclaimed(copy)
+    // All holders have left the cluster. This node may have the directory of one of them, for example after a restore
+    // under another name. Other nodes fetch only from recorded copies, so check whether the image is here.
+    if let Some(copy) = copies.first()
+        && copies.iter().all(|copy| roster.has_holder_left(copy))
+        && !facts.is_spooled
     {
         return Some(ReplicationJob::Claim(copy.clone()));
     }
@@ -290,6 +290,8 @@ mod tests {
             ("b c",      "a b",     Some(2), "b forgets a, c makes"),
             ("b c",      "a",       Some(2), "b makes, c makes"),
             ("b c",      "a",       Some(1), "b makes, c claims"),
+            ("c d",      "a b",     Some(1), "c makes, d claims"),
+            ("c d",      "a* b*",   None,    "c makes, d claims"),
             // A node is draining: with and without a rule, and when too few copies would remain.
             ("a< b c",   "a b",     Some(2), "c makes"),
             ("a< b c",   "a b c",   Some(2), "a drops for bc"),

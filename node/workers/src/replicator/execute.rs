@@ -79,6 +79,7 @@ impl JobExecution {
         match job {
             ReplicationJob::Forget(copy) => self.record(Some(&copy), None, None).await,
             ReplicationJob::Unspool => self.unspool().await,
+            ReplicationJob::Claim(copy) if copy.holder().is_some() => self.take_over(&copy).await,
             ReplicationJob::Claim(copy) => match self.store.own().stat(&copy.url).await {
                 Ok(_) => {
                     self.adopt(Some(&copy), &copy.url).await?;
@@ -107,6 +108,31 @@ impl JobExecution {
         }
     }
 
+    /// Records this node's object in place of `copy`, whose holder has left the cluster, if the object is healthy.
+    async fn take_over(&self, copy: &Location) -> JobResult {
+        let own = self.store.own();
+        let mut urls = own.urls(&self.image.id.to_string())?;
+        urls.retain(|url| *url != copy.url);
+        urls.insert(0, copy.url.clone());
+        for url in urls {
+            match own.stat(&url).await {
+                Ok(_) => {}
+                Err(StoreError::NotFound | StoreError::BadLocation) => continue,
+                Err(error) => return Err(error.into()),
+            }
+            let found = self.pin_to_holder(self.store.location(url));
+            if self.is_healthy(&found, Arc::clone(own)).await? != Some(true) {
+                continue;
+            }
+            if found.url != copy.url && self.is_store_alias().await? {
+                return Err(ReplicationError::KeyOccupied);
+            }
+            self.adopt(Some(copy), &found.url).await?;
+            return Ok(ReplicationOutcome::Recheck);
+        }
+        Ok(ReplicationOutcome::Unchanged)
+    }
+
     async fn build_manifest(&self) -> JobResult {
         let learned = self.storage.machine.manifest(&self.image).await;
         learned.map_err(ReplicationError::Manifest)?;
@@ -130,13 +156,18 @@ impl JobExecution {
         }
         // Check for an object that an earlier attempt wrote or that was moved here.
         let (own, key) = (&Arc::clone(self.store.own()), self.image.id.to_string());
+        // After a restore, every object on a node's disk predates the new cluster and so counts as foreign. A healthy
+        // one is still a copy if the image's record lists this store.
+        let name = &self.store.name;
+        let expects_object =
+            defective.is_some() || self.roster.is_per_node_store(name) && self.image.is_in(name);
         for url in own.urls(&key)? {
             let found = self.pin_to_holder(self.store.location(url));
             let Some(is_sound) = self.is_healthy(&found, Arc::clone(own)).await? else {
                 continue;
             };
             let is_foreign = own.stat(&found.url).await?.foreign;
-            if is_foreign && !(is_sound && defective.is_some()) || self.is_store_alias().await? {
+            if is_foreign && !(is_sound && expects_object) || self.is_store_alias().await? {
                 return Err(ReplicationError::KeyOccupied);
             }
             return match is_sound {

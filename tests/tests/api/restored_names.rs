@@ -1,0 +1,58 @@
+//! Tests that the copies on the disks of an old cluster are kept and recorded after a restore under other node names.
+
+use std::fs;
+
+use glimpse_tests::{Setup, eventually, random_bytes};
+use serde_json::json;
+
+use crate::{
+    cluster::{start_each, with_long_election_timeout},
+    membership::{join, named_setup},
+    moved_directories::with_fast_orphan_scan,
+    repair::with_fast_workers,
+    replicas::wait_for_copies,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_with_new_names_record_and_serve_the_copies_of_the_old_cluster() {
+    let mut old = start_each(2, || with_long_election_timeout(Setup::new())).await;
+    let data = random_bytes(100_000, 1);
+    let id = old[0].client().create_active(json!({}), data.clone()).await;
+    let images = vec![(id.clone(), data.clone())];
+    wait_for_copies(&old, &images, 2).await;
+    let file = old[0].folder().join("backup");
+    let file = file.to_str().unwrap();
+    let saved = old[0].command(&["cluster", "snapshot", "save", file]).await;
+    assert_eq!(saved.code, Some(0), "{saved:?}");
+    for node in &mut old {
+        node.kill();
+    }
+
+    let setup = |name: &str| named_setup(with_fast_workers(with_fast_orphan_scan()), name);
+    let (first, address) = setup("first");
+    let mut first = first.prepare();
+    fs::rename(old[0].images(), first.images()).unwrap();
+    let restored = first
+        .command(&["cluster", "snapshot", "restore", file])
+        .await;
+    assert_eq!(restored.code, Some(0), "{restored:?}");
+    first.restart().await;
+    assert!(first.client().download(&id).await.expect(200).body == data);
+    eventually("the copy is recorded under the new name", async || {
+        let doctor = first.command(&["doctor"]).await;
+        assert!(!doctor.stdout.contains("is an orphan"), "{doctor:?}");
+        (doctor.code == Some(0) && !doctor.stdout.contains(&id)).then_some(())
+    })
+    .await;
+
+    // The other disk comes back after its copy was removed from the record.
+    let (second, _) = setup("second");
+    let directory = second.folder().join("images");
+    fs::rename(old[1].images(), &directory).unwrap();
+    fs::write(directory.join(".glimpse-store"), "").unwrap();
+    let nodes = [first, join(second, &address, &[]).await];
+    let has_announced =
+        |status: &serde_json::Value| status["report"]["details"]["announced"] == true;
+    nodes[1].worker("presence", has_announced).await;
+    wait_for_copies(&nodes, &images, 2).await;
+}
