@@ -45,6 +45,11 @@ impl ClusterCa {
         match std::fs::read(root.join(CLUSTER_CA)) {
             Ok(bytes) => Ok(Some(Self(String::from_utf8_lossy(&bytes).into_owned()))),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => {
+                let remedy = "run this command as the node's user, who owns the data directory, for example with \
+                    `runuser -u glimpse --`";
+                Err(unusable(root, &format!("{cause}; {remedy}")))
+            }
             Err(cause) => Err(unusable(root, &cause)),
         }
     }

@@ -21,6 +21,7 @@ use glimpse_http::{
 use glimpse_registry::{Error, outcome::Rejection};
 use glimpse_workers::{
     Settings, Worker as _, WorkerControl, framework::notes, importer::Importer, reaper::Reaper,
+    snapshotter,
 };
 use http::StatusCode;
 use percent_encoding::percent_decode_str;
@@ -34,7 +35,7 @@ pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
 
 pub(super) async fn show(State(admin): State<Arc<Admin>>, Path(name): Path<String>) -> Response {
     match workers_named(&admin, &name).as_slice() {
-        [] => unknown_worker(&admin),
+        [] => unknown_worker(&admin, &name),
         workers => status_response(&admin, workers),
     }
 }
@@ -50,7 +51,7 @@ pub(super) async fn run_command(
     }
     let workers = workers_named(&admin, &name);
     let Some(worker) = workers.first() else {
-        return unknown_worker(&admin);
+        return unknown_worker(&admin, &name);
     };
     let registry = &admin.app.registry;
     let conflict = |message: &str| error_response(StatusCode::CONFLICT, message);
@@ -178,7 +179,11 @@ fn workers_named(admin: &Admin, name: &str) -> Vec<Arc<WorkerControl>> {
     named.cloned().collect()
 }
 
-fn unknown_worker(admin: &Admin) -> Response {
+fn unknown_worker(admin: &Admin, name: &str) -> Response {
+    if name == snapshotter::NAME {
+        let why = "scheduled snapshots are off on this node; set workers.snapshotter.schedule to turn them on";
+        return error_response(StatusCode::NOT_FOUND, why);
+    }
     let mut names = Vec::from_iter(admin.workers.iter().map(|worker| worker.name));
     names.dedup();
     let why = format!(

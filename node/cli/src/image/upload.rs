@@ -98,6 +98,7 @@ impl Upload {
         };
         let name = self.file.file_stem().map(|name| name.to_string_lossy());
         let name = name.filter(|_| !is_stdin(&self.file));
+        let _notice = progress::WaitNotice::start("the server to create the image");
         let made = self.record.create(client, name.as_deref(), Some(&format));
         Ok(made.await?)
     }
