@@ -105,16 +105,21 @@ impl Quorum {
             reachable,
             margin,
         } = self;
-        let state = match margin {
-            ..0 => "is lost",
-            0 if reachable < voters => "has no margin, so one more failure stops the cluster",
+        let (state, remedy) = match margin {
+            ..0 => (
+                "is lost",
+                "start the unreachable voters or repair the network; if they are lost for good, see docs/backup.md",
+            ),
+            0 if reachable < voters => (
+                "has no margin, so one more failure stops the cluster",
+                "bring the unreachable voters back before you stop another",
+            ),
             _ => return None,
         };
         Some(ClusterProblem {
             subject: "the quorum".to_owned(),
             description: format!("{state}: {reachable} of {voters} voters are reachable"),
-            remedy: "bring the unreachable voters back before you stop another; if a quorum is lost for good, see \
-                     docs/backup.md",
+            remedy,
         })
     }
 }

@@ -68,7 +68,7 @@ fn check_upstream(edge: &Edge) -> Vec<Value> {
         found.push(finding(
             "this edge",
             problem,
-            "make one address of the upstream reachable",
+            "restore the connection to the upstream",
         ));
     }
     found

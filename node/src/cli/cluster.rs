@@ -263,6 +263,7 @@ fn table(status: &ClusterStatus) -> String {
             node.role.as_str().to_owned(),
             node.address.clone(),
             node.behind
+                .filter(|_| !node.unreachable)
                 .map_or("?".to_owned(), |entries| entries.to_string()),
             match node.silent_ms {
                 None => "never".to_owned(),
