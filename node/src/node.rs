@@ -182,7 +182,7 @@ impl Node {
             tokio::spawn(certificate.watch(interval, stopping.clone()));
         }
         let mappings = app.cache.mappings().clone();
-        let api = api.spawn(service, mappings, stopping.clone());
+        let api = service.spawn(api, mappings, stopping.clone());
 
         let node = Self {
             socket: AbortOnDropHandle::new(tokio::spawn(socket)),

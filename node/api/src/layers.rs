@@ -7,8 +7,9 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_auth::AuthRequest;
+use glimpse_cache::Mappings;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
@@ -17,11 +18,12 @@ use glimpse_http::{
     error::ApiError,
     framing, range,
     request_id::{REQUEST_ID, adopt_or_generate, generate_id},
-    serve::{Client, Service},
+    serve::{Client, RunningListener, Server, Service},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
 use http::{Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     ApiResult,
@@ -36,6 +38,25 @@ use crate::{
     service::Api,
     transfer::{chunks::continuation, resumable},
 };
+
+// Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
+// handlers are compiled in this crate and not with every rebuild of the binary's crate.
+impl Api {
+    /// Serves the API on `server` in a new task, until `stop` is cancelled.
+    pub fn spawn(
+        self: Arc<Self>,
+        server: Server,
+        mappings: Mappings,
+        stop: CancellationToken,
+    ) -> RunningListener {
+        server.spawn(self, mappings, stop)
+    }
+
+    /// Handles a request that another node has forwarded.
+    pub fn answer_forwarded(&self, request: Request<Body>) -> BoxFuture<'_, Response> {
+        Box::pin(serve(self, request))
+    }
+}
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {

@@ -14,7 +14,6 @@ use glimpse_data::{
     copies::roster,
     peers::{peer_server, sole_data},
 };
-use glimpse_http::serve::Service as _;
 use glimpse_workers::replicator::draining;
 use http::Request;
 
@@ -35,7 +34,7 @@ impl PeerHandler for NodePeerHandler {
     async fn handle(&self, from: u64, mut request: Request<Body>) -> Response {
         if request.uri().path().starts_with("/v2/") {
             request.extensions_mut().insert(Relayed);
-            return self.api.answer(request).await;
+            return self.api.answer_forwarded(request).await;
         }
         peer_server::handle_request(&self.app, from, request).await
     }
