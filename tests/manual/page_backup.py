@@ -66,7 +66,7 @@ def restore_scheduled_snapshot(lab: Lab) -> None:
 
     lose_disk(node)
     put_store_back(node)
-    listed = json.loads(node.run(f"glimpse cluster snapshot list -o json --config {CONFIG}"))
+    listed = json.loads(node.run(f"cd {STATE}; glimpse cluster snapshot list -o json --config {CONFIG}"))
     node.follow(BACKUP.block("Fetch a scheduled snapshot"), {"NAME": listed[-1]["name"]})
     node.follow(BACKUP.block("Restore", 0))
     start(node)
