@@ -12,6 +12,7 @@ mod origin;
 mod plane;
 mod read_ahead;
 mod reader;
+mod revocation_sync;
 pub(crate) mod site;
 mod splitter;
 mod sweep;

@@ -2,8 +2,6 @@
 //! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
 //! that needs it. `peer_service` describes the protocol.
 
-mod certificates;
-
 use std::{
     collections::{BTreeSet, HashMap},
     net::SocketAddr,
@@ -20,8 +18,7 @@ use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
 use rustls::ClientConfig;
 use tokio::{net::lookup_host, time::timeout};
 
-use self::certificates::RevocationSync;
-use super::{DataPlane, FetchMethod, Image, Reader};
+use super::{DataPlane, FetchMethod, Image, Reader, revocation_sync::RevocationSync};
 use crate::{
     caller,
     error::EdgeError,
@@ -36,7 +33,7 @@ pub(crate) struct Site {
     /// This edge's id for rendezvous hashing. It is tied to the data directory, and therefore to the cached chunks.
     pub(crate) id: u64,
     pub(crate) tls: SiteTls,
-    peers: ArcSwap<Vec<Peer>>,
+    pub(super) peers: ArcSwap<Vec<Peer>>,
 }
 
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use glimpse_config::peer_tls::revocations::MAX_LIST_BYTES;
 use http::{Method, StatusCode};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::{Peer, REVOCATIONS_PATH, Site};
+use super::site::{Peer, REVOCATIONS_PATH, Site};
 use crate::{caller, data::DataPlane, upstream::PoolKind};
 
 /// The state of the periodic exchange of revocations.
