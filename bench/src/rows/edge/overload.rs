@@ -73,10 +73,10 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         all.push(on_cpu(BACKGROUND_CPU, || {
             round(edge.pid(), edge.api.address(), &image, time)
         })?);
+        // Probe with a whole download, because an overloaded edge still serves small ranges.
         wait_until("the edge to recover", || {
-            Ok(edge.client()?.range(&image, 0, &mut [0; 1]).is_ok())
+            Ok(edge.client()?.download(&image).is_ok())
         })?;
-        edge.client()?.download(&image)?;
     }
     let middle = |figure: fn(&Round) -> f64| median(&per_round(&all, figure)).unwrap_or_default();
     let times = middle(|round| round.offered / round.peak);
