@@ -52,7 +52,7 @@ pub struct Quorum {
     pub margin: i64,
 }
 
-/// The numbers of images that lack copies, as this node's replicator last counted them.
+/// Counts of the images that are lost or have too few copies, from the latest count by this node's replicator.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyCounts {
     /// Images whose copies are all defective.
@@ -192,7 +192,7 @@ impl Cluster {
         let (mut voters, mut reachable) = (0, 0);
         for voter in status.members.iter().filter(|member| member.votes) {
             let probe = self.probes.last(voter.raft_id);
-            // A replaced node is still a voter for a moment, but has no address any more.
+            // A replaced node briefly remains a Raft voter after its address is removed. It counts as unreachable.
             let has_address = self.members.get(voter.raft_id).is_some();
             voters += 1;
             let can_vote = match voter.raft_id == self.members.own_id {

@@ -67,7 +67,7 @@ pub async fn plan(
             return Ok(Some(plan));
         }
         let mut nodes = peers.iter().map(|peer| &peer.name).chain([&me]);
-        let causes = match nodes.find(|node| !upload.has_reported(node)) {
+        let causes = match nodes.find(|node| !roster.has_reported(node, &store.name)) {
             Some(_) if Instant::now() < deadline => {
                 sleep(ROSTER_POLL).await;
                 continue;
@@ -91,11 +91,6 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    fn has_reported(&self, node: &str) -> bool {
-        let member = self.roster.member(node);
-        member.is_some_and(|one| one.disks.contains_key(self.store))
-    }
-
     fn plan(&self, policy: &CopyPolicy, size: Option<u64>, now: Timestamp) -> Option<CopyPlan> {
         if !self.roster.can_stream_copies
             || self.roster.is_shared(self.store)
@@ -129,7 +124,9 @@ impl Upload<'_> {
 
         let mut ranked = self.roster.candidates(self.image.id, self.store);
         ranked.retain(|node| *node != self.me && wants.iter().any(|want| want.admits(node)));
-        ranked.retain(|_| self.has_reported(self.me));
+        if !self.roster.has_reported(self.me, self.store) {
+            ranked.clear();
+        }
         // This node holds a copy in any case, so rank the peers by what they add to that copy.
         ranked.insert(0, self.me);
         self.roster.spread_over_zones(&mut ranked);

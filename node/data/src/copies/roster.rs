@@ -234,6 +234,12 @@ impl Roster {
         }
     }
 
+    /// Returns true if the node is a member and has reported its directories of the store.
+    pub fn has_reported(&self, node: &str, store: &str) -> bool {
+        let member = self.member(node);
+        member.is_some_and(|one| one.disks.contains_key(store))
+    }
+
     /// Returns true if the node has reported that it has no space in the store.
     pub fn is_full(&self, node: &str, store: &str) -> bool {
         let member = self.member(node);

@@ -214,7 +214,8 @@ struct PeerStream {
 
 impl PeerStream {
     fn new(timeout: Duration) -> (Self, Body) {
-        // The pieces are the upload's few buffers. A longer queue would let a stalled peer hold all of them.
+        // Each queued piece occupies one of the upload's buffers, and an upload has only a few. With a longer queue, a
+        // stalled peer could hold all of them.
         let (pieces, queue) = mpsc::channel(1);
         let body = stream::try_unfold(queue, |mut queue| async move {
             match queue.recv().await {

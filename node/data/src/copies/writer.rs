@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     locks::lock_key,
-    plan::plan,
+    plan::{CopyPlan, plan},
     policy::CopyPolicy,
     protocol::{CopyFailure, CopyRequest, StoredCopy},
     receiver::IncomingCopy,
@@ -52,6 +52,21 @@ pub async fn lock(
     }
 }
 
+/// Plans the copies under the configured policy. Building the policy clones the placement rules, so a store without
+/// peers skips it.
+async fn plan_copies(
+    plane: &DataPlane,
+    store: &NamedStore,
+    image: &Image,
+    size: Option<u64>,
+) -> Result<Option<CopyPlan>, TransferError> {
+    if store.elsewhere.is_none() {
+        return Ok(None);
+    }
+    let policy = CopyPolicy::from_config(&plane.config);
+    plan(&plane.registry, &policy, store, image, size).await
+}
+
 /// Opens the image's object in `store`, and its copies on peers if it needs any. `writer` identifies the upload or
 /// import that owns the image ([`CopyRequest::writer`]).
 pub async fn open(
@@ -61,8 +76,7 @@ pub async fn open(
     writer: u128,
     size: Option<u64>,
 ) -> Result<(Box<dyn Write>, Option<PeerCopies>), TransferError> {
-    let policy = CopyPolicy::from_config(&plane.config);
-    let plan = plan(&plane.registry, &policy, store, image, size).await?;
+    let plan = plan_copies(plane, store, image, size).await?;
     let local = store.store.put(&image.id.to_string(), size).await?;
     let Some((plan, clustered)) = plan.zip(store.elsewhere.clone()) else {
         return Ok((local, None));
@@ -103,8 +117,7 @@ pub async fn check_peers(
     store: &NamedStore,
     image: &Image,
 ) -> Result<(), TransferError> {
-    let policy = CopyPolicy::from_config(&plane.config);
-    let plan = plan(&plane.registry, &policy, store, image, image.size).await?;
+    let plan = plan_copies(plane, store, image, image.size).await?;
     let Some((plan, clustered)) = plan.zip(store.elsewhere.as_ref()) else {
         return Ok(());
     };

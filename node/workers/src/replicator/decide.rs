@@ -141,11 +141,9 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
         || is_planted("a copy is given up before the others are made") && !kept.is_empty();
     // Drop this node's copy only if all holders have reported their disks. One that has not may be mounting this node's
     // directory, so that its copy is the same file.
-    let has_reported = |node: &str| {
-        let member = roster.member(node);
-        member.is_none_or(|one| one.disks.contains_key(facts.store))
-    };
-    let is_sure = has_reported(me) && copies.iter().filter_map(Location::holder).all(has_reported);
+    let is_settled =
+        |node: &str| roster.has_reported(node, facts.store) || roster.member(node).is_none();
+    let is_sure = is_settled(me) && copies.iter().filter_map(Location::holder).all(is_settled);
     (is_enough && is_sure).then_some(ReplicationJob::Drop { own, kept })
 }
 

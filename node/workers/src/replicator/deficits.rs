@@ -42,7 +42,11 @@ impl ReplicaDeficits {
                     .iter()
                     .any(|one| survey::shortfall(one, nodes).is_some())
         };
-        let (is_short, is_short_now) = (is_short_without(&[]), is_short_without(&self.unreachable));
+        let is_short = is_short_without(&[]);
+        let is_short_now = match self.unreachable.is_empty() {
+            true => is_short,
+            false => is_short_without(&self.unreachable),
+        };
         for (those, is) in [
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),

@@ -42,7 +42,7 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
             };
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
-            let (id, member) = (image.id, roster.member(node));
+            let id = image.id;
             let mut by_store = storage.placement_requirements(&roster, image);
             let requirements = by_store.remove(store.as_str()).unwrap_or_default();
             let candidates = roster.candidates(id, &store);
@@ -52,7 +52,7 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
                 "the replicator is paused or in a dry run".to_owned()
             } else if !roster.is_up(node) {
                 "the node is down, and it must be running to release its copies".to_owned()
-            } else if member.is_some_and(|it| !it.disks.contains_key(&store)) {
+            } else if !roster.has_reported(node, &store) {
                 format!("the node has not reported its directory of store {store} as available")
             } else if image.is_deleted() && !storage.maintains_kept_images() {
                 format!(

@@ -148,7 +148,7 @@ const BUGS: &[&str] = &[
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn every_planted_bug_is_found() {
-    detect_injected_bugs(BUGS, &[], |seed| try_simulate(seed).is_some());
+    detect_injected_bugs(BUGS, &[529_339], |seed| try_simulate(seed).is_some());
 }
 
 /// Injects each bug and simulates clusters until one violates a guarantee. The `likely` seeds run first: they have

@@ -342,7 +342,8 @@ impl<const READS: bool> Auditor<READS> {
             }
             Some(_) | None => false,
         };
-        // A copy with a finding is recorded regardless, which keeps the finding and schedules the next recheck.
+        // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
+        // the finding and schedules the next recheck.
         let is_unchecked = self.ledger.finding(id, &check.copy).is_none()
             && check.failed_at_peer(&self.storage, seen).await;
         if counts && !is_marked && !is_unchecked {
