@@ -1,0 +1,291 @@
+//! The chunk map: a file that says which chunks of a lazy image are in its backing file. The edge writes it, and the
+//! mount reads it.
+//!
+//! The file has a header and then one byte for each chunk. Neither file is synced while it fills, so the map is only
+//! true as long as the kernel's page cache lives. The header therefore holds the kernel's boot ID, and a map from
+//! another boot counts as empty.
+//!
+//! The mount holds a shared `flock` on the map while the image is open. All functions here block.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::Path,
+};
+
+use glimpse_cache::CHUNK_SIZE;
+
+/// The header is this text, the image's size (little-endian), the boot ID, and a byte that is 1 if the image failed.
+const MAGIC: &[u8; 8] = b"GLMPMAP1";
+const BOOT_ID_AT: u64 = 16;
+const BOOT_ID_LEN: usize = 36;
+const FAILED_AT: u64 = BOOT_ID_AT + BOOT_ID_LEN as u64;
+const HEADER_LEN: u64 = 64;
+
+/// Whether a map's entries can be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MapState {
+    /// The map was written since the kernel started.
+    Current,
+    /// The map is from another boot. It lists no chunks until [`ChunkMap::reset`] is called.
+    Stale,
+    /// The image failed verification. The map lists no chunks, and reads fail.
+    Failed,
+}
+
+/// A map's entry for one chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChunkState {
+    /// The chunk is not in the backing file.
+    Missing = 0,
+    /// The chunk is in the backing file.
+    Data = 1,
+    /// The chunk is all zeros, and the backing file reads as zeros there.
+    Zero = 2,
+}
+
+impl ChunkState {
+    fn from_byte(byte: u8) -> Self {
+        match byte {
+            1 => Self::Data,
+            2 => Self::Zero,
+            _ => Self::Missing,
+        }
+    }
+}
+
+/// An open chunk map.
+#[derive(Debug)]
+pub struct ChunkMap {
+    file: File,
+    size: u64,
+    chunk_count: u32,
+    /// The boot ID of the running kernel.
+    boot_id: [u8; BOOT_ID_LEN],
+}
+
+impl ChunkMap {
+    /// Creates an empty map for an image of `size` bytes. Fails if the file exists.
+    pub fn create(path: &Path, size: u64) -> io::Result<Self> {
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(path)?;
+        let map = Self::new(file, size)?;
+        map.file
+            .write_all_at(&[*MAGIC, size.to_le_bytes()].concat(), 0)?;
+        map.reset()?;
+        Ok(map)
+    }
+
+    /// Opens an existing map for the edge. Fails with `InvalidData` if the file is not a whole map, as after a crash.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        Self::load(File::options().read(true).write(true).open(path)?)
+    }
+
+    /// Opens an existing map for the mount. [`is_open`] is true until the result is dropped.
+    pub fn open_shared(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        file.lock_shared()?;
+        // The edge may have removed the map while it held an `UnusedGuard`.
+        match file.metadata()?.nlink() {
+            0 => Err(io::ErrorKind::NotFound.into()),
+            _ => Self::load(file),
+        }
+    }
+
+    fn load(file: File) -> io::Result<Self> {
+        let length = file.metadata()?.len();
+        if length < HEADER_LEN {
+            return Err(invalid("the chunk map has no header"));
+        }
+        let mut words = [[0; 8]; 2];
+        file.read_exact_at(words.as_flattened_mut(), 0)?;
+        let map = Self::new(file, u64::from_le_bytes(words[1]))?;
+        match words[0] == *MAGIC && length == entry_offset(map.chunk_count) {
+            true => Ok(map),
+            false => Err(invalid(
+                "the chunk map is damaged or has an unknown version",
+            )),
+        }
+    }
+
+    fn new(file: File, size: u64) -> io::Result<Self> {
+        let chunk_count = u32::try_from(size.div_ceil(CHUNK_SIZE.into()));
+        let boot_id = fs::read("/proc/sys/kernel/random/boot_id")?;
+        Ok(Self {
+            file,
+            size,
+            chunk_count: chunk_count.map_err(|_| invalid("the image is too large"))?,
+            boot_id: *boot_id
+                .first_chunk()
+                .ok_or_else(|| invalid("the kernel has no boot ID"))?,
+        })
+    }
+
+    /// Returns the image's size in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns the number of chunks in the image.
+    pub fn chunk_count(&self) -> u32 {
+        self.chunk_count
+    }
+
+    /// Reads the map's state from the file.
+    pub fn state(&self) -> io::Result<MapState> {
+        let mut bytes = [0; BOOT_ID_LEN + 1];
+        self.file.read_exact_at(&mut bytes, BOOT_ID_AT)?;
+        Ok(match bytes {
+            [boot_id @ .., _] if boot_id != self.boot_id => MapState::Stale,
+            [.., 0] => MapState::Current,
+            _ => MapState::Failed,
+        })
+    }
+
+    /// Reads one entry. It is `Missing` past the end of the image, and in a map that is not current.
+    pub fn get(&self, index: u32) -> io::Result<ChunkState> {
+        let mut byte = [0];
+        if index < self.chunk_count && self.state()? == MapState::Current {
+            self.file.read_exact_at(&mut byte, entry_offset(index))?;
+        }
+        Ok(ChunkState::from_byte(byte[0]))
+    }
+
+    /// Reads all entries. They are all `Missing` in a map that is not current.
+    pub fn entries(&self) -> io::Result<Vec<ChunkState>> {
+        let mut bytes = vec![0; self.chunk_count as usize];
+        if self.state()? == MapState::Current {
+            self.file.read_exact_at(&mut bytes, HEADER_LEN)?;
+        }
+        Ok(bytes.into_iter().map(ChunkState::from_byte).collect())
+    }
+
+    /// Writes one entry. Call it only after the chunk is in the backing file.
+    pub fn set(&self, index: u32, state: ChunkState) -> io::Result<()> {
+        if index >= self.chunk_count {
+            return Err(invalid("the chunk is past the end of the image"));
+        }
+        self.file.write_all_at(&[state as u8], entry_offset(index))
+    }
+
+    /// Marks the image as failed, so that the mount refuses further opens and reads.
+    pub fn mark_failed(&self) -> io::Result<()> {
+        self.file.write_all_at(&[1], FAILED_AT)?;
+        self.file.write_all_at(&self.boot_id, BOOT_ID_AT)
+    }
+
+    /// Makes the map empty and current. It works in place, because the mount may have the file open. All blocks of the
+    /// file are written, so that `set` needs no more disk space.
+    pub fn reset(&self) -> io::Result<()> {
+        let zeros = [0; 4096];
+        let end = entry_offset(self.chunk_count);
+        for offset in (FAILED_AT..end).step_by(zeros.len()) {
+            let length = (end - offset).min(zeros.len() as u64) as usize;
+            self.file.write_all_at(&zeros[..length], offset)?;
+        }
+        // The boot ID comes last, so that a reader never takes old entries for current ones.
+        self.file.write_all_at(&self.boot_id, BOOT_ID_AT)
+    }
+}
+
+/// Keeps the mount from opening an image. Opens wait for it, so hold it only while removing the image's files.
+#[derive(Debug)]
+pub struct UnusedGuard {
+    _lock: Option<File>,
+}
+
+/// Locks the map at `path`, or returns `None` if a mount has the image open. A map that does not exist is unused.
+pub fn lock_if_unused(path: &Path) -> io::Result<Option<UnusedGuard>> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(Some(UnusedGuard { _lock: None }));
+        }
+        opened => opened?,
+    };
+    match file.try_lock() {
+        Ok(()) => Ok(Some(UnusedGuard { _lock: Some(file) })),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Returns true if a mount has the image of the map at `path` open, whether or not it is connected to the edge. It is
+/// also true while an [`UnusedGuard`] for the map exists, which includes a concurrent call of this function.
+pub fn is_open(path: &Path) -> io::Result<bool> {
+    Ok(lock_if_unused(path)?.is_none())
+}
+
+fn entry_offset(index: u32) -> u64 {
+    HEADER_LEN + u64::from(index)
+}
+
+fn invalid(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ChunkState::*, *};
+
+    fn three_chunks() -> (tempfile::TempDir, std::path::PathBuf, ChunkMap) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("map");
+        let map = ChunkMap::create(&path, (2 << 20) + 1).unwrap();
+        (directory, path, map)
+    }
+
+    #[test]
+    fn a_reader_sees_entries_and_failure_at_once() {
+        let (_directory, path, map) = three_chunks();
+        let reader = ChunkMap::open_shared(&path).unwrap();
+        map.set(0, Data).unwrap();
+        map.set(2, Zero).unwrap();
+        assert!(map.set(3, Data).is_err());
+        assert_eq!(reader.entries().unwrap(), [Data, Missing, Zero]);
+        map.mark_failed().unwrap();
+        assert_eq!(reader.state().unwrap(), MapState::Failed);
+        assert_eq!(reader.get(0).unwrap(), Missing);
+    }
+
+    #[test]
+    fn a_map_from_another_boot_is_empty_before_and_after_its_reset() {
+        let (_directory, _, map) = three_chunks();
+        map.set(1, Data).unwrap();
+        map.file.write_all_at(b"other", BOOT_ID_AT).unwrap();
+        assert_eq!(
+            (map.state().unwrap(), map.get(1).unwrap()),
+            (MapState::Stale, Missing)
+        );
+        map.reset().unwrap();
+        assert_eq!(
+            (map.state().unwrap(), map.get(1).unwrap()),
+            (MapState::Current, Missing)
+        );
+    }
+
+    #[test]
+    fn an_image_is_open_while_a_mount_holds_its_map() {
+        let (_directory, path, _map) = three_chunks();
+        assert!(!is_open(&path).unwrap());
+        let reader = ChunkMap::open_shared(&path).unwrap();
+        assert!(is_open(&path).unwrap());
+        drop(reader);
+        assert!(!is_open(&path).unwrap());
+    }
+
+    #[test]
+    fn a_truncated_map_is_invalid() {
+        let (_directory, path, map) = three_chunks();
+        for length in [HEADER_LEN + 2, 10, 0] {
+            map.file.set_len(length).unwrap();
+            assert_eq!(
+                ChunkMap::open(&path).unwrap_err().kind(),
+                io::ErrorKind::InvalidData
+            );
+        }
+    }
+}

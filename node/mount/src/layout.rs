@@ -1,0 +1,151 @@
+//! The paths that the edge and the mount share, all below `.glimpse` in Nova's instances directory. There they are on
+//! the same file system as Nova's image cache, and visible inside Nova's containers.
+
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    str::FromStr,
+};
+
+use glimpse_registry::image::ImageId;
+
+const ROOT: &str = ".glimpse";
+const VIEW: &str = "view";
+const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
+
+/// The file name of a lazy image: `<image id>.<16 hex digits of the data tag>`. One name always means the same data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ImageName {
+    /// The image's ID.
+    pub id: ImageId,
+    /// The first bytes of the digest that identifies the image's data.
+    pub tag: [u8; 8],
+}
+
+impl ImageName {
+    /// Returns the name for an image and the digest that identifies its data.
+    pub fn new(id: ImageId, data_tag: &[u8; 32]) -> Self {
+        let tag = std::array::from_fn(|at| data_tag[at]);
+        Self { id, tag }
+    }
+}
+
+impl fmt::Display for ImageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.id, hex::encode(self.tag))
+    }
+}
+
+/// The error for text that is not an [`ImageName`].
+#[derive(Debug, thiserror::Error)]
+#[error("not the file name of a lazy image")]
+pub struct InvalidImageName;
+
+impl FromStr for ImageName {
+    type Err = InvalidImageName;
+
+    /// Accepts only the spelling that `Display` produces.
+    fn from_str(text: &str) -> Result<Self, InvalidImageName> {
+        let (id, digits) = text.split_once('.').ok_or(InvalidImageName)?;
+        let id = id.parse().map_err(|_| InvalidImageName)?;
+        let mut tag = [0; 8];
+        hex::decode_to_slice(digits, &mut tag).map_err(|_| InvalidImageName)?;
+        let name = Self { id, tag };
+        (name.to_string() == text)
+            .then_some(name)
+            .ok_or(InvalidImageName)
+    }
+}
+
+/// The shared paths for one instances directory.
+#[derive(Debug, Clone)]
+pub struct Layout {
+    root: PathBuf,
+}
+
+impl Layout {
+    /// Returns the layout below Nova's `instances_path`. It creates nothing.
+    pub fn new(instances_path: &Path) -> Self {
+        let root = instances_path.join(ROOT);
+        Self { root }
+    }
+
+    /// Returns the directory that holds everything else.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// Returns the directory of the backing files and chunk maps.
+    pub fn images(&self) -> PathBuf {
+        self.root.join("images")
+    }
+
+    /// Returns the path of the sparse file that holds an image's data.
+    pub fn backing_file(&self, name: ImageName) -> PathBuf {
+        self.images().join(name.to_string())
+    }
+
+    /// Returns the path of an image's chunk map.
+    pub fn chunk_map(&self, name: ImageName) -> PathBuf {
+        self.images().join(format!("{name}.map"))
+    }
+
+    /// Returns the mount point.
+    pub fn view(&self) -> PathBuf {
+        self.root.join(VIEW)
+    }
+
+    /// Returns the path of the Unix socket on which the edge answers the mount.
+    pub fn socket(&self) -> PathBuf {
+        self.root.join("edge.sock")
+    }
+
+    /// Returns true if a running process serves the view. This call blocks until that process answers.
+    pub fn is_view_mounted(&self) -> bool {
+        is_fuse(&self.view()).unwrap_or(false)
+    }
+}
+
+/// Returns the target for a symbolic link in a directory directly below the instances directory, such as `_base`.
+pub fn link_target(name: ImageName) -> PathBuf {
+    format!("../{ROOT}/{VIEW}/{name}").into()
+}
+
+/// Returns the image that a symbolic link points to, if [`link_target`] made its target.
+pub fn linked_image(target: &Path) -> Option<ImageName> {
+    let name = target.file_name()?.to_str()?.parse().ok()?;
+    (link_target(name) == target).then_some(name)
+}
+
+/// Returns true if `path` is on a FUSE file system. Fails with `NotConnected` if its process has died.
+pub(crate) fn is_fuse(path: &Path) -> io::Result<bool> {
+    Ok(rustix::fs::statfs(path)?.f_type == FUSE_SUPER_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAME: &str = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff";
+
+    #[test]
+    fn a_name_has_one_spelling() {
+        assert_eq!(NAME.parse::<ImageName>().unwrap().to_string(), NAME);
+        for other in [
+            &NAME.to_uppercase(),
+            &format!("{NAME}.map"),
+            &NAME[..51],
+            "..",
+            "",
+        ] {
+            assert!(other.parse::<ImageName>().is_err(), "{other}");
+        }
+    }
+
+    #[test]
+    fn only_links_into_the_view_are_recognized() {
+        let name = NAME.parse().unwrap();
+        assert_eq!(linked_image(&link_target(name)), Some(name));
+        assert_eq!(linked_image(&Path::new("../other").join(NAME)), None);
+    }
+}

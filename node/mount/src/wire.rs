@@ -1,0 +1,159 @@
+//! The protocol between the mount and the edge, without I/O. All messages have a fixed size.
+//!
+//! The mount makes one connection for each open image and sends an open message. The edge answers [`Answer::Opened`],
+//! or [`Answer::Refused`] and closes the connection. The mount then sends [`Request`]s, and may do so before that
+//! answer has arrived. The edge answers each needed chunk, in any order. While it only cannot reach its upstream, it
+//! does not answer. If the connection ends, the mount connects again and repeats the requests that have no answer.
+
+use crate::layout::ImageName;
+
+/// The version of the protocol. The edge closes a connection that has a version it does not know.
+pub const VERSION: u8 = 1;
+/// Length of the open message: `MAGIC`, the version, the image's name, and zeros.
+pub const OPEN_LEN: usize = 64;
+/// Length of a request or an answer: its kind and a chunk index, as two little-endian 32-bit numbers.
+pub const MESSAGE_LEN: usize = 8;
+
+const MAGIC: &[u8; 4] = b"GLMT";
+
+/// The reason why a message cannot be decoded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WireError {
+    /// The other process uses another version of the protocol.
+    #[error("the mount uses protocol version {0}, but this edge supports only version {VERSION}")]
+    Version(u8),
+    /// The bytes are not a message.
+    #[error("invalid message between the mount and the edge")]
+    Invalid,
+}
+
+/// Encodes the first message of a connection.
+pub fn encode_open(name: ImageName) -> [u8; OPEN_LEN] {
+    let mut bytes = MAGIC
+        .iter()
+        .copied()
+        .chain([VERSION])
+        .chain(name.to_string().into_bytes());
+    std::array::from_fn(|_| bytes.next().unwrap_or(0))
+}
+
+/// Decodes the first message of a connection.
+pub fn decode_open(bytes: &[u8; OPEN_LEN]) -> Result<ImageName, WireError> {
+    match bytes.strip_prefix(MAGIC) {
+        Some([VERSION, name @ ..]) => str::from_utf8(name)
+            .ok()
+            .and_then(|name| name.trim_end_matches('\0').parse().ok())
+            .ok_or(WireError::Invalid),
+        Some([version, ..]) => Err(WireError::Version(*version)),
+        _ => Err(WireError::Invalid),
+    }
+}
+
+/// A message from the mount about the chunk with the given index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    /// A read waits for the chunk. This also reports the chunk as read.
+    Need(u32),
+    /// The chunk was read from the backing file, for the first time since the image was opened. It gets no answer, and
+    /// the mount drops it if the edge is slow or down.
+    WasRead(u32),
+}
+
+impl Request {
+    /// Encodes the request.
+    pub fn encode(self) -> [u8; MESSAGE_LEN] {
+        match self {
+            Self::Need(index) => join(1, index),
+            Self::WasRead(index) => join(2, index),
+        }
+    }
+
+    /// Decodes a request. The caller must check that the index is within the image.
+    pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
+        match split(bytes) {
+            (1, index) => Ok(Self::Need(index)),
+            (2, index) => Ok(Self::WasRead(index)),
+            _ => Err(WireError::Invalid),
+        }
+    }
+}
+
+/// A message from the edge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Answer {
+    /// The edge will supply the image's chunks.
+    Opened,
+    /// The edge cannot supply the image. Opens and reads that are waiting fail.
+    Refused,
+    /// The chunk is in the backing file and in the chunk map.
+    Ready(u32),
+    /// The chunk cannot be fetched, and waiting would not help. The reads that wait for it fail.
+    Failed(u32),
+}
+
+impl Answer {
+    /// Encodes the answer.
+    pub fn encode(self) -> [u8; MESSAGE_LEN] {
+        match self {
+            Self::Opened => join(1, 0),
+            Self::Refused => join(2, 0),
+            Self::Ready(index) => join(3, index),
+            Self::Failed(index) => join(4, index),
+        }
+    }
+
+    /// Decodes an answer.
+    pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
+        match split(bytes) {
+            (1, _) => Ok(Self::Opened),
+            (2, _) => Ok(Self::Refused),
+            (3, index) => Ok(Self::Ready(index)),
+            (4, index) => Ok(Self::Failed(index)),
+            _ => Err(WireError::Invalid),
+        }
+    }
+}
+
+fn join(kind: u32, index: u32) -> [u8; MESSAGE_LEN] {
+    ((u64::from(index) << 32) | u64::from(kind)).to_le_bytes()
+}
+
+fn split(bytes: [u8; MESSAGE_LEN]) -> (u32, u32) {
+    let both = u64::from_le_bytes(bytes);
+    (both as u32, (both >> 32) as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_decode_to_what_was_encoded() {
+        for request in [Request::Need(0), Request::WasRead(u32::MAX)] {
+            assert_eq!(Request::decode(request.encode()), Ok(request));
+        }
+        for answer in [
+            Answer::Opened,
+            Answer::Refused,
+            Answer::Ready(7),
+            Answer::Failed(8),
+        ] {
+            assert_eq!(Answer::decode(answer.encode()), Ok(answer));
+        }
+        assert_eq!(Answer::Ready(258).encode(), [3, 0, 0, 0, 2, 1, 0, 0]);
+        assert_eq!(Request::decode([0; MESSAGE_LEN]), Err(WireError::Invalid));
+    }
+
+    #[test]
+    fn an_open_message_needs_a_known_version_and_a_valid_name() {
+        let name = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff"
+            .parse()
+            .unwrap();
+        let mut bytes = encode_open(name);
+        assert_eq!(decode_open(&bytes), Ok(name));
+        bytes[5] = b'/';
+        assert_eq!(decode_open(&bytes), Err(WireError::Invalid));
+        bytes[4] = 9;
+        assert_eq!(decode_open(&bytes), Err(WireError::Version(9)));
+    }
+}
