@@ -52,6 +52,7 @@ pub use self::{
         maintenance::{PurgerConfig, RegistryAuditorConfig, SnapshotterConfig, UpdaterConfig},
         nbd::{NbdConfig, NbdLimits},
         node::{AdminAuth, AdminConfig, NodeConfig},
+        nova::{NovaConfig, NovaMode, NovaRule},
         outbound::{LocationsConfig, OutboundConfig},
         placement::Placement,
         registry::RegistryConfig,

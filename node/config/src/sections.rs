@@ -14,6 +14,7 @@ pub(crate) mod listener;
 pub(crate) mod maintenance;
 pub(crate) mod nbd;
 pub(crate) mod node;
+pub(crate) mod nova;
 pub(crate) mod outbound;
 pub(crate) mod placement;
 pub(crate) mod registry;

@@ -60,6 +60,10 @@ fn the_example_file_is_the_defaults_key_by_key() {
     // tables only in comments. Leave them out of the comparison.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
     known["edge"].as_table_mut().unwrap().remove("nbd");
+    known["edge"]["nova"]
+        .as_table_mut()
+        .unwrap()
+        .remove("images");
     let lines = |table: &toml::Table| {
         let mut lines = Vec::new();
         flatten("", &toml::Value::Table(table.clone()), &mut lines);

@@ -9,6 +9,7 @@ mod keystone;
 mod listeners;
 mod maintenance;
 mod nbd;
+mod nova;
 mod placement;
 mod sites;
 mod stores;
@@ -41,6 +42,7 @@ impl Config {
         self.check_placement(&mut found);
         self.check_sites(&mut found);
         self.check_local_readers(&mut found);
+        self.check_nova(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);
         self.check_cors_and_healthcheck(&mut found);

@@ -121,14 +121,15 @@ impl Config {
         found.0
     }
 
-    /// Warns about ignored settings in the credentials files of sites and NBD listeners. Validation reports files that
-    /// cannot be used.
+    /// Warns about ignored settings in the credentials files of sites, NBD listeners and `[edge.nova]`. Validation
+    /// reports files that cannot be used.
     fn warn_credentials(&self, found: &mut Problems) {
         let sites = self.sites.iter().enumerate();
         let sites = sites.map(|(index, site)| (format!("sites[{index}]"), load_site_cloud(site)));
         let listeners = self.edge.nbd.iter().enumerate();
         let listeners = listeners.map(|(index, nbd)| (format!("edge.nbd[{index}]"), nbd.cloud()));
-        for (table, cloud) in sites.chain(listeners) {
+        let nova = ("edge.nova".to_owned(), self.edge.nova.cloud());
+        for (table, cloud) in sites.chain(listeners).chain([nova]) {
             for warning in cloud.unwrap_or_default().warnings {
                 found.add(format!("{table}.credentials"), warning);
             }

@@ -11,6 +11,8 @@
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
+//! | `nova` | Seeded and lazy images in the image cache of Nova. |
+//! | `account` | The edge's own logins. |
 //! | `persistence` | State that is persisted across restarts. |
 //! | `proxy` | Forwarding of every request that the edge does not answer itself. |
 //! | `authorization` | Checks of whether a client may download an image. |
@@ -20,6 +22,7 @@
 //! | `caller` | Client identities. |
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
 
+mod account;
 mod admin;
 mod audit;
 mod authorization;
@@ -34,6 +37,7 @@ mod grants;
 mod headers;
 pub mod nbd;
 mod nbd_exports;
+mod nova;
 mod offline;
 mod peer_service;
 mod persistence;

@@ -5,19 +5,15 @@ use std::{io, net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use glimpse_client::Login;
 use glimpse_config::NbdConfig;
 use glimpse_http::serve::{self, SocketFile};
 use glimpse_registry::image::ImageId;
-use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
-use tokio::{
-    net::TcpListener,
-    time::{Instant, sleep_until},
-};
+use tokio::{net::TcpListener, time::Instant};
 
 use crate::{
     Edge,
+    account::{Account, AccountError, Session},
     authorization::Authorization,
     caller::Caller,
     data::{Image, Reader},
@@ -36,12 +32,11 @@ pub(crate) async fn bind(
         Some(path) => Listener::Unix(Box::new(SocketFile::bind(path, mode)?)),
         None => Listener::Tcp(TcpListener::bind(&config.listen).await?),
     };
-    let metrics = &edge.metrics;
+    let (metrics, login) = (&edge.metrics, config.clone());
     let server = Server::<CachedDisk> {
-        source: Arc::new(Account {
+        source: Arc::new(Exports {
             edge: Arc::clone(edge),
-            config: config.clone(),
-            latest: tokio::sync::Mutex::default(),
+            account: Account::new(&edge.plane, "an NBD listener", move || login.cloud()),
         }),
         image: config.image.parse().ok(),
         limits: edge.config.edge.nbd_limits.clone(),
@@ -60,83 +55,15 @@ pub(crate) async fn bind(
     Ok(server.run(listener))
 }
 
-/// The account with which a listener reads images.
-struct Account {
+/// The source of one listener's disks.
+struct Exports {
     edge: Arc<Edge>,
-    config: NbdConfig,
-    /// The time and result of the latest login.
-    latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, String>)>>,
-}
-
-/// The credentials used for one NBD client: the token from one of the listener's logins, and the time of that login.
-#[derive(Clone)]
-struct Session {
-    logged_in: Instant,
-    caller: Arc<Caller>,
-}
-
-impl Account {
-    /// Returns a session for `client` with the token of the listener's latest login. Logs in again first if that login
-    /// failed, or if the upstream has rejected its token in the session `refused`. Concurrent callers share one login.
-    async fn session(
-        &self,
-        client: IpAddr,
-        refused: Option<&Session>,
-    ) -> Result<Session, DiskError> {
-        let requested_at = Instant::now();
-        let mut latest = self.latest.lock().await;
-        let is_usable = |(at, headers): &(Instant, Result<_, _>)| match headers {
-            Ok(_) => refused.is_none_or(|refused| refused.logged_in != *at),
-            Err(_) => *at >= requested_at,
-        };
-        let (logged_in, headers) = match latest.clone() {
-            Some(login) if is_usable(&login) => login,
-            before => {
-                if let Some((at, _)) = before {
-                    sleep_until(at + self.edge.config.edge.nbd_limits.login_pause).await;
-                }
-                let headers = self.log_in().await;
-                if let Err(cause) = &headers {
-                    tracing::warn!(cause, "an NBD listener cannot log in");
-                }
-                latest.insert((Instant::now(), headers)).clone()
-            }
-        };
-        let headers =
-            headers.map_err(|_| DiskError::Failed("the edge cannot log in".to_owned()))?;
-        let caller = self.edge.caller(&headers, client);
-        Ok(Session { logged_in, caller })
-    }
-
-    async fn log_in(&self) -> Result<HeaderMap, String> {
-        let login = Login::from_cloud(&self.config.cloud()?)?;
-        let mut headers = HeaderMap::new();
-        if let Some(token) = login.token().await? {
-            headers.insert("x-auth-token", token);
-        }
-        Ok(headers)
-    }
-
-    /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.
-    async fn with_session<T, F: Future<Output = Result<T, EdgeError>>>(
-        &self,
-        session: &Mutex<Session>,
-        work: impl Fn(Arc<Caller>) -> F,
-    ) -> Result<T, DiskError> {
-        let first = session.lock().clone();
-        match work(Arc::clone(&first.caller)).await {
-            Err(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)) => {}
-            done => return Ok(done?),
-        }
-        let second = Box::pin(self.session(first.caller.address, Some(&first))).await?;
-        *session.lock() = second.clone();
-        Ok(work(second.caller).await?)
-    }
+    account: Account,
 }
 
 /// An image that an NBD client has opened.
 struct CachedDisk {
-    account: Arc<Account>,
+    exports: Arc<Exports>,
     session: Mutex<Session>,
     /// The image's state from when the client opened it. If the image fails verification, this state stays marked as
     /// corrupt, so a client that may have read bad data gets nothing more.
@@ -148,7 +75,7 @@ impl CachedDisk {
     /// open connections. Failures other than a denial are retried for `edge.link.retry_timeout`, because a virtual
     /// machine does not retry a failed read.
     async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
-        let (edge, mut since) = (&self.account.edge, None);
+        let (edge, mut since) = (&self.exports.edge, None);
         loop {
             match edge.authorizer.authorize(caller, self.image.id).await {
                 Err(failure)
@@ -164,7 +91,7 @@ impl CachedDisk {
     }
 
     async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, EdgeError> {
-        let plane = &self.account.edge.plane;
+        let plane = &self.exports.edge.plane;
         if self.authorize(&caller).await?.image.tag != self.image.tag {
             return Err(EdgeError::InvalidResponse(
                 "the image data has changed since the export was opened",
@@ -201,16 +128,17 @@ impl CachedDisk {
 }
 
 impl Disk for CachedDisk {
-    type Source = Account;
+    type Source = Exports;
 
-    async fn open(account: &Arc<Account>, id: ImageId, client: IpAddr) -> Result<Self, DiskError> {
+    async fn open(exports: &Arc<Exports>, id: ImageId, client: IpAddr) -> Result<Self, DiskError> {
+        let account = &exports.account;
         let session = Mutex::new(account.session(client, None).await?);
-        let authorizer = &account.edge.authorizer;
+        let authorizer = &exports.edge.authorizer;
         let authorize =
             |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
         let granted = account.with_session(&session, authorize).await?;
         Ok(Self {
-            account: Arc::clone(account),
+            exports: Arc::clone(exports),
             session,
             image: granted.image,
         })
@@ -222,7 +150,10 @@ impl Disk for CachedDisk {
 
     async fn check(&self) -> Result<(), DiskError> {
         let authorize = |caller| self.reader(caller);
-        self.account.with_session(&self.session, authorize).await?;
+        self.exports
+            .account
+            .with_session(&self.session, authorize)
+            .await?;
         Ok(())
     }
 
@@ -232,7 +163,20 @@ impl Disk for CachedDisk {
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
         let read = |caller| self.read_range(caller, range.clone());
-        self.account.with_session(&self.session, read).await
+        Ok(self
+            .exports
+            .account
+            .with_session(&self.session, read)
+            .await?)
+    }
+}
+
+impl From<AccountError> for DiskError {
+    fn from(failure: AccountError) -> Self {
+        match failure {
+            AccountError::Login => Self::Failed(failure.to_string()),
+            AccountError::Edge(failure) => failure.into(),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use glimpse_tls::Trust;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterTls, NbdConfig, NbdLimits, Window};
+use crate::{ClusterTls, NbdConfig, NbdLimits, NovaConfig, Window};
 
 /// The `[edge]` section of the configuration: how the node acts as an edge, a caching proxy for an upstream Image API.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,6 +63,8 @@ pub struct EdgeConfig {
     pub nbd: Vec<NbdConfig>,
     /// The `[edge.nbd_limits]` section of the configuration: limits on network block device (NBD) clients.
     pub nbd_limits: NbdLimits,
+    /// The `[edge.nova]` section of the configuration: which images an edge puts into Nova's image cache.
+    pub nova: NovaConfig,
     /// The `[edge.link]` section of the configuration: how an edge uses the network link to its upstream.
     pub link: LinkConfig,
     /// The `[edge.site]` section of the configuration: how the edges of one site reach each other.
@@ -161,6 +163,7 @@ impl Default for EdgeConfig {
             socket_mode: Some(0o660),
             nbd: Vec::new(),
             nbd_limits: NbdLimits::default(),
+            nova: NovaConfig::default(),
             link: LinkConfig::default(),
             site: EdgeSiteConfig::default(),
             boot_sets: BootSetsConfig::default(),

@@ -5,7 +5,7 @@ use std::mem::take;
 use toml::Table;
 
 use super::EXAMPLE;
-use crate::{NbdConfig, Placement, SiteConfig, is_live};
+use crate::{NbdConfig, NovaRule, Placement, SiteConfig, is_live};
 
 const PAGE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -179,6 +179,7 @@ fn every_key_of_the_commented_out_lists_is_described() {
         ("placement", Table::try_from(Placement::default())),
         ("sites", Table::try_from(SiteConfig::default())),
         ("edge.nbd", Table::try_from(NbdConfig::default())),
+        ("edge.nova.images", Table::try_from(NovaRule::default())),
     ] {
         let section = sections.iter().find(|it| it.name() == name).unwrap();
         let described = section

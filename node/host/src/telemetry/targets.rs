@@ -52,6 +52,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_data::upload::parts", "glimpse_node::data::parts"),
     ("glimpse_data::upload::staging", "glimpse_node::data::staging"),
     ("glimpse_edge", "glimpse_node::edge"),
+    ("glimpse_edge::account", "glimpse_node::edge::nbd"),
     ("glimpse_edge::authorization", "glimpse_node::edge::rights"),
     ("glimpse_edge::data::verification", "glimpse_node::edge::data::proof"),
     ("glimpse_edge::grants", "glimpse_node::edge::rights"),

@@ -1,0 +1,111 @@
+//! `[edge.nova]`: how an edge fills the image cache of the `nova-compute` on its host.
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use glimpse_host::values;
+use serde::{Deserialize, Serialize};
+
+use crate::cloud::{self, Cloud};
+
+/// The `[edge.nova]` section of the configuration: which images an edge puts into Nova's image cache.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NovaConfig {
+    /// Nova's `instances_path`. `None` turns the section off.
+    #[serde(with = "values::optional_path")]
+    pub instances_path: Option<PathBuf>,
+    /// The name of Nova's image cache in `instances_path`.
+    pub base_directory: String,
+    /// The directory of Nova's locks for its image cache. `None` means `locks` in `instances_path`.
+    #[serde(with = "values::optional_path")]
+    pub lock_path: Option<PathBuf>,
+    /// Nova's `force_raw_images`.
+    pub force_raw_images: bool,
+    /// Nova's configuration file, which `glimpse doctor` compares with this section. `None` skips the comparison.
+    #[serde(with = "values::optional_path")]
+    pub nova_config: Option<PathBuf>,
+    /// A credentials file in `clouds.yaml` format. `None` if the upstream needs no login.
+    #[serde(with = "values::optional_path")]
+    pub credentials: Option<PathBuf>,
+    /// The name of the cloud in the credentials file.
+    pub cloud: String,
+    /// How often the edge lists the upstream's images and updates Nova's image cache.
+    #[serde(with = "values::duration")]
+    pub poll_interval: Duration,
+    /// Maximum disk space, in bytes, of all files that the edge makes in `instances_path`.
+    #[serde(with = "values::size")]
+    pub budget: u64,
+    /// The free disk space, in bytes, that the edge leaves in `instances_path`.
+    #[serde(with = "values::size")]
+    pub min_free_space: u64,
+    /// The rules that select images. The first match wins. An empty list means one default rule.
+    pub images: Vec<NovaRule>,
+}
+
+/// An `[[edge.nova.images]]` rule, which applies to the images that meet all of its conditions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NovaRule {
+    /// What the edge does with a matching image.
+    pub mode: NovaMode,
+    /// Matches images by name. `*` stands for any text and `?` for one character.
+    pub name: String,
+    /// Matches images that have all of these tags.
+    pub tags: Vec<String>,
+    /// Matches images that have all of these property values.
+    pub properties: BTreeMap<String, String>,
+    /// Matches images with one of these visibilities.
+    pub visibility: Vec<String>,
+    /// Also match signed images, whose signature Nova then does not verify.
+    pub signed: bool,
+}
+
+/// How an edge offers an image to Nova.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NovaMode {
+    /// As a link to a file whose data is fetched when it is read.
+    Lazy,
+    /// As a complete file.
+    Seed,
+    /// Not at all.
+    Skip,
+}
+
+impl NovaConfig {
+    /// Returns the login settings. The file is read on every call, so that secrets can be rotated.
+    pub fn cloud(&self) -> Result<Cloud, String> {
+        cloud::in_file(self.credentials.as_deref(), &self.cloud)
+    }
+}
+
+impl Default for NovaConfig {
+    fn default() -> Self {
+        Self {
+            instances_path: None,
+            base_directory: "_base".to_owned(),
+            lock_path: None,
+            force_raw_images: true,
+            nova_config: Some("/etc/nova/nova.conf".into()),
+            credentials: None,
+            cloud: String::new(),
+            poll_interval: Duration::from_secs(30),
+            budget: 100 << 30,
+            min_free_space: 1 << 30,
+            images: Vec::new(),
+        }
+    }
+}
+
+impl Default for NovaRule {
+    fn default() -> Self {
+        Self {
+            mode: NovaMode::Lazy,
+            name: "*".to_owned(),
+            tags: Vec::new(),
+            properties: BTreeMap::new(),
+            visibility: vec!["public".to_owned()],
+            signed: false,
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Validates `[edge.nova]`. The directories need not exist yet, because the edge may start before Nova.
+
+use std::time::Duration;
+
+use crate::{Config, Problems, cloud::credentials};
+
+const VISIBILITIES: [&str; 4] = ["public", "community", "shared", "private"];
+
+/// The longest `poll_interval`. The edge must touch its files well within the day after which Nova removes them.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
+
+impl Config {
+    pub(super) fn check_nova(&self, found: &mut Problems) {
+        let nova = &self.edge.nova;
+        let mut refuse = |key: &str, message: &str| found.add(format!("edge.nova.{key}"), message);
+        let Some(instances) = &nova.instances_path else {
+            if !nova.images.is_empty() {
+                refuse("instances_path", "must be set if edge.nova.images is set");
+            }
+            return;
+        };
+        if !self.edge.is_on() {
+            refuse("instances_path", "needs edge.upstream");
+        } else if !instances.is_absolute() {
+            refuse(
+                "instances_path",
+                "must be an absolute path, such as \"/var/lib/nova/instances\"",
+            );
+        }
+        if nova
+            .lock_path
+            .as_ref()
+            .is_some_and(|path| !path.is_absolute())
+        {
+            refuse("lock_path", "must be an absolute path, or empty");
+        }
+        let base = &nova.base_directory;
+        if base.is_empty() || base.starts_with('.') || base.contains(['/', '\0']) {
+            refuse(
+                "base_directory",
+                "must be the name of a directory in instances_path, such as \"_base\"",
+            );
+        }
+        if nova.poll_interval > MAX_POLL_INTERVAL {
+            refuse("poll_interval", "must be at most 1h");
+        }
+        if nova.budget == 0 {
+            refuse("budget", "must be more than 0");
+        }
+        if nova.credentials.is_some() == nova.cloud.is_empty() {
+            refuse("cloud", "must be set together with credentials");
+        } else if let Err(cause) = nova.cloud().and_then(|cloud| credentials::check(&cloud)) {
+            refuse("credentials", &cause);
+        }
+        for (index, rule) in nova.images.iter().enumerate() {
+            let is_known = |name: &String| VISIBILITIES.contains(&name.as_str());
+            if rule.visibility.is_empty() || !rule.visibility.iter().all(is_known) {
+                let message = "must list one or more of \"public\", \"community\", \"shared\" and \"private\"";
+                refuse(&format!("images[{index}].visibility"), message);
+            }
+            if rule.name.is_empty() {
+                refuse(
+                    &format!("images[{index}].name"),
+                    "must not be empty; \"*\" matches every name",
+                );
+            }
+        }
+    }
+}

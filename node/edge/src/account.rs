@@ -1,0 +1,116 @@
+//! The logins of the edge itself. An NBD listener and `[edge.nova]` have no client whose token they could use, so each
+//! logs in with its own credentials and is then authorized like any other client.
+
+use std::{net::IpAddr, sync::Arc};
+
+use glimpse_client::Login;
+use glimpse_config::cloud::Cloud;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use crate::{caller::Caller, data::DataPlane, error::EdgeError};
+
+type ReadCredentials = Arc<dyn Fn() -> Result<Cloud, String> + Send + Sync>;
+
+/// The credentials with which one part of the edge reads images.
+pub(crate) struct Account {
+    plane: Arc<DataPlane>,
+    /// Names the user of the account in the log.
+    user: &'static str,
+    credentials: ReadCredentials,
+    /// The time and result of the latest login.
+    latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, String>)>>,
+}
+
+/// The token from one of an account's logins, and the time of that login.
+#[derive(Clone)]
+pub(crate) struct Session {
+    logged_in: Instant,
+    pub(crate) caller: Arc<Caller>,
+}
+
+/// The reason why work with an account failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AccountError {
+    /// The login failed. The cause is only in the log, because NBD clients get this message.
+    #[error("the edge cannot log in")]
+    Login,
+    /// The work itself failed.
+    #[error(transparent)]
+    Edge(#[from] EdgeError),
+}
+
+impl Account {
+    /// Creates an account that calls `credentials` for each login, so that secrets can be rotated.
+    pub(crate) fn new(
+        plane: &Arc<DataPlane>,
+        user: &'static str,
+        credentials: impl Fn() -> Result<Cloud, String> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            plane: Arc::clone(plane),
+            user,
+            credentials: Arc::new(credentials),
+            latest: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns a session for `client` with the token of the latest login. Logs in again first if that login failed, or
+    /// if the upstream has rejected its token in the session `refused`. Concurrent callers share one login.
+    pub(crate) async fn session(
+        &self,
+        client: IpAddr,
+        refused: Option<&Session>,
+    ) -> Result<Session, AccountError> {
+        let requested_at = Instant::now();
+        let mut latest = self.latest.lock().await;
+        let is_usable = |(at, headers): &(Instant, Result<_, _>)| match headers {
+            Ok(_) => refused.is_none_or(|refused| refused.logged_in != *at),
+            Err(_) => *at >= requested_at,
+        };
+        let (logged_in, headers) = match latest.clone() {
+            Some(login) if is_usable(&login) => login,
+            before => {
+                if let Some((at, _)) = before {
+                    sleep_until(at + self.plane.config.edge.nbd_limits.login_pause).await;
+                }
+                let headers = self.log_in().await;
+                if let Err(cause) = &headers {
+                    tracing::warn!(cause, "{} cannot log in", self.user);
+                }
+                latest.insert((Instant::now(), headers)).clone()
+            }
+        };
+        let headers = headers.or(Err(AccountError::Login))?;
+        let caller = self.plane.caller(&headers, client);
+        Ok(Session { logged_in, caller })
+    }
+
+    async fn log_in(&self) -> Result<HeaderMap, String> {
+        let credentials = Arc::clone(&self.credentials);
+        let cloud = tokio::task::spawn_blocking(move || credentials()).await;
+        let login = Login::from_cloud(&cloud.map_err(|cause| cause.to_string())??)?;
+        let mut headers = HeaderMap::new();
+        if let Some(token) = login.token().await? {
+            headers.insert("x-auth-token", token);
+        }
+        Ok(headers)
+    }
+
+    /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.
+    pub(crate) async fn with_session<T, F: Future<Output = Result<T, EdgeError>>>(
+        &self,
+        session: &Mutex<Session>,
+        work: impl Fn(Arc<Caller>) -> F,
+    ) -> Result<T, AccountError> {
+        let first = session.lock().clone();
+        match work(Arc::clone(&first.caller)).await {
+            Err(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)) => {}
+            done => return Ok(done?),
+        }
+        let second = Box::pin(self.session(first.caller.address, Some(&first))).await?;
+        *session.lock() = second.clone();
+        Ok(work(second.caller).await?)
+    }
+}

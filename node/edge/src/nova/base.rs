@@ -1,0 +1,261 @@
+//! Nova's image cache, the directory `_base`: the names of its entries, Nova's lock for each, and every change that the
+//! edge makes there. All functions block on disk I/O, and none follows a link into the view.
+//!
+//! The edge keeps each file that it makes in a directory of its own, and gives Nova a hard link or a symbolic link to
+//! it. That is the durable record of what the edge made: an entry is the edge's only if it is a link into the view, or
+//! has the inode of one of those files. The inode cannot be reused while the edge keeps its file.
+
+use std::{
+    fs::{self, File, Metadata, OpenOptions, Permissions},
+    io,
+    os::unix::fs::{
+        MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown, symlink,
+    },
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use glimpse_config::NovaConfig;
+use glimpse_mount::layout::{ImageName, Layout, link_target, linked_image};
+use glimpse_registry::image::ImageId;
+use parking_lot::{Mutex, MutexGuard};
+use rustix::{
+    fs::{FlockOperation, OFlags, fcntl_lock},
+    io::Errno,
+};
+use sha1::{Digest as _, Sha1};
+
+/// How long the edge waits for one of Nova's locks. Nova holds it for a whole download, so the edge tries again later.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The mode of image files, as Nova makes them. QEMU runs as another user and must read them.
+const FILE_MODE: u32 = 0o644;
+const DIRECTORY_MODE: u32 = 0o755;
+
+/// Returns the name of an image's entry: the SHA-1 of its ID.
+pub(super) fn entry_name(id: ImageId) -> String {
+    hex::encode(Sha1::digest(id.to_string().as_bytes()))
+}
+
+/// What Nova's image cache has for an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Entry {
+    Absent,
+    /// A symbolic link into the view.
+    Link(ImageName),
+    /// Anything else, with its inode number.
+    File(u64),
+}
+
+/// Nova's image cache.
+pub(super) struct BaseDirectory {
+    pub(super) instances: PathBuf,
+    pub(super) path: PathBuf,
+    pub(super) locks: PathBuf,
+    layout: Layout,
+    /// Held together with any of Nova's locks, because POSIX locks do not exclude the threads of one process.
+    locking: Mutex<()>,
+}
+
+impl BaseDirectory {
+    pub(super) fn new(instances: &Path, config: &NovaConfig) -> Self {
+        Self {
+            instances: instances.to_owned(),
+            path: instances.join(&config.base_directory),
+            locks: config
+                .lock_path
+                .clone()
+                .unwrap_or_else(|| instances.join("locks")),
+            layout: Layout::new(instances),
+            locking: Mutex::new(()),
+        }
+    }
+
+    /// Returns the directory of the seeded files.
+    pub(super) fn seeds(&self) -> PathBuf {
+        self.layout.root().join("seeds")
+    }
+
+    /// Creates the directories that are missing in the instances directory, which itself must exist.
+    pub(super) fn prepare(&self) -> io::Result<()> {
+        let (root, images, seeds) = (
+            self.layout.root().to_owned(),
+            self.layout.images(),
+            self.seeds(),
+        );
+        for path in [&self.path, &self.locks, &root, &images, &seeds] {
+            let created = match fs::create_dir(path) {
+                Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+                created => created.and_then(|()| self.adopt(&File::open(path)?, DIRECTORY_MODE)),
+            };
+            created.map_err(|cause| {
+                io::Error::new(cause.kind(), format!("{}: {cause}", path.display()))
+            })?;
+        }
+        let base = fs::symlink_metadata(&self.path)?;
+        if !base.is_dir() || base.dev() != fs::metadata(root)?.dev() {
+            let problem = "must be a directory on the file system of the instances directory";
+            return Err(io::Error::other(format!(
+                "{} {problem}",
+                self.path.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Gives a file that the edge has created the mode and the owner that Nova would have given it.
+    pub(super) fn give_to_nova(&self, file: &File) -> io::Result<()> {
+        self.adopt(file, FILE_MODE)
+    }
+
+    fn adopt(&self, file: &File, mode: u32) -> io::Result<()> {
+        file.set_permissions(Permissions::from_mode(mode))?;
+        self.new_owner()?.map_or(Ok(()), |(user, group)| {
+            fchown(file, Some(user), Some(group))
+        })
+    }
+
+    /// Returns the user and group of the instances directory if the edge runs as root, and so can hand files to them.
+    fn new_owner(&self) -> io::Result<Option<(u32, u32)>> {
+        let instances = fs::metadata(&self.instances)?;
+        Ok(rustix::process::geteuid()
+            .is_root()
+            .then(|| (instances.uid(), instances.gid())))
+    }
+
+    /// Returns the entry of an image. Nova may change it at any time unless its lock is held.
+    pub(super) fn entry(&self, id: ImageId) -> io::Result<Entry> {
+        let path = self.path.join(entry_name(id));
+        let Some(metadata) = if_exists(fs::symlink_metadata(&path))? else {
+            return Ok(Entry::Absent);
+        };
+        let target = metadata
+            .is_symlink()
+            .then(|| fs::read_link(&path).ok())
+            .flatten();
+        let name = target.as_deref().and_then(linked_image);
+        Ok(name.map_or(Entry::File(metadata.ino()), Entry::Link))
+    }
+
+    /// Takes Nova's lock for an image's entry, as oslo.concurrency does. Fails with `WouldBlock` after a short wait.
+    pub(super) fn lock(&self, id: ImageId) -> io::Result<LockedEntry<'_>> {
+        let name = entry_name(id);
+        let (path, began) = (self.locks.join(format!("nova-{name}")), Instant::now());
+        loop {
+            let guard = self.locking.lock();
+            if let Some(file) = self.try_lock(&path)? {
+                return Ok(LockedEntry {
+                    base: self,
+                    id,
+                    path: self.path.join(name),
+                    _file: file,
+                    _guard: guard,
+                });
+            }
+            drop(guard);
+            if began.elapsed() >= LOCK_TIMEOUT {
+                return Err(io::Error::new(
+                    io::ErrorKind::WouldBlock,
+                    "Nova holds its lock for the image",
+                ));
+            }
+            std::thread::sleep(LOCK_RETRY_INTERVAL);
+        }
+    }
+
+    fn try_lock(&self, path: &Path) -> io::Result<Option<File>> {
+        let mut options = OpenOptions::new();
+        options
+            .write(true)
+            .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32);
+        let file = match options.clone().create_new(true).open(path) {
+            Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => options.open(path)?,
+            created => created.and_then(|file| self.give_to_nova(&file).map(|()| file))?,
+        };
+        match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::AGAIN | Errno::ACCESS) => return Ok(None),
+            locked => locked?,
+        }
+        // Nova removes a lock file together with its entry, and the lock of a removed file excludes nobody.
+        let is_current = file.metadata()?.nlink() > 0;
+        Ok(is_current.then_some(file))
+    }
+
+    /// Replaces the link to a lazy image with its backing file, which must be complete, verified and synced. Returns
+    /// false, and changes nothing, if the entry is not that link.
+    pub(super) fn replace_link(&self, name: ImageName) -> io::Result<bool> {
+        let locked = self.lock(name.id)?;
+        if locked.entry()? != Entry::Link(name) {
+            return Ok(false);
+        }
+        locked.replace_with(|new| fs::hard_link(self.layout.backing_file(name), new))?;
+        Ok(true)
+    }
+}
+
+/// An image's entry while the edge holds Nova's lock for it. Hold it only briefly: it excludes all other entries too.
+pub(super) struct LockedEntry<'a> {
+    base: &'a BaseDirectory,
+    id: ImageId,
+    path: PathBuf,
+    /// Closing the file releases Nova's lock, which must happen before another thread may open it.
+    _file: File,
+    _guard: MutexGuard<'a, ()>,
+}
+
+impl LockedEntry<'_> {
+    pub(super) fn entry(&self) -> io::Result<Entry> {
+        self.base.entry(self.id)
+    }
+
+    /// Makes the entry a hard link to `file`, which must be complete, verified and synced. Fails if the entry exists.
+    pub(super) fn install_file(&self, file: &Path) -> io::Result<()> {
+        fs::hard_link(file, &self.path)?;
+        self.sync()
+    }
+
+    /// Makes the entry a link into the view. Fails if the entry exists.
+    pub(super) fn install_link(&self, name: ImageName) -> io::Result<()> {
+        symlink(link_target(name), &self.path)?;
+        if let Some((user, group)) = self.base.new_owner()? {
+            lchown(&self.path, Some(user), Some(group))?;
+        }
+        self.sync()
+    }
+
+    /// Atomically replaces the entry with what `create` makes at the path that it is given.
+    pub(super) fn replace_with(
+        &self,
+        create: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let new = self.base.layout.root().join("entry.new");
+        if_exists(fs::remove_file(&new))?;
+        create(&new)?;
+        fs::rename(&new, &self.path)?;
+        self.sync()
+    }
+
+    /// Removes the entry, which the caller has checked to be the edge's.
+    pub(super) fn remove(&self) -> io::Result<()> {
+        if_exists(fs::remove_file(&self.path))?;
+        self.sync()
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        File::open(&self.base.path)?.sync_all()
+    }
+}
+
+/// Returns the disk space that a file takes, which for a sparse file is less than its length.
+pub(super) fn disk_usage(metadata: &Metadata) -> u64 {
+    metadata.blocks().saturating_mul(512)
+}
+
+/// Turns the error for a missing file into `None`.
+pub(super) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,87 @@
+//! Fills the image cache of the Nova on this host, for `[edge.nova]`. See `docs/nova.md`.
+
+mod base;
+mod format;
+mod lazy;
+
+use std::{io, net::Ipv4Addr, sync::Arc};
+
+use glimpse_config::NovaConfig;
+use glimpse_mount::layout::{ImageName, Layout};
+use parking_lot::Mutex;
+
+use self::base::BaseDirectory;
+use crate::{
+    account::{Account, AccountError},
+    authorization::Authorizer,
+    caller::Caller,
+    data::{DataPlane, Reader},
+    error::EdgeError,
+    upstream::Priority,
+};
+
+/// What seeded and lazy images share: the login, the settings and Nova's directories.
+struct Nova {
+    plane: Arc<DataPlane>,
+    authorizer: Arc<Authorizer>,
+    account: Account,
+    config: NovaConfig,
+    layout: Layout,
+    base: BaseDirectory,
+}
+
+impl Nova {
+    /// Returns `None` if `[edge.nova]` is off.
+    fn new(plane: &Arc<DataPlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
+        let (config, login) = (
+            plane.config.edge.nova.clone(),
+            plane.config.edge.nova.clone(),
+        );
+        let instances = config.instances_path.as_deref()?;
+        Some(Arc::new(Self {
+            plane: Arc::clone(plane),
+            authorizer: Arc::clone(authorizer),
+            account: Account::new(plane, "edge.nova", move || login.cloud()),
+            layout: Layout::new(instances),
+            base: BaseDirectory::new(instances, &config),
+            config,
+        }))
+    }
+
+    /// Runs `work` with the login of `[edge.nova]`. If its token has expired, runs it once more with a new one.
+    async fn with_login<T, F: Future<Output = Result<T, EdgeError>>>(
+        &self,
+        work: impl Fn(Arc<Caller>) -> F,
+    ) -> Result<T, AccountError> {
+        let session = Mutex::new(
+            self.account
+                .session(Ipv4Addr::LOCALHOST.into(), None)
+                .await?,
+        );
+        self.account.with_session(&session, work).await
+    }
+
+    /// Authorizes the login for an image and returns a reader for it. This fetches the manifest if the edge does not
+    /// have it. A reader keeps its token, so get a new reader after a failure.
+    async fn reader(&self, name: ImageName, priority: Priority) -> Result<Reader, AccountError> {
+        let open = |caller: Arc<Caller>| async move {
+            let image = self.authorizer.authorize(&caller, name.id).await?.image;
+            match ImageName::new(image.id, &image.tag) == name {
+                true => Ok(Reader::new(&self.plane, &caller, image, priority)),
+                false => Err(EdgeError::Uncacheable(
+                    "its data has changed since it was offered",
+                )),
+            }
+        };
+        self.with_login(open).await
+    }
+}
+
+/// Runs disk I/O on a blocking thread.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)?
+}
