@@ -10,6 +10,7 @@ use crate::{
     arguments::EXIT_USAGE,
     json::items,
     output::{Output, fail, print, print_json},
+    progress::WaitNotice,
 };
 
 /// Runs `glimpse reload`.
@@ -36,6 +37,7 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
             "admin.listen is empty, so this command cannot reach the node; send SIGHUP instead";
         return (1, json!({"error": error}));
     }
+    let _notice = WaitNotice::start(format!("{admin} to reload its configuration"));
     match admin.call_node_or_edge("POST /reload", ADMIN_TIMEOUT) {
         Ok((200, answer)) => (0, answer),
         // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
