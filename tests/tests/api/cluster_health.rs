@@ -1,6 +1,7 @@
 //! Tests that metrics, commands, the health check and the log show what is wrong with a cluster, and nothing else.
 
-use glimpse_tests::{Node, Setup, Signal, eventually, glimpse};
+use futures_util::future::join_all;
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port, glimpse};
 use serde_json::{Value, json};
 
 use crate::cluster::{leader, start, start_each, with_long_election_timeout};
@@ -77,6 +78,7 @@ async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
         let status = json_of(node, &["status"]).await;
         let peer = &status["cluster"]["peers"][&name];
         assert_eq!(peer["reachable"], false, "{status}");
+        assert_eq!(status["cluster"]["quorum"]["margin"], 0, "{status}");
         assert_eq!(peer["feature_level"], status["feature_level"]);
         assert!(status["images"]["short_of_reachable_copies"].as_u64() > Some(0));
         assert!(status["warnings"].to_string().contains(&name), "{status}");
@@ -114,6 +116,60 @@ async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn both_other_nodes_show_a_peer_that_is_far_behind_until_it_catches_up() {
+    // Probes and heartbeats have their own connections and are small, so only a large log entry cannot reach node-2.
+    let listen = format!("127.0.0.1:{}", free_port());
+    let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 48_000, usize::MAX).await;
+    let advertised = proxy.url().replace("http://", "");
+    let proxy_port: u16 = advertised.rsplit_once(':').unwrap().1.parse().unwrap();
+    let ports = [free_port(), free_port(), proxy_port];
+    let member = |number| with_long_election_timeout(Setup::new()).member(&ports, number);
+    let lagging = member(2)
+        .set("cluster.listen", listen.as_str())
+        .set("cluster.advertise", advertised.as_str());
+    let nodes = join_all([member(0), member(1), lagging].map(Setup::start)).await;
+    eventually("the first node leads", async || {
+        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
+        (leader(&nodes).await == 0).then_some(())
+    })
+    .await;
+
+    let large = json!({"text": "x".repeat(60_000)});
+    nodes[0].client().create(large).await.expect(201);
+    for node in &nodes[..2] {
+        wait_for_series(node, "cluster_peer_far_behind{peer=\"node-2\"} 1").await;
+        let lag = node.metric_with_labels("cluster_peer_lag_entries", &["node-2"]);
+        assert!(lag.await > 0.0);
+
+        let status = json_of(node, &["status"]).await;
+        let peer = &status["cluster"]["peers"]["node-2"];
+        assert!(
+            peer["reachable"] == true && peer["far_behind"] == true,
+            "{status}"
+        );
+        assert!(peer["behind"].as_u64() > Some(0), "{status}");
+        let problem = "is far behind";
+        assert!(status["warnings"].to_string().contains(problem), "{status}");
+
+        let table = node.command(&["cluster", "status"]).await.stdout;
+        let row = table.lines().find(|line| line.starts_with("node-2"));
+        assert!(row.unwrap().ends_with("far behind"), "{table}");
+
+        let doctor = node.command(&["doctor", "cluster"]).await;
+        assert!(
+            doctor.code == Some(1) && doctor.stdout.contains(problem),
+            "{doctor:?}"
+        );
+    }
+
+    proxy.cancel_remaining_faults();
+    for node in &nodes[..2] {
+        wait_for_series(node, "cluster_peer_far_behind{peer=\"node-2\"} 0").await;
+        wait_for_doctor_to_pass(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_healthy_cluster_of_one_or_two_nodes_passes_the_doctor() {
     for count in [1, 2] {
         let nodes = start_with_local_disks(count, 0).await;
@@ -131,9 +187,10 @@ async fn a_frozen_peer_is_unreachable_and_a_command_says_that_it_waits_for_it() 
     let asked = leader(&nodes).await;
     let frozen = (asked + 1) % 3;
     nodes[frozen].signal(Signal::STOP);
-    let (doctor, status) = tokio::join!(
+    let (doctor, status, reload) = tokio::join!(
         nodes[asked].command(&["doctor", "cluster"]),
         nodes[frozen].command(&["status"]),
+        nodes[frozen].command(&["reload"]),
     );
     assert!(doctor.stdout.contains("is unreachable"), "{doctor:?}");
     assert!(
@@ -143,6 +200,10 @@ async fn a_frozen_peer_is_unreachable_and_a_command_says_that_it_waits_for_it() 
     assert!(
         status.stderr.contains("waiting for the status"),
         "{status:?}"
+    );
+    assert!(
+        reload.stderr.contains("to reload its configuration"),
+        "{reload:?}"
     );
     let series = format!("cluster_peer_reachable{{peer=\"node-{frozen}\"}} 0");
     wait_for_series(&nodes[asked], &series).await;
@@ -161,6 +222,11 @@ async fn a_drained_node_is_shown_and_once_removed_fails_its_healthcheck_and_has_
     assert_eq!(status["cluster"]["draining"], json!(["node-2"]));
     let status = json_of(&nodes[1], &["cluster", "status"]).await;
     assert_eq!(status["nodes"][2]["draining"], true, "{status}");
+    let doctor = nodes[1].command(&["doctor", "copies"]).await;
+    assert!(
+        doctor.code == Some(1) && doctor.stdout.contains("is being drained"),
+        "{doctor:?}"
+    );
 
     let removed = nodes[0].command(&["cluster", "remove", "node-2"]).await;
     assert_eq!(removed.code, Some(0), "{removed:?}");

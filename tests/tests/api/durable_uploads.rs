@@ -223,6 +223,15 @@ async fn with_min_copies_1_an_upload_needs_no_peer_and_the_second_copy_follows()
     wait_for_copies(&nodes, &vec![(id, data)], 2).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn with_copies_3_the_third_copy_follows_the_upload() {
+    let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
+    let nodes = start_each(3, || fast().set("cluster.copies", 3)).await;
+    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let id = client.create_active(json!({}), data.clone()).await;
+    wait_for_copies(&nodes, &vec![(id, data)], 3).await;
+}
+
 #[tokio::test]
 async fn min_copies_above_copies_is_refused() {
     let setup = Setup::new()
