@@ -1,7 +1,7 @@
 //! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
 //! detection. The crate also has the parsers for sizes, durations, timestamps and YAML, and small shared utilities:
 //! single flight, a priority semaphore, log throttling, a minimum transfer rate and terminal escaping.
-//! [`cache_audit`] schedules the background verification of the cache.
+//! [`cache_audit`] schedules the background verification of the cache, and [`qemu_img`] converts disk images.
 
 pub mod cache_audit;
 pub mod clock;
@@ -11,6 +11,7 @@ pub mod metrics;
 pub mod min_rate;
 pub mod overload;
 pub mod priority_semaphore;
+pub mod qemu_img;
 pub mod single_flight;
 pub mod telemetry;
 pub mod terminal;

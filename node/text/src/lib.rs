@@ -1,7 +1,9 @@
 //! Reads the text files that people write: configuration, passwords, PEM, JSON and YAML.
 //!
 //! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
-//! text as plain UTF-8 with LF line ends.
+//! text as plain UTF-8 with LF line ends. [`ini`] parses the configuration files of OpenStack services.
+
+pub mod ini;
 
 use std::{
     fs::File,

@@ -2,37 +2,10 @@
 
 use std::collections::BTreeSet;
 
+pub(super) use glimpse_text::ini::{boolean, strip, unquote};
+
 /// The error of [`bracketed_list`] for a list without its brackets.
 pub(super) const NO_BRACKETS: &str = "its value must be a list in square brackets";
-
-/// Python's `str.isspace`.
-pub(super) fn is_space(c: char) -> bool {
-    c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
-}
-
-/// Python's `str.strip`.
-pub(super) fn strip(text: &str) -> &str {
-    text.trim_matches(is_space)
-}
-
-/// Removes the quotes around a string, if it has any. Returns `None` if a quote is not closed.
-pub(super) fn unquote(text: &str) -> Option<&str> {
-    for quote in ['"', '\''] {
-        if let Some(rest) = text.strip_prefix(quote) {
-            return rest.strip_suffix(quote);
-        }
-    }
-    Some(text)
-}
-
-/// Parses a `BoolOpt`.
-pub(super) fn boolean(value: &str) -> Option<bool> {
-    match value.to_ascii_lowercase().as_str() {
-        "true" | "1" | "yes" | "on" => Some(true),
-        "false" | "0" | "no" | "off" => Some(false),
-        _ => None,
-    }
-}
 
 /// Parses an `IntOpt`. Python allows single underscores between digits.
 pub(super) fn integer(value: &str) -> Option<i64> {

@@ -1,8 +1,14 @@
 //! `[import]`: settings for image import, which brings in data by other means than a direct upload.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use glimpse_host::values::{self, strings};
+use glimpse_host::{
+    qemu_img::QemuImg,
+    values::{self, strings},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::sections::uri_filter::UriFilter;
@@ -155,6 +161,19 @@ pub struct ConversionConfig {
     /// Timeout for one conversion.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
+}
+
+impl ConversionConfig {
+    /// Returns the `qemu-img` program with these limits and the working directory `folder`.
+    pub fn qemu_img<'a>(&'a self, folder: &'a Path) -> QemuImg<'a> {
+        QemuImg {
+            program: &self.program,
+            cpu_time: self.cpu_time,
+            memory: self.memory,
+            timeout: self.timeout,
+            folder,
+        }
+    }
 }
 
 impl Default for ConversionConfig {

@@ -1,34 +1,12 @@
-//! Converts disk images with `qemu-img`, treating the input as hostile.
-//!
-//! `qemu-img` is always given the source format, so it never guesses. It runs with limits on CPU time, memory and file
-//! size, in its own directory and without the inherited environment. It is killed on timeout or when the caller drops
-//! the future. The output of `qemu-img info` is checked before conversion: the image must not refer to other files.
+//! Converts a staged image with `qemu-img`, in a directory of its own and within the space of the staging area.
 
 use std::{
     path::{Path, PathBuf},
-    process::Stdio,
     sync::Arc,
-    time::Duration,
 };
 
 use glimpse_config::ConversionConfig;
 use glimpse_data::upload::staging::{Staging, StagingSpace, WORK_DIR_PREFIX};
-use serde_json::Value;
-use tokio::{io::AsyncReadExt, process::Command};
-
-/// CPU time limit for `qemu-img info`.
-const INFO_CPU_SECONDS: u64 = 2;
-/// Memory limit for `qemu-img info`.
-const INFO_MEMORY_BYTES: u64 = 1 << 30;
-/// Maximum number of bytes read from the standard output of `qemu-img`.
-const MAX_STDOUT_BYTES: u64 = 256 << 10;
-/// Allowance in bytes for the headers and tables of the output file, on top of the virtual disk size.
-const OVERHEAD: u64 = 64 << 20;
-/// Shell script that sets the resource limits and then executes the program.
-const ULIMIT_SCRIPT: &str = "ulimit -v \"$1\" && ulimit -t \"$2\" && ulimit -f \"$3\" && ulimit -c 0 && \
-                       shift 3 && exec \"$@\"";
-/// Size in bytes of the unit that `ulimit -f` uses in a POSIX shell.
-const ULIMIT_BLOCK_BYTES: u64 = 512;
 
 /// The output of a conversion. Dropping it deletes the file.
 pub(super) struct Converted {
@@ -46,14 +24,6 @@ impl Drop for StagingReservation {
     fn drop(&mut self) {
         self.0.give(&self.1);
     }
-}
-
-/// Resource limits for one run of `qemu-img`.
-struct ResourceLimits {
-    memory: u64,
-    seconds: u64,
-    file: u64,
-    wall: Duration,
 }
 
 /// Converts the staged `file` from the format `source` to the configured output format.
@@ -78,39 +48,20 @@ pub(super) async fn run(
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
     let held = StagingReservation(Arc::clone(&staging.space), key.clone());
-    let info_limits = ResourceLimits {
-        memory: INFO_MEMORY_BYTES,
-        seconds: INFO_CPU_SECONDS,
-        file: 0,
-        wall: config.timeout,
-    };
-    let input = format!("file:{}", file.display());
-    let source = qemu_name(source);
-    let args = ["info", "--output=json", "-f", source, &input];
-    let json = qemu_img(config, folder.path(), &info_limits, &args).await?;
-    let info: Value =
-        serde_json::from_slice(&json).map_err(|_| "The image cannot be inspected.")?;
-    let size = validate_info(&info, source, vmdk_allowed)?;
-    if size > cap {
+    let qemu_img = config.qemu_img(folder.path());
+    let image = qemu_img.inspect(file, source, vmdk_allowed).await?;
+    if image.virtual_size > cap {
         return Err(format!(
             "the image exceeds the largest allowed size of {cap} bytes"
         ));
     }
-    let max_output = size.saturating_add(size / 8).saturating_add(OVERHEAD);
-    if !staging.space.take(&key, max_output) {
+    if !staging.space.take(&key, image.max_output()) {
         return Err("The staging area is full.".to_owned());
     }
     let out = folder.path().join("out");
-    let limits = ResourceLimits {
-        memory: config.memory,
-        seconds: config.cpu_time.as_secs().max(1),
-        file: max_output,
-        wall: config.timeout,
-    };
-    let target = config.output_format.as_str();
-    let output = format!("file:{}", out.display());
-    let args = ["convert", "-f", source, "-O", target, &input, &output];
-    qemu_img(config, folder.path(), &limits, &args).await?;
+    qemu_img
+        .convert(&image, &config.output_format, &out)
+        .await?;
     let metadata = tokio::fs::metadata(&out).await;
     let metadata = metadata.map_err(|_| "The conversion produced no output.")?;
     Ok(Converted {
@@ -119,116 +70,4 @@ pub(super) async fn run(
         _folder: folder,
         _reservation: held,
     })
-}
-
-/// Returns QEMU's name for a disk format. `-f` needs this name so that the format is never inferred from the data.
-fn qemu_name(format: &str) -> &str {
-    match format {
-        "vhd" => "vpc",
-        other => other,
-    }
-}
-
-/// Validates the output of `qemu-img info` and returns the virtual size in bytes. Fails if the image refers to another
-/// file, is not in the declared format, or has a VMDK type that is not allowed.
-fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, String> {
-    if info.get("format").and_then(Value::as_str) != Some(source) {
-        return Err("The image is not in the declared format.".to_owned());
-    }
-    for key in ["backing-filename", "full-backing-filename"] {
-        if info.get(key).is_some() {
-            return Err("Images with a backing file are not converted.".to_owned());
-        }
-    }
-    let specific = info.pointer("/format-specific/data");
-    let detail = |key| specific.and_then(|data| data.get(key));
-    if detail("data-file").is_some_and(|file| !file.is_null()) {
-        return Err("Images with an external data file are not converted.".to_owned());
-    }
-    if source == "vmdk" {
-        let kind = detail("create-type").and_then(Value::as_str).unwrap_or("");
-        if !vmdk_allowed.iter().any(|allowed| allowed == kind) {
-            return Err("VMDK images of this type are not converted.".to_owned());
-        }
-    }
-    let size = info.get("virtual-size").and_then(Value::as_u64);
-    size.ok_or_else(|| "The image cannot be inspected.".to_owned())
-}
-
-/// Runs `qemu-img` under the given resource limits and returns its standard output.
-async fn qemu_img(
-    config: &ConversionConfig,
-    folder: &Path,
-    limits: &ResourceLimits,
-    args: &[&str],
-) -> Result<Vec<u8>, String> {
-    let mut command = Command::new("/bin/sh");
-    command
-        .args(["-c", ULIMIT_SCRIPT, "sh"])
-        .arg((limits.memory / 1024).to_string())
-        .arg(limits.seconds.to_string())
-        .arg(limits.file.div_ceil(ULIMIT_BLOCK_BYTES).to_string())
-        .arg(&config.program)
-        .args(args)
-        .current_dir(folder)
-        .env_clear()
-        .env("PATH", "/usr/local/bin:/usr/bin:/bin")
-        .env("TMPDIR", folder)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .kill_on_drop(true);
-    let mut child = command
-        .spawn()
-        .map_err(|error| format!("qemu-img cannot be started: {}", error.kind()))?;
-    let stdout = child.stdout.take();
-    let work = async {
-        let mut output = Vec::new();
-        if let Some(stdout) = stdout {
-            drop(stdout.take(MAX_STDOUT_BYTES).read_to_end(&mut output).await);
-        }
-        (child.wait().await, output)
-    };
-    let Ok((ended, output)) = tokio::time::timeout(limits.wall, work).await else {
-        return Err("The conversion took too long.".to_owned());
-    };
-    match ended {
-        Ok(status) if status.success() => Ok(output),
-        Ok(status) => {
-            tracing::warn!(%status, command = args.first(), "qemu-img failed");
-            Err("The image cannot be converted.".to_owned())
-        }
-        Err(error) => Err(format!("cannot wait for qemu-img: {}", error.kind())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn what_names_another_file_is_not_converted() {
-        let allowed = ["streamOptimized".to_owned()];
-        let judge = |info: &Value, source| validate_info(info, source, &allowed);
-        let good = json!({"format": "qcow2", "virtual-size": 7});
-        assert_eq!(judge(&good, "qcow2"), Ok(7));
-        assert!(judge(&good, "raw").is_err());
-        for bad in [
-            json!({"format": "qcow2", "virtual-size": 7, "backing-filename": "/etc/passwd"}),
-            json!({"format": "qcow2", "virtual-size": 7, "full-backing-filename": "x"}),
-            json!({"format": "qcow2", "virtual-size": 7,
-                   "format-specific": {"data": {"data-file": "/etc/passwd"}}}),
-            json!({"format": "qcow2"}),
-        ] {
-            assert!(judge(&bad, "qcow2").is_err(), "{bad}");
-        }
-        let vmdk = |kind: &str| {
-            json!({"format": "vmdk", "virtual-size": 7,
-                   "format-specific": {"data": {"create-type": kind}}})
-        };
-        assert_eq!(judge(&vmdk("streamOptimized"), "vmdk"), Ok(7));
-        assert!(judge(&vmdk("monolithicFlat"), "vmdk").is_err());
-    }
 }

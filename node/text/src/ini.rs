@@ -1,9 +1,7 @@
 //! Parses the INI dialect of oslo.config (`oslo_config/iniparser.py`).
 
-use super::types::{is_space, strip};
-
 /// The name of the default option group. It is the only group name that is case-sensitive.
-pub(super) const DEFAULT: &str = "DEFAULT";
+pub const DEFAULT: &str = "DEFAULT";
 
 /// The maximum size of one value.
 const MAX_VALUE_BYTES: usize = 64 << 10;
@@ -11,31 +9,34 @@ const MAX_VALUE_BYTES: usize = 64 << 10;
 /// A line that cannot be parsed. The error does not quote the line, which may hold a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
-pub(super) struct IniError {
+pub struct IniError {
     /// The line number, starting at 1.
-    pub(super) line: usize,
+    pub line: usize,
     /// What is wrong with the line.
-    pub(super) reason: &'static str,
+    pub reason: &'static str,
 }
 
 impl IniError {
-    pub(super) fn new(line: usize, reason: &'static str) -> Self {
+    /// Creates the error for a line.
+    pub fn new(line: usize, reason: &'static str) -> Self {
         Self { line, reason }
     }
 }
 
 /// One `name = value` with its continuation lines.
-pub(super) struct Assignment<'a> {
+pub struct Assignment<'a> {
     /// The number of the assignment's first line, starting at 1.
-    pub(super) line: usize,
+    pub line: usize,
     /// The group name as written in the file.
-    pub(super) group: &'a str,
-    pub(super) name: &'a str,
-    pub(super) value: String,
+    pub group: &'a str,
+    /// The option's name.
+    pub name: &'a str,
+    /// The value without its quotes.
+    pub value: String,
 }
 
 /// Returns the assignments of a file, in order. `text` must not contain CRLF line endings.
-pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
+pub fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
     let mut assignments: Vec<Assignment<'_>> = Vec::new();
     let mut group = None;
     let mut may_continue = false;
@@ -61,7 +62,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
                 line: index + 1,
                 group: group.ok_or(error("an option must follow a group such as [DEFAULT]"))?,
                 name: strip(name),
-                value: unquote(strip(value)).to_owned(),
+                value: unquote_value(strip(value)).to_owned(),
             });
             may_continue = true;
         }
@@ -74,7 +75,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
 }
 
 /// Normalizes a group name as oslo.config does for lookups.
-pub(super) fn normalize_group(group: &str) -> String {
+pub fn normalize_group(group: &str) -> String {
     match group {
         DEFAULT => DEFAULT.to_owned(),
         _ => group.to_lowercase(),
@@ -82,9 +83,38 @@ pub(super) fn normalize_group(group: &str) -> String {
 }
 
 /// Removes matching quotes. A value that is just one quote character becomes empty.
-fn unquote(value: &str) -> &str {
+fn unquote_value(value: &str) -> &str {
     match value {
         "\"" | "'" => "",
-        _ => super::types::unquote(value).unwrap_or(value),
+        _ => unquote(value).unwrap_or(value),
+    }
+}
+
+/// Python's `str.isspace`.
+pub fn is_space(c: char) -> bool {
+    c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
+}
+
+/// Python's `str.strip`.
+pub fn strip(text: &str) -> &str {
+    text.trim_matches(is_space)
+}
+
+/// Removes the quotes around a string, if it has any. Returns `None` if a quote is not closed.
+pub fn unquote(text: &str) -> Option<&str> {
+    for quote in ['"', '\''] {
+        if let Some(rest) = text.strip_prefix(quote) {
+            return rest.strip_suffix(quote);
+        }
+    }
+    Some(text)
+}
+
+/// Parses a `BoolOpt`.
+pub fn boolean(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "1" | "yes" | "on" => Some(true),
+        "false" | "0" | "no" | "off" => Some(false),
+        _ => None,
     }
 }
