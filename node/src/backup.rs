@@ -194,9 +194,12 @@ pub async fn restore(
     inspect(path)?;
     let (head, mut from) = open(path)?;
     let stores = config.stores.iter();
-    let places =
-        stores.flat_map(|store| store.places().map(|(place, _)| (store.name.clone(), place)));
-    let mut places: Vec<(String, &Path)> = places.collect();
+    let directories = stores.flat_map(|store| {
+        store
+            .places()
+            .map(|(directory, _)| (store.name.clone(), directory))
+    });
+    let mut directories: Vec<(String, &Path)> = directories.collect();
     let owner = |cluster: &str, store: &str| Owner {
         cluster: cluster.to_owned(),
         store: store.to_owned(),
@@ -215,12 +218,12 @@ pub async fn restore(
     if existing_id.is_some_and(|cluster_id| cluster_id != founder.cluster_id) {
         return Err(BackupError::There { path: root.clone() });
     }
-    places.retain(|(store, place)| {
-        let claimable = owner(&founder.cluster_id, store).claimable(place, true);
+    directories.retain(|(store, directory)| {
+        let claimable = owner(&founder.cluster_id, store).claimable(directory, true);
         !matches!(claimable, Ok(false))
     });
-    for (store, place) in &places {
-        match owner(&head.cluster_id, store).claimable(place, true) {
+    for (store, directory) in &directories {
+        match owner(&head.cluster_id, store).claimable(directory, true) {
             // A directory that is missing or has no owner is claimed or rejected when the node starts.
             Ok(_) | Err(NotOurs::Unmarked { .. }) => {}
             Err(problem) => return Err(problem.into()),
@@ -268,8 +271,8 @@ pub async fn restore(
     made.keep_store_roots(&roots)?;
     // Fence the stores last, because from then on the old cluster cannot write to them.
     let unfenced = fence_remote_stores(&servers, &head.cluster_id, &cluster_id).await?;
-    for (store, place) in &places {
-        owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
+    for (store, directory) in &directories {
+        owner(&head.cluster_id, store).pass_on(directory, &owner(&cluster_id, store))?;
     }
     let mut left_out = Vec::new();
     if let Some((export, _scratch)) = filled {

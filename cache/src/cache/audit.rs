@@ -18,15 +18,15 @@ impl Cache {
         !self.fills.is_empty()
     }
 
-    /// Verifies the chunk at position `place`, which must be below [`Cache::places`], unless `reach` excludes it.
+    /// Verifies the chunk at `position`, which must be below [`Cache::places`], unless `reach` excludes it.
     /// Returns the chunk's length, or 0 if nothing was verified.
     ///
     /// An audit does not count as a read and leaves no more of the chunk in memory than before. A corrupt chunk is
     /// dropped, so that the next reader fills it again. Blocks.
-    pub fn audit(&self, place: u32, reach: Reach) -> u32 {
+    pub fn audit(&self, position: u32, reach: Reach) -> u32 {
         let (_, in_memory) = self.memory.usage();
-        let (tier, slot) = match u64::from(place).checked_sub(in_memory) {
-            None => (Tier::Memory, self.memory.slot_table.slot(place)),
+        let (tier, slot) = match u64::from(position).checked_sub(in_memory) {
+            None => (Tier::Memory, self.memory.slot_table.slot(position)),
             Some(number) => {
                 let number = u32::try_from(number).unwrap_or(u32::MAX);
                 (Tier::Disk, self.pool.slot_table.slot(number))

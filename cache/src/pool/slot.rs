@@ -70,14 +70,14 @@ impl FreeList {
 
     /// Takes a usable slot, if there is one.
     pub(super) fn take(&self) -> Option<SlotHandle> {
-        let mut places = self.lock();
-        let place = places.pop_back();
+        let mut handles = self.lock();
+        let handle = handles.pop_back();
         // The list starts with all of the pool's slots, so release its memory as it drains.
-        if places.capacity() > MIN_SHRINK_CAPACITY && places.len() < places.capacity() / 4 {
-            let left = places.len() * 2;
-            places.shrink_to(left);
+        if handles.capacity() > MIN_SHRINK_CAPACITY && handles.len() < handles.capacity() / 4 {
+            let left = handles.len() * 2;
+            handles.shrink_to(left);
         }
-        place
+        handle
     }
 
     /// Locks and returns the list of usable slots.
@@ -90,9 +90,9 @@ impl FreeList {
         self.quarantined.lock().len()
     }
 
-    fn quarantine(&self, place: SlotHandle) {
+    fn quarantine(&self, handle: SlotHandle) {
         let mut aside = self.quarantined.lock();
-        aside.push_back(place);
+        aside.push_back(handle);
         if aside.len() > self.max_quarantined
             && let Some(oldest) = aside.pop_front()
         {
@@ -153,13 +153,13 @@ impl VerifyIntervals {
 impl Slot {
     /// Creates a slot whose bytes have not been verified.
     pub(super) fn new(
-        place: SlotHandle,
+        handle: SlotHandle,
         free: Arc<FreeList>,
         held: SlotContents,
         stay: u32,
     ) -> Self {
         Self {
-            handle: Some(place),
+            handle: Some(handle),
             free,
             contents: held,
             generation: stay,
@@ -197,14 +197,14 @@ impl Slot {
     /// Returns the slot's bytes. They can be anything if the slot has not been verified.
     pub(super) fn bytes(&self) -> &[u8] {
         match &self.handle {
-            Some(place) => place.bytes(self.contents.len),
+            Some(handle) => handle.bytes(self.contents.len),
             None => &[],
         }
     }
 
     pub(super) fn populate(&self) -> io::Result<()> {
         match &self.handle {
-            Some(place) => place.populate(self.contents.len),
+            Some(handle) => handle.populate(self.contents.len),
             None => Ok(()),
         }
     }
@@ -212,7 +212,7 @@ impl Slot {
     /// Copies the chunk to another slot, and returns whether the copy is resident in memory.
     pub(super) fn copy_to(&self, other: &mut SlotHandle) -> io::Result<bool> {
         match &self.handle {
-            Some(place) => other.copy_from(place, self.contents.len),
+            Some(handle) => other.copy_from(handle, self.contents.len),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
@@ -272,7 +272,7 @@ impl Slot {
     /// Returns how much of the chunk is resident in memory.
     pub(super) fn residency(&self) -> Residency {
         match &self.handle {
-            Some(place) => place.residency(self.contents.len),
+            Some(handle) => handle.residency(self.contents.len),
             None => Residency::None,
         }
     }
@@ -280,7 +280,7 @@ impl Slot {
     /// Drops the slot's pages from memory, except those in use.
     pub(super) fn drop_pages(&self) -> io::Result<()> {
         match &self.handle {
-            Some(place) => place.drop_pages(),
+            Some(handle) => handle.drop_pages(),
             None => Ok(()),
         }
     }
@@ -335,12 +335,12 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let Some(place) = self.handle.take() else {
+        let Some(handle) = self.handle.take() else {
             return;
         };
         match *self.damaged.get_mut() {
-            true => self.free.quarantine(place),
-            false => self.free.lock().push_back(place),
+            true => self.free.quarantine(handle),
+            false => self.free.lock().push_back(handle),
         }
     }
 }

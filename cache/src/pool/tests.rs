@@ -515,20 +515,20 @@ fn slots_whose_file_another_wrote_in_large_folios_can_be_filled() {
 fn without_sendfile_nothing_may_be_sent_from_the_files() {
     let dir = crate::tests::dir_on_disk();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, false).unwrap();
-    let places = open_numbered_segment(&layout, 0, true, 4).unwrap();
+    let handles = open_numbered_segment(&layout, 0, true, 4).unwrap();
     let mappings = &layout.shared().mappings;
-    assert!(mappings.file_of(places[0].bytes(10)).is_none());
-    assert!(mappings.file_to_read(places[0].bytes(10)).is_some());
-    assert!(places[0].prepare_overwrite().unwrap());
+    assert!(mappings.file_of(handles[0].bytes(10)).is_none());
+    assert!(mappings.file_to_read(handles[0].bytes(10)).is_some());
+    assert!(handles[0].prepare_overwrite().unwrap());
 }
 
 #[test]
 fn segments_are_sent_from_as_long_as_they_are_open_and_only_on_a_disk() {
     let dir = crate::tests::dir_on_disk();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
-    let places = open_numbered_segment(&layout, 0, true, 4).unwrap();
+    let handles = open_numbered_segment(&layout, 0, true, 4).unwrap();
     assert!(!layout.shared().mappings.is_empty());
-    drop(places);
+    drop(handles);
     assert!(layout.shared().mappings.is_empty());
     assert_eq!(
         fs::read_dir(dir.path().join("segments")).unwrap().count(),

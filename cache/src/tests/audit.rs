@@ -4,7 +4,7 @@ use super::*;
 
 fn audit(cache: &Cache) -> Vec<u32> {
     (0..cache.places())
-        .map(|place| cache.audit(place, crate::Reach::Memory))
+        .map(|position| cache.audit(position, crate::Reach::Memory))
         .collect()
 }
 

@@ -222,16 +222,16 @@ impl PoolFiles {
             }
             5 => {
                 let mut slots = [vec![0; LEN], vec![0; LEN]];
-                let places = [0; 2].map(|_| numbers.below(SLOTS) * MIB as u64);
+                let offsets = [0; 2].map(|_| numbers.below(SLOTS) * MIB as u64);
                 let segment = File::options().read(true).write(true).open(self.segment());
                 let Ok(segment) = segment else {
                     return "no slots".to_owned();
                 };
-                for (slot, place) in slots.iter_mut().zip(places) {
-                    segment.read_at(slot, place).unwrap();
+                for (slot, offset) in slots.iter_mut().zip(offsets) {
+                    segment.read_at(slot, offset).unwrap();
                 }
-                for (slot, place) in slots.iter().rev().zip(places) {
-                    segment.write_all_at(slot, place).unwrap();
+                for (slot, offset) in slots.iter().rev().zip(offsets) {
+                    segment.write_all_at(slot, offset).unwrap();
                 }
                 return "two slots changed places".to_owned();
             }

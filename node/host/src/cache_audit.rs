@@ -228,7 +228,7 @@ mod tests {
     /// visit, and the largest batch.
     fn longest_wait(
         interval: Duration,
-        places: impl Fn(u32) -> u32,
+        slot_count: impl Fn(u32) -> u32,
         busy: bool,
     ) -> (Duration, u32) {
         let begun = Instant::now();
@@ -237,11 +237,11 @@ mod tests {
         let (mut longest, mut most) = (Duration::ZERO, 0);
         for step in 0..3000 {
             now = begun + MIN_BATCH_INTERVAL * step;
-            visited.resize(places(step) as usize, now);
-            let due = walk.due_slots(now, places(step), || busy);
+            visited.resize(slot_count(step) as usize, now);
+            let due = walk.due_slots(now, slot_count(step), || busy);
             most = most.max(due);
-            for place in walk.next..walk.next + due {
-                let before = std::mem::replace(&mut visited[place as usize], now);
+            for slot in walk.next..walk.next + due {
+                let before = std::mem::replace(&mut visited[slot as usize], now);
                 longest = longest.max(now - before);
             }
             walk.next += due;
@@ -251,13 +251,13 @@ mod tests {
     }
 
     #[test]
-    fn every_place_is_visited_within_the_interval_whoever_comes_first_and_however_they_grow() {
+    fn every_slot_is_visited_within_the_interval_whoever_comes_first_and_however_they_grow() {
         let interval = Duration::from_secs(60);
         for busy in [false, true] {
             for late in [0, 100, 300, 449, 451, 1000] {
                 for (few, many) in [(0, 1), (1, 5000), (300, 301), (4000, 4000)] {
-                    let places = |step| if step < late { few } else { many };
-                    let (longest, _) = longest_wait(interval, places, busy);
+                    let slot_count = |step| if step < late { few } else { many };
+                    let (longest, _) = longest_wait(interval, slot_count, busy);
                     assert!(
                         longest <= interval,
                         "{busy} {late} {few} {many}: {longest:?}"

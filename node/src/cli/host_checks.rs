@@ -32,8 +32,8 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
             found.push(Problem::new(key, message));
         }
         for (path, _) in store.places() {
-            let place = check_directory(path, true);
-            let message = place.or_else(|| {
+            let problem = check_directory(path, true);
+            let message = problem.or_else(|| {
                 // Skip the ownership check if the data directory is invalid, because the cluster ID is then unknown.
                 let data = data.as_ref().ok()?.as_ref();
                 let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());

@@ -156,13 +156,13 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
         let name = Path::new(path).file_name().unwrap_or_default();
         let is_candidate =
             |store: &&StoreConfig| location.store.is_empty() || store.name == location.store;
-        let mut places = config
+        let mut directories = config
             .stores
             .iter()
             .filter(is_candidate)
             .flat_map(StoreConfig::places);
         *is_found.entry(&location.store).or_insert(false) |=
-            places.any(|(place, _)| place.join(name).exists());
+            directories.any(|(directory, _)| directory.join(name).exists());
     }
     let wrong =
         "this node has none of the store's files: configure the same directory on this node";
@@ -205,8 +205,8 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             cluster: cluster_id.clone(),
             store: store.name.clone(),
         };
-        for (place, _) in store.places() {
-            owner.claimable(place, false)?;
+        for (directory, _) in store.places() {
+            owner.claimable(directory, false)?;
         }
     }
     let state = state.unwrap_or_else(|| ImportState {

@@ -245,21 +245,24 @@ fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() 
             state.put(tables::USAGE, &tables::owner_key(Some(owner)), None);
         }
     });
-    let (whole, mut places) = (node.audit_findings(), Vec::new());
+    let (whole, mut bookmarks) = (node.audit_findings(), Vec::new());
     assert_eq!(whole.len(), 6, "{whole:?}");
     let mut first = node.audit();
     while first.advance(1).unwrap().is_none() {
-        let id = 100 + places.len() as u128;
+        let id = 100 + bookmarks.len() as u128;
         node.create(id, owned_by("b"));
         delete(&mut node, id);
         let mut next = node.audit();
         next.go_on_at(first.bookmark());
         assert_eq!(next.bookmark(), first.bookmark());
         assert_eq!(next.advance(usize::MAX).unwrap().as_ref(), Some(&whole));
-        places.push(first.bookmark().to_string());
+        bookmarks.push(first.bookmark().to_string());
     }
-    for place in ["records after 00000002", "indexes", "usage from c"] {
-        assert!(places.iter().any(|it| it == place), "{place}: {places:?}");
+    for bookmark in ["records after 00000002", "indexes", "usage from c"] {
+        assert!(
+            bookmarks.iter().any(|it| it == bookmark),
+            "{bookmark}: {bookmarks:?}"
+        );
     }
 }
 

@@ -458,7 +458,7 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
 }
 
 #[tokio::test]
-async fn data_that_nobody_has_read_yet_is_read_within_the_places_of_its_store() {
+async fn data_that_nobody_has_read_yet_is_read_within_the_read_limit_of_its_store() {
     let setup = Setup::new().set("cache.max_fills", 2);
     let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
     let client = node.client();

@@ -91,7 +91,7 @@ async fn beyond_the_connection_bound_the_answer_is_503_with_retry_after() {
     assert_eq!(status, 503);
     assert!(head.contains("retry-after: "), "{head}");
     drop(held);
-    eventually("a free place", async || {
+    eventually("a free slot", async || {
         (exchange(&node.address(), request).await.0 == 200).then_some(())
     })
     .await;
@@ -179,7 +179,7 @@ async fn beyond_the_upload_bound_the_answer_is_503_and_metadata_goes_on() {
     client.list("").await.expect(200);
     client.replace(&id, "name", json!("x")).await.expect(200);
     drop(connection);
-    eventually("a free place", async || {
+    eventually("a free slot", async || {
         (client.upload(&id, "data").await.status == 204).then_some(())
     })
     .await;
@@ -203,7 +203,7 @@ async fn beyond_the_download_bound_the_answer_is_503_and_metadata_goes_on() {
     client.list("").await.expect(200);
     client.create_queued(json!({})).await;
     drop(held);
-    eventually("a free place", async || {
+    eventually("a free slot", async || {
         (client.range(&id, "bytes=0-0").await.status == 206).then_some(())
     })
     .await;
@@ -257,7 +257,7 @@ async fn a_client_that_takes_no_byte_is_cut() {
         .create_active(json!({}), random_bytes(32 * MIB, 1))
         .await;
     let mut held = node.stalled_download(&id).await;
-    eventually("its place to be free", async || {
+    eventually("its slot to be free", async || {
         (client.range(&id, "bytes=0-0").await.status == 206).then_some(())
     })
     .await;
@@ -266,11 +266,11 @@ async fn a_client_that_takes_no_byte_is_cut() {
 }
 
 #[tokio::test]
-async fn metadata_is_answered_while_every_place_for_transfers_is_taken() {
-    const PLACES: u32 = 3;
+async fn metadata_is_answered_while_every_slot_for_transfers_is_taken() {
+    const SLOTS: u32 = 3;
     let node = Setup::new()
-        .set("limits.concurrent_uploads", PLACES)
-        .set("limits.concurrent_downloads", PLACES)
+        .set("limits.concurrent_uploads", SLOTS)
+        .set("limits.concurrent_downloads", SLOTS)
         .start()
         .await;
     let client = node.client();
@@ -279,7 +279,7 @@ async fn metadata_is_answered_while_every_place_for_transfers_is_taken() {
         .await;
     let queued = client.create_queued(json!({})).await;
     let mut held = Vec::new();
-    for _ in 0..PLACES {
+    for _ in 0..SLOTS {
         let target = client.create_queued(json!({})).await;
         held.push(node.stalled_upload(&target, MIB).await);
         let download = node.stalled_download(&id).await;
@@ -306,11 +306,11 @@ async fn metadata_is_answered_while_every_place_for_transfers_is_taken() {
     let image = client.show(&queued).await.expect(200);
     assert_eq!(image.field("status"), "queued");
     drop(held);
-    eventually("a free place for an upload", async || {
+    eventually("a free slot for an upload", async || {
         (client.upload(&queued, "data").await.status == 204).then_some(())
     })
     .await;
-    eventually("a free place for a download", async || {
+    eventually("a free slot for a download", async || {
         (client.download(&queued).await.status == 200).then_some(())
     })
     .await;
@@ -408,7 +408,7 @@ async fn one_project_cannot_take_every_download() {
     let beta = node.client_of(&Persona::member("beta"));
     beta.range(&id, "bytes=0-0").await.expect(206);
     drop(held);
-    eventually("its place to be free", async || {
+    eventually("its slot to be free", async || {
         (alpha.range(&id, "bytes=0-0").await.status == 206).then_some(())
     })
     .await;

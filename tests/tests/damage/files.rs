@@ -139,9 +139,9 @@ impl Files {
         let (file, content) = *random.pick(&of_kind);
         let mut offset = random.below(content.len().max(1));
         if !random.one_in(4) {
-            let places =
+            let offsets =
                 std::iter::repeat_with(|| random.below(content.len().max(1))).take(100_000);
-            offset = { places }
+            offset = { offsets }
                 .find(|at| content.get(*at).is_some_and(|byte| *byte != 0))
                 .unwrap_or(offset);
         }

@@ -12,9 +12,9 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found() {
-    let (places, ports) = (TestBackend::all().await, [free_port(), free_port()]);
+    let (backends, ports) = (TestBackend::all().await, [free_port(), free_port()]);
     let start = |number| {
-        setup(&places)
+        setup(&backends)
             .set("registry.election_ticks", 30)
             .set("workers.store_auditor.slice", "2MiB")
             .set("workers.store_auditor.second_look", "50ms")
@@ -25,17 +25,17 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
             .start()
     };
     let nodes = join_all([0, 1].map(start)).await;
-    let spoil = async |place: &TestBackend, defect, size: Option<usize>| {
-        let client = uploading_to(&nodes[0].client(), place.kind);
+    let spoil = async |backend: &TestBackend, defect, size: Option<usize>| {
+        let client = uploading_to(&nodes[0].client(), backend.kind);
         let id = client.create_active(json!({}), random_bytes(MIB, 1)).await;
-        place.remove(&id).await;
+        backend.remove(&id).await;
         if let Some(size) = size {
-            place.put(&id, &random_bytes(size, 2)).await;
+            backend.put(&id, &random_bytes(size, 2)).await;
         }
         (id, defect)
     };
-    let fill = async |place: &TestBackend| {
-        let client = uploading_to(&nodes[1].client(), place.kind);
+    let fill = async |backend: &TestBackend| {
+        let client = uploading_to(&nodes[1].client(), backend.kind);
         client.create_active(json!({}), large()).await;
         client.create_active(json!({}), "").await;
         let ways = [
@@ -43,9 +43,9 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
             ("wrong_size", Some(MIB - 1)),
             ("corrupt", Some(MIB)),
         ];
-        join_all(ways.map(|(defect, size)| spoil(place, defect, size))).await
+        join_all(ways.map(|(defect, size)| spoil(backend, defect, size))).await
     };
-    let expected = join_all(places.iter().map(fill)).await.concat();
+    let expected = join_all(backends.iter().map(fill)).await.concat();
 
     let (mut found, mut sound) = (Vec::new(), 0);
     for node in &nodes {
@@ -65,8 +65,8 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
     for (patience, unchecked) in [("1h", 0), ("0s", 1)] {
-        let place = TestBackend::s3().await.with_setting("probe_interval", "1s");
-        let node = setup([&place])
+        let backend = TestBackend::s3().await.with_setting("probe_interval", "1s");
+        let node = setup([&backend])
             .set("workers.store_auditor.outage_patience", patience)
             .set("workers.store_auditor.checkpoint_interval", "100ms")
             .start()
@@ -74,14 +74,14 @@ async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
         uploading_to(&node.client(), "s3")
             .create_active(json!({}), "data")
             .await;
-        place.proxy().fail_after(Fault::Cut, 0);
+        backend.proxy().fail_after(Fault::Cut, 0);
         wait_for_store_state(&node, "s3", false).await;
         node.command(&["worker", "run", "store-auditor"]).await;
         node.worker("store-auditor", |status| {
             status["report"]["details"]["pass"].is_object() || status["report"]["passes"] == 1
         })
         .await;
-        place.proxy().end_outage();
+        backend.proxy().end_outage();
         let status = node
             .worker("store-auditor", |status| status["report"]["passes"] == 1)
             .await;

@@ -135,9 +135,9 @@ impl TestBackend {
             Client::new(told("x-storage-url")).with_header("x-auth-token", told("x-auth-token"));
         let line = proxy_to(&url).await;
         let keys = json!({"auth_url": line.url() + "/auth/v1.0", "auth_version": 1, "user": user, "key": key});
-        let mut place = Self::container(account, keys).await;
-        place.line = Some(line);
-        place
+        let mut backend = Self::container(account, keys).await;
+        backend.line = Some(line);
+        backend
     }
 
     /// Creates a container in the given Swift account. `keys` holds the login settings for the node.

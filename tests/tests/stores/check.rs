@@ -8,15 +8,15 @@ use crate::{
     helpers::{setup, wait_for_store_state},
 };
 
-async fn check(place: &TestBackend) -> Output {
-    let node = setup([place]).prepare();
-    node.command(&["store", "check", place.kind]).await
+async fn check(backend: &TestBackend) -> Output {
+    let node = setup([backend]).prepare();
+    node.command(&["store", "check", backend.kind]).await
 }
 
 /// Switches the store to read-only credentials. `file` is used where the credentials need a file.
-async fn restrict(place: &mut TestBackend, file: &str) {
-    let name = place.name.clone();
-    match &place.server {
+async fn restrict(backend: &mut TestBackend, file: &str) {
+    let name = backend.name.clone();
+    match &backend.server {
         Server::Rbd => {
             let user = format!("client.{name}");
             let words = [
@@ -29,19 +29,19 @@ async fn restrict(place: &mut TestBackend, file: &str) {
                 "profile rbd-read-only",
             ];
             let key = run("ceph", &words).await;
-            let usual = std::fs::read_to_string(place.key("ceph_conf")).unwrap();
+            let usual = std::fs::read_to_string(backend.key("ceph_conf")).unwrap();
             std::fs::write(file, format!("{usual}{key}\n")).unwrap();
-            place.set_key("ceph_conf", file);
-            place.set_key("user", &name);
+            backend.set_key("ceph_conf", file);
+            backend.set_key("user", &name);
         }
         Server::S3 => {
             let keys = format!(
                 "--key-type=s3 --access-key={name} --secret-key={}",
-                place.key("secret_key")
+                backend.key("secret_key")
             );
             let user = format!("--uid=image --subuser={name} --access=read");
             tool(&format!("radosgw-admin subuser create {user} {keys}")).await;
-            place.set_key("access_key", &name);
+            backend.set_key("access_key", &name);
         }
         Server::Swift(account) => {
             let guest = variable("SWIFT_GUEST");
@@ -51,7 +51,7 @@ async fn restrict(place: &mut TestBackend, file: &str) {
                 .send()
                 .await
                 .expect(204);
-            place.set_key("user", &guest);
+            backend.set_key("user", &guest);
         }
     }
 }
@@ -65,13 +65,13 @@ async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
         "s3:PutObject",
         "X-Container-Write",
     ];
-    for (mut place, needed) in TestBackend::all().await.into_iter().zip(needed) {
-        let output = check(&place).await;
+    for (mut backend, needed) in TestBackend::all().await.into_iter().zip(needed) {
+        let output = check(&backend).await;
         assert_eq!(output.code, Some(0), "{output:?}");
-        place.wait_until_empty().await;
+        backend.wait_until_empty().await;
 
-        restrict(&mut place, file.path().to_str().unwrap()).await;
-        let output = check(&place).await;
+        restrict(&mut backend, file.path().to_str().unwrap()).await;
+        let output = check(&backend).await;
         assert_eq!(output.code, Some(1), "{output:?}");
         assert!(output.stdout.contains(needed), "{output:?}");
     }

@@ -22,12 +22,12 @@ async fn stores_of(client: &Client, id: &str) -> Vec<String> {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() {
     let [rbd, s3, swift] = TestBackend::all().await;
-    let places = [
+    let backends = [
         rbd.with_setting("weight", 1),
         s3.with_setting("weight", 3),
         swift.with_setting("weight", 2),
     ];
-    let (mut node, data) = (setup(&places).start().await, large());
+    let (mut node, data) = (setup(&backends).start().await, large());
     let id = import_to_all_stores(&node.client(), &data).await;
     for (query, store) in [
         ("", "s3"),
@@ -40,8 +40,8 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
         assert_read_once(&node, store, data.len()).await;
     }
     node.client().remove(&id).await.expect(204);
-    for place in &places {
-        place.wait_until_empty().await;
+    for backend in &backends {
+        backend.wait_until_empty().await;
     }
     node.wait_for_file_count(0).await;
 }
@@ -49,8 +49,8 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_image_moves_through_all_stores_by_copying_and_removing() {
-    let places = TestBackend::all().await;
-    let (mut node, data) = (setup(&places).start().await, large());
+    let backends = TestBackend::all().await;
+    let (mut node, data) = (setup(&backends).start().await, large());
     let id = node.client().create_active(json!({}), data.clone()).await;
     for (from, into) in [
         ("local", "rbd"),
@@ -67,8 +67,8 @@ async fn an_image_moves_through_all_stores_by_copying_and_removing() {
         client.delete(&old).await.expect(204);
         assert_eq!(stores_of(&client, &id).await, [into]);
     }
-    for place in &places {
-        place.wait_until_empty().await;
+    for backend in &backends {
+        backend.wait_until_empty().await;
     }
     assert_serves(&restart_with_cold_cache(&mut node).await, &id, &data).await;
 }
@@ -76,9 +76,9 @@ async fn an_image_moves_through_all_stores_by_copying_and_removing() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_store_that_fails_undoes_an_import_only_where_all_must_succeed() {
-    let places = TestBackend::all().await;
-    let [rbd, s3, swift] = &places;
-    let (node, data) = (setup(&places).start().await, small());
+    let backends = TestBackend::all().await;
+    let [rbd, s3, swift] = &backends;
+    let (node, data) = (setup(&backends).start().await, small());
     let client = node.client();
     swift.proxy().fail_after(Fault::Cut, 0);
 

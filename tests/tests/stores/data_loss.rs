@@ -15,18 +15,18 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued() {
-    let places = TestBackend::all().await;
-    let node = setup(&places).start().await;
+    let backends = TestBackend::all().await;
+    let node = setup(&backends).start().await;
     let client = node.client();
-    for place in &places {
+    for backend in &backends {
         let (first, second) = (
             client.create_queued(json!({})).await,
             client.create_queued(json!({})).await,
         );
-        place.put("golden", &small()).await;
-        let url = place.url("golden").await;
-        add(&client, &first, place.kind, &url).await.expect(200);
-        add(&client, &second, place.kind, &url).await.expect(409);
+        backend.put("golden", &small()).await;
+        let url = backend.url("golden").await;
+        add(&client, &first, backend.kind, &url).await.expect(200);
+        add(&client, &second, backend.kind, &url).await.expect(409);
         post(&client, &second, &url).await.expect(409);
 
         assert_eq!(
@@ -34,30 +34,33 @@ async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued()
             Some(0)
         );
         client.remove(&first).await.expect(204);
-        add(&client, &second, place.kind, &url).await.expect(409);
+        add(&client, &second, backend.kind, &url).await.expect(409);
         assert_eq!(
             node.command(&["worker", "resume", "reaper"]).await.code,
             Some(0)
         );
-        place.wait_until_empty().await;
+        backend.wait_until_empty().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted() {
-    let places = TestBackend::all().await;
-    let mut node = setup(&places).start().await;
-    for place in &places {
+    let backends = TestBackend::all().await;
+    let mut node = setup(&backends).start().await;
+    for backend in &backends {
         for first_deleted in 0..2 {
             // An image may always refer to the object named after its ID, even if, as here, another image already
             // refers to that object.
             let (client, data, id) = (node.client(), small(), uuid::Uuid::new_v4().to_string());
-            place.put(&id, &data).await;
-            let (url, other) = (place.url(&id).await, client.create_queued(json!({})).await);
-            add(&client, &other, place.kind, &url).await.expect(200);
+            backend.put(&id, &data).await;
+            let (url, other) = (
+                backend.url(&id).await,
+                client.create_queued(json!({})).await,
+            );
+            add(&client, &other, backend.kind, &url).await.expect(200);
             client.create_queued(json!({"id": id})).await;
-            add(&client, &id, place.kind, &url).await.expect(200);
+            add(&client, &id, backend.kind, &url).await.expect(200);
 
             let ids = [id, other];
             client.remove(&ids[first_deleted]).await.expect(204);
@@ -70,7 +73,7 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
             );
             assert_serves(&client, last, &data).await;
             client.remove(last).await.expect(204);
-            place.wait_until_empty().await;
+            backend.wait_until_empty().await;
         }
     }
 }
@@ -78,11 +81,11 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
-    let (places, data) = (TestBackend::all().await, small());
-    let (mut old, mut ids) = (setup(&places).start().await, Vec::new());
-    for place in &places {
+    let (backends, data) = (TestBackend::all().await, small());
+    let (mut old, mut ids) = (setup(&backends).start().await, Vec::new());
+    for backend in &backends {
         ids.push(
-            uploading_to(&old.client(), place.kind)
+            uploading_to(&old.client(), backend.kind)
                 .create_active(json!({}), data.clone())
                 .await,
         );
@@ -98,7 +101,7 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
     );
     // The second restore also fences the cluster that the first restore created.
     for _ in 0..2 {
-        let mut new = setup(&places).prepare();
+        let mut new = setup(&backends).prepare();
         std::fs::create_dir(new.images()).unwrap();
         std::fs::write(new.images().join(glimpse_tests::MARKER), "").unwrap();
         let restored = new
@@ -106,8 +109,8 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
             .await;
         assert_eq!(restored.code, Some(0), "{restored:?}");
         new.restart().await;
-        for (place, id) in places.iter().zip(&ids) {
-            let client = uploading_to(&old.client(), place.kind);
+        for (backend, id) in backends.iter().zip(&ids) {
+            let client = uploading_to(&old.client(), backend.kind);
             client
                 .upload(&client.create_queued(json!({})).await, "late")
                 .await
@@ -123,10 +126,10 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
         };
         eventually("the deletes are refused", are_refused).await;
         restart_with_cold_cache(&mut old).await;
-        for (place, id) in places.iter().zip(&ids) {
-            wait_for_store_state(&old, place.kind, false).await;
+        for (backend, id) in backends.iter().zip(&ids) {
+            wait_for_store_state(&old, backend.kind, false).await;
             assert_serves(&new.client(), id, &data).await;
-            uploading_to(&new.client(), place.kind)
+            uploading_to(&new.client(), backend.kind)
                 .create_active(json!({}), "new")
                 .await;
         }
@@ -143,15 +146,15 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_be_fetched() {
-    let (places, data) = (TestBackend::all().await, large());
-    let mut node = setup(&places)
+    let (backends, data) = (TestBackend::all().await, large());
+    let mut node = setup(&backends)
         .set("workers.reaper.orphan_quarantine", "1d")
         .set("workers.reaper.sweep_interval", "1s")
         .set("workers.reaper.orphan_grace", "1ms")
         .start()
         .await;
     let mut ids = Vec::new();
-    for _ in &places {
+    for _ in &backends {
         ids.push(node.client().create_queued(json!({})).await);
     }
     node.stop().await;
@@ -159,8 +162,8 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
         .map(|path| path.display().to_string());
     crate::backend::run("cp", &["-a", &registry, &older]).await;
     node.restart().await;
-    for (place, id) in places.iter().zip(&ids) {
-        uploading_to(&node.client(), place.kind)
+    for (backend, id) in backends.iter().zip(&ids) {
+        uploading_to(&node.client(), backend.kind)
             .upload(id, data.clone())
             .await
             .expect(204);
@@ -170,7 +173,7 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
     std::fs::rename(older, registry).unwrap();
     node.restart().await;
 
-    for (place, id) in places.iter().zip(&ids) {
+    for (backend, id) in backends.iter().zip(&ids) {
         let url = eventually("the doctor lists it", async || {
             let doctor = node.command(&["doctor", "orphans"]).await.stdout;
             let mut urls = doctor
@@ -181,10 +184,10 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
                 .map(str::to_owned)
         })
         .await;
-        let got = node.command(&["store", "get", &url, place.kind]).await;
+        let got = node.command(&["store", "get", &url, backend.kind]).await;
         assert_eq!(got.code, Some(0), "{got:?}");
-        assert!(std::fs::read(node.folder().join(place.kind)).unwrap() == data);
-        let client = uploading_to(&node.client(), place.kind);
+        assert!(std::fs::read(node.folder().join(backend.kind)).unwrap() == data);
+        let client = uploading_to(&node.client(), backend.kind);
         eventually("the image takes data again", async || {
             (client.upload(id, "again").await.status == 204).then_some(())
         })

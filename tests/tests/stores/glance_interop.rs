@@ -83,20 +83,25 @@ async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
 }
 
 /// Uploads an image through `writer`, then registers it with `reader` by location, under the same ID.
-async fn hand_over(writer: &Client, reader: &Client, place: &TestBackend, data: &Bytes) -> String {
+async fn hand_over(
+    writer: &Client,
+    reader: &Client,
+    backend: &TestBackend,
+    data: &Bytes,
+) -> String {
     let (writer, id) = (
-        uploading_to(writer, place.kind),
+        uploading_to(writer, backend.kind),
         writer.create_queued(json!({})).await,
     );
-    upload(&writer, &id, place.kind, data).await;
-    place.wait_for_objects_of(&id, true).await;
-    let url = match place.kind {
+    upload(&writer, &id, backend.kind, data).await;
+    backend.wait_for_objects_of(&id, true).await;
+    let url = match backend.kind {
         // Neither service accepts a `swift+config` URL from a client.
-        "swift" => place.url(&id).await,
+        "swift" => backend.url(&id).await,
         _ => location(&writer, &id).await,
     };
     reader.create_queued(json!({"id": id})).await;
-    let image = add(reader, &id, place.kind, &url).await.expect(200);
+    let image = add(reader, &id, backend.kind, &url).await.expect(200);
     assert_eq!(image.json()["size"], data.len(), "{url}");
     id
 }
@@ -111,30 +116,30 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
             .create_container()
             .await
     };
-    let places: [TestBackend; 3] =
+    let backends: [TestBackend; 3] =
         tokio::join!(TestBackend::rbd(), TestBackend::s3(), swift).into();
-    let node = setup(&places).start().await;
-    let (_script, theirs) = start_glance(node.folder(), &places).await;
+    let node = setup(&backends).start().await;
+    let (_script, theirs) = start_glance(node.folder(), &backends).await;
     let (ours, theirs) = (node.client(), theirs.as_persona(&Persona::admin()));
-    let both_ways = async |place| {
+    let both_ways = async |backend| {
         for make in [small, large] {
             let data = make();
-            let id = hand_over(&theirs, &ours, place, &data).await;
+            let id = hand_over(&theirs, &ours, backend, &data).await;
             let spelling = location(&theirs, &id).await;
             assert_eq!(location(&ours, &id).await, spelling);
             assert_serves(&ours, &id, &data).await;
             ours.remove(&id).await.expect(204);
-            place.wait_until_empty().await;
+            backend.wait_until_empty().await;
 
-            let next = hand_over(&ours, &theirs, place, &data).await;
+            let next = hand_over(&ours, &theirs, backend, &data).await;
             assert_eq!(location(&ours, &next).await, spelling.replace(&id, &next));
             // Glance does not support range requests for these stores.
             assert!(theirs.download(&next).await.expect(200).body == data);
             theirs.remove(&next).await.expect(204);
-            place.wait_until_empty().await;
+            backend.wait_until_empty().await;
         }
     };
-    join_all(places.iter().map(both_ways)).await;
+    join_all(backends.iter().map(both_ways)).await;
 }
 
 #[tokio::test]

@@ -21,8 +21,8 @@ pub fn large() -> Bytes {
     random_bytes(11 * MIB + 7, rand::random())
 }
 
-/// Returns the configuration for a node with `local` and one store for each of `places`.
-pub fn setup<'a>(places: impl IntoIterator<Item = &'a TestBackend>) -> Setup {
+/// Returns the configuration for a node with `local` and one store for each of `backends`.
+pub fn setup<'a>(backends: impl IntoIterator<Item = &'a TestBackend>) -> Setup {
     let setup = Setup::new()
         .set("api.show_multiple_locations", true)
         // Use long timeouts. The servers keep the same disk busy, and uploads stall while a test waits for other
@@ -33,8 +33,11 @@ pub fn setup<'a>(places: impl IntoIterator<Item = &'a TestBackend>) -> Setup {
         .set("workers.reaper.orphan_quarantine", "0s")
         .set("workers.max_backoff", "1s")
         .set("workers.reaper.max_backoff", "1s");
-    let keys = |place: &TestBackend| toml::Table::try_from(&place.store).unwrap();
-    places.into_iter().map(keys).fold(setup, Setup::with_store)
+    let keys = |backend: &TestBackend| toml::Table::try_from(&backend.store).unwrap();
+    backends
+        .into_iter()
+        .map(keys)
+        .fold(setup, Setup::with_store)
 }
 
 /// Restarts the node with an empty cache. Also asserts that it exits cleanly, which Ceph's threads must not prevent.

@@ -59,20 +59,20 @@ async fn is_refused(account: &Client) -> bool {
     account.get("").await.status == 401
 }
 
-async fn assert_stores_image(place: &TestBackend) {
-    let (mut node, data) = (setup([place]).start().await, small());
+async fn assert_stores_image(backend: &TestBackend) {
+    let (mut node, data) = (setup([backend]).start().await, small());
     let id = uploading_to(&node.client(), "swift")
         .create_active(json!({}), data.clone())
         .await;
-    place.wait_for_objects_of(&id, true).await;
+    backend.wait_for_objects_of(&id, true).await;
     assert_serves(&restart_with_cold_cache(&mut node).await, &id, &data).await;
     node.client().remove(&id).await.expect(204);
-    place.wait_until_empty().await;
+    backend.wait_until_empty().await;
 }
 
 /// Starts a node with a store that it cannot use, and returns the body of `/ready`.
-async fn readiness_with_broken_store(place: &TestBackend) -> String {
-    let node = setup([place]).start().await;
+async fn readiness_with_broken_store(backend: &TestBackend) -> String {
+    let node = setup([backend]).start().await;
     wait_for_store_state(&node, "swift", false).await;
     node.admin().get("/ready").await.text()
 }
@@ -81,10 +81,10 @@ async fn readiness_with_broken_store(place: &TestBackend) -> String {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn the_node_logs_in_by_password_or_application_credential() {
     let tenant = Tenant::new(shared().await, "logins").await;
-    let mut place = tenant.create_container().await;
-    assert_stores_image(&place).await;
-    place.set_key("key", "a secret");
-    assert!(readiness_with_broken_store(&place).await.contains("401"));
+    let mut backend = tenant.create_container().await;
+    assert_stores_image(&backend).await;
+    backend.set_key("key", "a secret");
+    assert!(readiness_with_broken_store(&backend).await.contains("401"));
 
     let keystone = &tenant.swift.keystone;
     let token = keystone.token("logins", "logins").await;
@@ -92,9 +92,9 @@ async fn the_node_logs_in_by_password_or_application_credential() {
     let body = json!({"application_credential": {"name": "node", "secret": "a secret"}});
     let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
     let id = made["application_credential"]["id"].as_str().unwrap();
-    place.set_key("user", "");
-    place.set_key("application_credential_id", id);
-    assert_stores_image(&place).await;
+    backend.set_key("user", "");
+    backend.set_key("application_credential_id", id);
+    assert_stores_image(&backend).await;
 }
 
 #[tokio::test]
@@ -113,23 +113,23 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
             .add_service_endpoint("archive", interface, region, &url)
             .await;
     }
-    let mut place = tenant.create_container().await;
-    place.set_key("service_type", "archive");
-    place.set_key("interface", "internal");
+    let mut backend = tenant.create_container().await;
+    backend.set_key("service_type", "archive");
+    backend.set_key("interface", "internal");
     assert!(
-        readiness_with_broken_store(&place)
+        readiness_with_broken_store(&backend)
             .await
             .contains("2 matching endpoints")
     );
-    place.set_key("region", "RegionTwo");
-    assert_stores_image(&place).await;
+    backend.set_key("region", "RegionTwo");
+    assert_stores_image(&backend).await;
 }
 
 /// Runs an upload that stores one segment before `meanwhile` and two segments after it.
-async fn upload_across(tenant: &Tenant<'_>, place: &TestBackend, meanwhile: impl AsyncFnOnce()) {
-    let (mut node, data) = (setup([place]).start().await, large());
+async fn upload_across(tenant: &Tenant<'_>, backend: &TestBackend, meanwhile: impl AsyncFnOnce()) {
+    let (mut node, data) = (setup([backend]).start().await, large());
     let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
-    place.wait_for_objects_of(&id, true).await;
+    backend.wait_for_objects_of(&id, true).await;
     // This token is newer than the node's, so once it is rejected, the node's is too.
     let witness = tenant.login().await;
     // Use the token now, so that Swift's cache entry for it is also newer than the node's.
@@ -165,7 +165,7 @@ async fn an_upload_outlasts_the_revocation_of_its_token() {
 async fn an_upload_outlasts_the_time_of_its_token() {
     let mut swift = Swift::start_with_keystone(Keystone::start().await).await;
     let tenant = Tenant::new(&swift, "expired").await;
-    let place = tenant.create_container().await;
+    let backend = tenant.create_container().await;
     let (name, user, project) = ("expired", tenant.user, tenant.project);
     // Shorten the tokens only after the setup, which can take longer than that on freshly started servers.
     swift.keystone.shorten_tokens(10).await;
@@ -175,5 +175,5 @@ async fn an_upload_outlasts_the_time_of_its_token() {
         user,
         project,
     };
-    upload_across(&tenant, &place, async || {}).await;
+    upload_across(&tenant, &backend, async || {}).await;
 }

@@ -14,8 +14,8 @@ use crate::{
 };
 
 /// Starts a node that scans its stores constantly and removes orphans immediately.
-async fn start_with_fast_orphan_scan(places: &[TestBackend]) -> Node {
-    let setup = setup(places).set("workers.reaper.sweep_interval", "1s");
+async fn start_with_fast_orphan_scan(backends: &[TestBackend]) -> Node {
+    let setup = setup(backends).set("workers.reaper.sweep_interval", "1s");
     setup
         .set("workers.reaper.orphan_grace", "1ms")
         .start()
@@ -25,15 +25,15 @@ async fn start_with_fast_orphan_scan(places: &[TestBackend]) -> Node {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_whose_client_goes_away_leaves_nothing() {
-    let places = TestBackend::all().await;
-    let node = setup(&places).start().await;
-    for place in &places {
-        let (id, upload) = begin(&node, place.kind, &large(), FIRST_PART_BYTES).await;
-        place.wait_for_objects_of(&id, true).await;
+    let backends = TestBackend::all().await;
+    let node = setup(&backends).start().await;
+    for backend in &backends {
+        let (id, upload) = begin(&node, backend.kind, &large(), FIRST_PART_BYTES).await;
+        backend.wait_for_objects_of(&id, true).await;
         drop(upload);
         node.client().wait_for_status(&id, "queued").await;
-        place.wait_until_empty().await;
-        let client = uploading_to(&node.client(), place.kind);
+        backend.wait_until_empty().await;
+        let client = uploading_to(&node.client(), backend.kind);
         client.upload(&id, small()).await.expect(204);
     }
 }
@@ -41,29 +41,29 @@ async fn an_upload_whose_client_goes_away_leaves_nothing() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
-    let places = [TestBackend::s3().await, TestBackend::swift().await];
-    let (node, data) = (start_with_fast_orphan_scan(&places).await, large());
-    for place in &places {
-        let (id, upload) = begin(&node, place.kind, &data, FIRST_PART_BYTES).await;
-        place.wait_for_objects_of(&id, true).await;
-        place.proxy().fail_after(Fault::Cut, 0);
+    let backends = [TestBackend::s3().await, TestBackend::swift().await];
+    let (node, data) = (start_with_fast_orphan_scan(&backends).await, large());
+    for backend in &backends {
+        let (id, upload) = begin(&node, backend.kind, &data, FIRST_PART_BYTES).await;
+        backend.wait_for_objects_of(&id, true).await;
+        backend.proxy().fail_after(Fault::Cut, 0);
         finish(upload, &data[FIRST_PART_BYTES..], 503).await;
-        place.proxy().end_outage();
+        backend.proxy().end_outage();
         node.client().wait_for_status(&id, "queued").await;
-        place.wait_until_empty().await;
+        backend.wait_until_empty().await;
     }
 }
 
 /// Kills a node during uploads at three stages: just started, after the first stored part, and while finishing.
-async fn kill_within_uploads(place: &TestBackend) {
+async fn kill_within_uploads(backend: &TestBackend) {
     let (mut node, data) = (
-        start_with_fast_orphan_scan(std::slice::from_ref(place)).await,
+        start_with_fast_orphan_scan(std::slice::from_ref(backend)).await,
         large(),
     );
     let last = data.len() - 1;
     let points = [3, FIRST_PART_BYTES, last, last, last];
-    let mut uploads = join_all(points.map(|sent| begin(&node, place.kind, &data, sent))).await;
-    place.wait_for_objects_of(&uploads[1].0, true).await;
+    let mut uploads = join_all(points.map(|sent| begin(&node, backend.kind, &data, sent))).await;
+    backend.wait_for_objects_of(&uploads[1].0, true).await;
     for (_, upload) in &mut uploads[2..] {
         upload.send(&data[last..]).await;
     }
@@ -87,36 +87,36 @@ async fn kill_within_uploads(place: &TestBackend) {
             node.client().remove(id).await.expect(204);
         }
     }
-    place.wait_until_empty().await;
+    backend.wait_until_empty().await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
     // Allow more retries, because the servers may briefly reject some of these concurrent uploads.
-    let places = TestBackend::all()
+    let backends = TestBackend::all()
         .await
-        .map(|place| place.with_setting("retries", 8));
-    join_all(places.iter().map(kill_within_uploads)).await;
+        .map(|backend| backend.with_setting("retries", 8));
+    join_all(backends.iter().map(kill_within_uploads)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn what_another_service_has_put_under_the_id_of_an_image_is_never_removed() {
-    let places = TestBackend::all().await;
-    let node = start_with_fast_orphan_scan(&places).await;
-    let stays = async |place: &TestBackend| {
-        let client = uploading_to(&node.client(), place.kind);
+    let backends = TestBackend::all().await;
+    let node = start_with_fast_orphan_scan(&backends).await;
+    let stays = async |backend: &TestBackend| {
+        let client = uploading_to(&node.client(), backend.kind);
         let id = client.create_queued(json!({})).await;
-        place.put(&id, &small()).await;
-        let before = place.stored_objects().await;
+        backend.put(&id, &small()).await;
+        let before = backend.stored_objects().await;
         client.upload(&id, "data").await.expect(409);
-        wait_for_two_scans(&node, place.kind).await;
+        wait_for_two_scans(&node, backend.kind).await;
         client.remove(&id).await.expect(204);
-        wait_for_two_scans(&node, place.kind).await;
-        assert_eq!(place.stored_objects().await, before, "{}", place.kind);
+        wait_for_two_scans(&node, backend.kind).await;
+        assert_eq!(backend.stored_objects().await, before, "{}", backend.kind);
     };
-    join_all(places.iter().map(stays)).await;
+    join_all(backends.iter().map(stays)).await;
 }
 
 /// Waits for two orphan scans: the first would flag an object, and the second would remove it.

@@ -12,9 +12,9 @@ use crate::{
     },
 };
 
-async fn check_lifecycle(place: TestBackend) {
-    let mut node = setup([&place]).start().await;
-    let client = uploading_to(&node.client(), place.kind);
+async fn check_lifecycle(backend: TestBackend) {
+    let mut node = setup([&backend]).start().await;
+    let client = uploading_to(&node.client(), backend.kind);
     let mut images = Vec::new();
     for make in [small, large] {
         let (sized, chunked) = (make(), make());
@@ -28,21 +28,21 @@ async fn check_lifecycle(place: TestBackend) {
     }
     let total: usize = images.iter().map(|(_, data)| data.len()).sum();
     let written = node
-        .metric_with_labels("store_bytes_total", &[place.kind, "write"])
+        .metric_with_labels("store_bytes_total", &[backend.kind, "write"])
         .await;
     assert_eq!(written as usize, total);
 
     let client = restart_with_cold_cache(&mut node).await;
     for (id, data) in &images {
         let image = client.show(id).await;
-        assert_eq!(image.field("stores"), place.kind);
+        assert_eq!(image.field("stores"), backend.kind);
         assert_eq!(image.field("checksum"), md5_hex(data));
-        place.wait_for_objects_of(id, true).await;
+        backend.wait_for_objects_of(id, true).await;
         assert_serves(&client, id, data).await;
         client.remove(id).await.expect(204);
     }
-    assert_read_once(&node, place.kind, total).await;
-    place.wait_until_empty().await;
+    assert_read_once(&node, backend.kind, total).await;
+    backend.wait_until_empty().await;
     assert_eq!(node.metric("store_failures_total").await, 0.0);
 }
 
@@ -67,8 +67,8 @@ async fn an_image_in_swift_is_served_cold_and_deleted_without_a_rest() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn qemu_reads_a_cold_image_from_each_store() {
-    let places = TestBackend::all().await;
-    let mut node = setup(&places).http_store("web").start().await;
+    let backends = TestBackend::all().await;
+    let mut node = setup(&backends).http_store("web").start().await;
     let [raw, qcow2] = ["raw", "qcow2"].map(|name| node.folder().join(name).display().to_string());
     std::fs::write(&raw, random_bytes(6 * MIB, 1)).unwrap();
     run("qemu-img", &["convert", "-O", "qcow2", &raw, &qcow2]).await;
@@ -93,9 +93,9 @@ async fn qemu_reads_a_cold_image_from_each_store() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn the_details_of_the_stores_say_where_they_are() {
-    let places = TestBackend::all().await;
-    let [rbd, _, swift] = &places;
-    let node = setup(&places).start().await;
+    let backends = TestBackend::all().await;
+    let [rbd, _, swift] = &backends;
+    let node = setup(&backends).start().await;
     // The node learns the Ceph cluster's ID only after it has connected.
     uploading_to(&node.client(), "rbd")
         .create_active(json!({}), small())

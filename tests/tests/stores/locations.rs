@@ -53,48 +53,48 @@ async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself(
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
-    let places = TestBackend::all().await;
-    let node = setup(&places)
+    let backends = TestBackend::all().await;
+    let node = setup(&backends)
         .set("auth.mode", "trusted-headers")
         .start()
         .await;
     let member = node.client_of(&Persona::member("alpha"));
     let service = node.client_of(&Persona::new("alpha", &["service", "member", "reader"]));
-    for place in &places {
+    for backend in &backends {
         let (id, data) = (member.create_queued(json!({})).await, small());
-        place.put(&id, &data).await;
-        let url = place.url(&id).await;
+        backend.put(&id, &data).await;
+        let url = backend.url(&id).await;
         post(&member, &id, &url).await.expect(403);
-        add(&member, &id, place.kind, &url).await.expect(400);
+        add(&member, &id, backend.kind, &url).await.expect(400);
 
         post(&service, &id, &url).await.expect(202);
         let task = member.wait_for_task(&id).await;
         assert_eq!(task["status"], "success", "{task}");
         let image = member.show(&id).await;
-        assert_eq!(image.field("stores"), place.kind);
+        assert_eq!(image.field("stores"), backend.kind);
         assert_eq!(image.field("os_hash_value"), sha512_hex(&data));
         assert_serves(&member, &id, &data).await;
         member.remove(&id).await.expect(204);
-        place.wait_until_empty().await;
+        backend.wait_until_empty().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the_node() {
-    let places = TestBackend::all().await;
-    let node = setup(&places).start().await;
+    let backends = TestBackend::all().await;
+    let node = setup(&backends).start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    for place in &places {
-        let other = uploading_to(&client, place.kind)
+    for backend in &backends {
+        let other = uploading_to(&client, backend.kind)
             .create_active(json!({}), small())
             .await;
-        let url = place.url(&other).await;
-        add(&client, &id, place.kind, &url).await.expect(400);
+        let url = backend.url(&other).await;
+        add(&client, &id, backend.kind, &url).await.expect(400);
         post(&client, &id, &url).await.expect(403);
     }
-    let [.., swift] = &places;
+    let [.., swift] = &backends;
     swift.put(&id, &small()).await;
     let by_reference = format!("swift+config://ref1/{}/{id}", swift.name);
     add(&client, &id, "swift", &by_reference).await.expect(400);

@@ -100,31 +100,31 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
-    let mut places = TestBackend::all()
+    let mut backends = TestBackend::all()
         .await
-        .map(|place| place.with_setting("probe_interval", "300ms"));
+        .map(|backend| backend.with_setting("probe_interval", "300ms"));
     let ceph_conf = NamedTempFile::new().unwrap();
     let real = std::fs::read_to_string(variable("RBD_STORE_CEPH_CONF")).unwrap();
     std::fs::write(&ceph_conf, real.replace("127.0.0.1", "127.0.0.2")).unwrap();
-    let [rbd, s3, swift] = &mut places;
+    let [rbd, s3, swift] = &mut backends;
     rbd.set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
     rbd.store["timeout"] = json!("2s");
     rbd.store["retries"] = json!(0);
     s3.proxy().fail_after(Fault::Cut, 0);
     swift.proxy().fail_after(Fault::Cut, 0);
 
-    let node = setup(&places).start().await;
+    let node = setup(&backends).start().await;
     node.client().create_active(json!({}), small()).await;
-    for place in &places {
-        wait_for_store_state(&node, place.kind, false).await;
-        let client = uploading_to(&node.client(), place.kind);
+    for backend in &backends {
+        wait_for_store_state(&node, backend.kind, false).await;
+        let client = uploading_to(&node.client(), backend.kind);
         let id = client.create_queued(json!({})).await;
         client.upload(&id, "data").await.expect(503);
-        match place.kind {
+        match backend.kind {
             "rbd" => std::fs::write(&ceph_conf, &real).unwrap(),
-            _ => place.proxy().end_outage(),
+            _ => backend.proxy().end_outage(),
         }
-        wait_for_store_state(&node, place.kind, true).await;
+        wait_for_store_state(&node, backend.kind, true).await;
         client.wait_for_status(&id, "queued").await;
         // Retry, because such a short timeout can also expire on a busy machine and leave an image in `saving` for a
         // while.

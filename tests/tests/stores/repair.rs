@@ -66,22 +66,22 @@ async fn wait_until_repaired(nodes: &[Node], copies: u64) {
 
 /// Deletes an image and pauses the reaper. On each server, it then restores the image's object as an orphan and leaves
 /// a partial upload by killing the node. Returns the image IDs of those uploads.
-async fn plant_orphans(node: &mut Node, places: &[TestBackend], id: &str) -> Vec<String> {
-    join_all(places.iter().map(|place| place.copy(id, "aside"))).await;
+async fn plant_orphans(node: &mut Node, backends: &[TestBackend], id: &str) -> Vec<String> {
+    join_all(backends.iter().map(|backend| backend.copy(id, "aside"))).await;
     node.client().remove(id).await.expect(204);
     join_all(
-        places
+        backends
             .iter()
-            .map(|place| place.wait_for_objects_of(id, false)),
+            .map(|backend| backend.wait_for_objects_of(id, false)),
     )
     .await;
     node.command(&["worker", "pause", "reaper"]).await;
     let data = large();
-    let uploads = join_all(places.iter().map(async |place| {
-        let upload = begin(node, place.kind, &data, FIRST_PART_BYTES).await;
-        place.wait_for_objects_of(&upload.0, true).await;
-        place.copy("aside", id).await;
-        place.remove("aside").await;
+    let uploads = join_all(backends.iter().map(async |backend| {
+        let upload = begin(node, backend.kind, &data, FIRST_PART_BYTES).await;
+        backend.wait_for_objects_of(&upload.0, true).await;
+        backend.copy("aside", id).await;
+        backend.remove("aside").await;
         upload
     }))
     .await;
@@ -93,14 +93,14 @@ async fn plant_orphans(node: &mut Node, places: &[TestBackend], id: &str) -> Vec
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
-    let (places, ports) = (
+    let (backends, ports) = (
         TestBackend::all().await,
         [free_port(), free_port(), free_port()],
     );
-    let stores = places.iter().map(|place| place.kind).chain(["local"]);
+    let stores = backends.iter().map(|backend| backend.kind).chain(["local"]);
     let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
     let start = |number| {
-        setup(&places)
+        setup(&backends)
             .set("placement", toml::Value::try_from(&rules).unwrap())
             .set("registry.election_ticks", 30)
             // An upload that a killed node was receiving stays locked until this lease expires.
@@ -138,7 +138,7 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     let deleted = nodes[0].client().create_active(json!({}), small()).await;
     kill_at_random(&mut nodes, 2).await;
     wait_until_repaired(&nodes, 4 * 6).await;
-    let mut leftovers = plant_orphans(&mut nodes[0], &places, &deleted).await;
+    let mut leftovers = plant_orphans(&mut nodes[0], &backends, &deleted).await;
     leftovers.push(deleted.clone());
 
     // Each of four images keeps one intact copy, in a different store for each image. Its other copies are lost,
@@ -154,12 +154,12 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     };
     nodes[0].command(&["worker", "pause", "replicator"]).await;
     for (number, (id, data)) in images.iter().enumerate().take(4) {
-        for (store, place) in places.iter().enumerate() {
+        for (store, backend) in backends.iter().enumerate() {
             let left = spoiled(number, store);
             if left.as_ref() != Some(data) {
-                place.remove(id).await;
+                backend.remove(id).await;
                 if let Some(left) = left {
-                    place.put(id, &left).await;
+                    backend.put(id, &left).await;
                 }
             }
         }
@@ -193,9 +193,9 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     .await;
     for id in &leftovers {
         join_all(
-            places
+            backends
                 .iter()
-                .map(|place| place.wait_for_objects_of(id, false)),
+                .map(|backend| backend.wait_for_objects_of(id, false)),
         )
         .await;
     }
@@ -204,17 +204,17 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         nodes[2].client().remove(id).await.expect(204);
     }
     // Nothing remains of the operations that the kills interrupted.
-    join_all(places.iter().map(TestBackend::wait_until_empty)).await;
+    join_all(backends.iter().map(TestBackend::wait_until_empty)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
-    let place = TestBackend::s3().await;
-    let mut alias = place.store.clone();
+    let backend = TestBackend::s3().await;
+    let mut alias = backend.store.clone();
     alias["name"] = json!("alias");
     alias["s3"]["endpoint"] = json!(variable("RGW_S3_ENDPOINT"));
-    let node = setup([&place])
+    let node = setup([&backend])
         .with_store(toml::Table::try_from(alias).unwrap())
         .set(
             "placement",
@@ -233,19 +233,19 @@ async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
-    let place = TestBackend::rbd().await;
-    let node = setup([&place])
+    let backend = TestBackend::rbd().await;
+    let node = setup([&backend])
         .set("workers.quarantine", "1s")
         .set("workers.replicator.poll", "100ms")
         .set("workers.store_auditor.second_look", "100ms")
         .set("workers.store_auditor.checkpoint_interval", "100ms")
         .start()
         .await;
-    let (data, pool) = (small(), &place.name);
+    let (data, pool) = (small(), &backend.name);
     let id = import_to_all_stores(&node.client(), &data).await;
     node.command(&["worker", "pause", "replicator"]).await;
-    place.remove(&id).await;
-    place.put(&id, &small()).await;
+    backend.remove(&id).await;
+    backend.put(&id, &small()).await;
     tool(&format!("rbd clone {pool}/{id}@snap {pool}/disk")).await;
     assert_eq!(node.audit().await, json!({&id: "corrupt"}));
 

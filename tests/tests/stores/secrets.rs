@@ -15,15 +15,15 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
-    let mut places = TestBackend::all()
+    let mut backends = TestBackend::all()
         .await
-        .map(|place| place.with_setting("probe_interval", "300ms"));
+        .map(|backend| backend.with_setting("probe_interval", "300ms"));
     let ceph_conf = NamedTempFile::new().unwrap();
-    let usual = std::fs::read_to_string(places[0].key("ceph_conf")).unwrap();
+    let usual = std::fs::read_to_string(backends[0].key("ceph_conf")).unwrap();
     std::fs::write(&ceph_conf, &usual).unwrap();
-    places[0].set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
-    let [rbd, s3, swift] = &places;
-    let setup = setup(&places).set("api.show_image_direct_url", true);
+    backends[0].set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
+    let [rbd, s3, swift] = &backends;
+    let setup = setup(&backends).set("api.show_image_direct_url", true);
     let mut node = setup.set("log.level", "trace").start().await;
     let (client, mut answers) = (node.client(), Vec::new());
     import_to_all_stores(&client, &small()).await;
@@ -34,19 +34,25 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     // Legacy location URLs contain credentials. Add them with both `PATCH` and `POST`, for existing and missing
     // objects.
     let mut located = vec![in_rbd];
-    for (place, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
+    for (backend, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
         let (patched, posted) = (
             client.create_queued(json!({})).await,
             client.create_queued(json!({})).await,
         );
         if is_there {
-            place.put(&patched, &small()).await;
-            place.put(&posted, &small()).await;
+            backend.put(&patched, &small()).await;
+            backend.put(&posted, &small()).await;
             located.push(posted.clone());
         }
-        let answer = add(&client, &patched, place.kind, &place.url(&patched).await).await;
+        let answer = add(
+            &client,
+            &patched,
+            backend.kind,
+            &backend.url(&patched).await,
+        )
+        .await;
         answers.push(answer.expect(if is_there { 200 } else { 400 }));
-        post(&client, &posted, &place.url(&posted).await)
+        post(&client, &posted, &backend.url(&posted).await)
             .await
             .expect(202);
         let task = client.wait_for_task(&posted).await;
@@ -58,11 +64,11 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     let client = restart_with_cold_cache(&mut node).await;
     s3.proxy().fail_after(Fault::Cut, 0);
     swift.proxy().fail_after(Fault::Cut, 0);
-    for (place, id) in places.iter().zip(&located) {
-        wait_for_store_state(&node, place.kind, false).await;
+    for (backend, id) in backends.iter().zip(&located) {
+        wait_for_store_state(&node, backend.kind, false).await;
         answers.push(client.download(id).await.expect(503));
         let (client, id) = (
-            uploading_to(&client, place.kind),
+            uploading_to(&client, backend.kind),
             client.create_queued(json!({})).await,
         );
         answers.push(client.upload(&id, "data").await.expect(503));

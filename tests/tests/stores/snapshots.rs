@@ -28,16 +28,16 @@ async fn wait_for_snapshots(node: &Node, count: u64) {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lost_node() {
-    for place in &TestBackend::all().await {
-        let mut node = setup([place])
+    for backend in &TestBackend::all().await {
+        let mut node = setup([backend])
             .set("workers.snapshotter.schedule", "0 0 29 2 *")
-            .set("workers.snapshotter.store", place.kind)
+            .set("workers.snapshotter.store", backend.kind)
             .set("workers.snapshotter.keep", 1)
             .start()
             .await;
         wait_for_snapshots(&node, 1).await;
         let (client, data) = (node.client(), small());
-        let id = uploading_to(&client, place.kind)
+        let id = uploading_to(&client, backend.kind)
             .create_active(json!({}), data.clone())
             .await;
         succeed(&node, &["worker", "run", "snapshotter"]).await;
@@ -45,8 +45,11 @@ async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lo
         succeed(&node, &["doctor", "orphans", "snapshots"]).await;
         let status = node.worker("snapshotter", |_| true).await;
         let name = status["report"]["details"]["newest"].as_str().unwrap();
-        let (other, url) = (client.create_queued(json!({})).await, place.url(name).await);
-        add(&client, &other, place.kind, &url).await.expect(400);
+        let (other, url) = (
+            client.create_queued(json!({})).await,
+            backend.url(name).await,
+        );
+        add(&client, &other, backend.kind, &url).await.expect(400);
         post(&client, &other, &url).await.expect(403);
 
         node.kill();

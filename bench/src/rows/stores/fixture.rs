@@ -51,17 +51,17 @@ impl StoreContainers {
             servers.swift(options)?;
         }
         let origin = has("http").then(|| HttpServer::nginx(dir, &dir.join("www")));
-        let places = Self {
+        let containers = Self {
             python: venv.join("bin/python"),
             origin: origin.transpose()?,
             stores,
             servers,
         };
-        for &store in &places.stores {
-            places.client::<()>(store, &["clear"])?;
-            places.client::<()>(store, &["make"])?;
+        for &store in &containers.stores {
+            containers.client::<()>(store, &["clear"])?;
+            containers.client::<()>(store, &["make"])?;
         }
-        Ok(places)
+        Ok(containers)
     }
 
     pub(super) fn origin(&self) -> Result<&HttpServer> {
@@ -70,13 +70,13 @@ impl StoreContainers {
 
     /// Runs a subcommand of `clients.py` against a store and parses its JSON output.
     pub(super) fn client<T: DeserializeOwned>(&self, store: Store, words: &[&str]) -> Result<T> {
-        let place = match store == Store::Http {
+        let target = match store == Store::Http {
             true => format!("http://127.0.0.1:{}", self.origin()?.api.port),
             false => store.container_name(),
         };
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rows/stores/clients.py");
         let mut command = Command::new(&self.python);
-        command.args([script, store.driver(), &place]).args(words);
+        command.args([script, store.driver(), &target]).args(words);
         let answer = process::output(command.envs(&self.servers.variables))?;
         Ok(serde_json::from_str(&answer)?)
     }
@@ -117,18 +117,18 @@ impl<'a> StoreFixture<'a> {
         stores: BTreeSet<Store>,
         with_reference: bool,
     ) -> Result<Self> {
-        let places = StoreContainers::create(options, stores)?;
-        let each = places
+        let containers = StoreContainers::create(options, stores)?;
+        let each = containers
             .stores
             .iter()
-            .map(|store| store.settings(&places.servers));
+            .map(|store| store.settings(&containers.servers));
         let (ours, theirs): (String, String) = each.collect::<Result<_>>()?;
         let ours = format!(
             "show_multiple_locations = true\n[[stores]]\nname = \"local\"\ntype = \"file\"\ndefault = true\n{ours}"
         );
         let mut theirs =
             theirs + "[DEFAULT]\nshow_multiple_locations = true\nenabled_backends = local:file";
-        for store in &places.stores {
+        for store in &containers.stores {
             theirs += &format!(",{}:{}", store.name(), store.driver());
         }
         let node =
@@ -138,7 +138,7 @@ impl<'a> StoreFixture<'a> {
             options,
             node,
             glance: with_reference.then(start).transpose()?,
-            containers: places,
+            containers,
             images: RefCell::default(),
         })
     }

@@ -136,6 +136,6 @@ fn upload(options: &Options, nodes: &Nodes, count: usize) -> Result<Vec<String>>
 }
 
 fn copies(nodes: &Nodes, id: &str) -> Vec<PathBuf> {
-    let places = nodes.data_dirs.iter().map(|data| stored_path(data, id));
-    places.filter(|file| file.exists()).collect()
+    let files = nodes.data_dirs.iter().map(|data| stored_path(data, id));
+    files.filter(|file| file.exists()).collect()
 }

@@ -213,10 +213,10 @@ fn choose_region(
     wanted: Option<&str>,
 ) -> Result<(String, Value), String> {
     let keys = ["regions", "region_name", "region-name"];
-    let mut places = [entry, profile]
+    let mut candidates = [entry, profile]
         .into_iter()
         .flat_map(|layer| keys.map(|key| &layer[key]));
-    let regions: Vec<Value> = match places.find(|regions| !regions.is_null()) {
+    let regions: Vec<Value> = match candidates.find(|regions| !regions.is_null()) {
         Some(Value::Array(regions)) => regions.clone(),
         Some(Value::String(names)) if names.contains(',') => {
             names.split(',').map(Value::from).collect()

@@ -60,9 +60,9 @@ impl Config {
             Some(_) | None => {}
         }
         if let Some(directory) = &snapshotter.directory {
-            let mut places = self.stores.iter().flat_map(StoreConfig::places);
+            let mut directories = self.stores.iter().flat_map(StoreConfig::places);
             if *directory == self.import.staging_dir
-                || places.any(|(path, _)| path == directory.as_path())
+                || directories.any(|(path, _)| path == directory.as_path())
             {
                 add(
                     "directory",

@@ -36,8 +36,8 @@ impl Config {
         for (index, store) in self.stores.iter().enumerate() {
             let key = |name: &str| format!("stores[{index}].{name}");
             check_driver(store, &key, found);
-            if let Some(place) = remote_identity(store)
-                && !on_servers.insert(place)
+            if let Some(identity) = remote_identity(store)
+                && !on_servers.insert(identity)
             {
                 found.add(
                     key(&store.kind),

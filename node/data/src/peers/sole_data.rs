@@ -106,9 +106,9 @@ fn group_images(view: &View, holders: &HolderClassifier) -> Result<Vec<ImageGrou
             if !may_be_here || is_elsewhere {
                 continue;
             }
-            let place = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));
-            let places: Vec<_> = locations.iter().map(place).collect();
-            let held = all.entry(places).or_insert_with(|| ImageGroup {
+            let copy_of = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));
+            let copies: Vec<_> = locations.iter().map(copy_of).collect();
+            let held = all.entry(copies).or_insert_with(|| ImageGroup {
                 count: 0,
                 first: Arc::clone(&image),
                 last: Arc::clone(&image),

@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_take_places_and_good_reads_bring_them_back() {
+    fn failures_take_permits_and_good_reads_bring_them_back() {
         let mut limit = AdaptiveLimit::new(16);
         for _ in 0..20 {
             limit.record_failure();

@@ -100,9 +100,9 @@ mod tests {
     #[test]
     fn peers_that_left_take_no_memory() {
         let peers = PeerLimiter::new(0);
-        let places: Vec<_> = (0..9).map(|_| peers.try_acquire(ip("10.0.0.1"))).collect();
-        assert!(places.iter().all(Option::is_some));
-        drop(places);
+        let permits: Vec<_> = (0..9).map(|_| peers.try_acquire(ip("10.0.0.1"))).collect();
+        assert!(permits.iter().all(Option::is_some));
+        drop(permits);
         assert!(peers.open.lock().is_empty());
     }
 }

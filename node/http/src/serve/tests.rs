@@ -142,7 +142,7 @@ async fn requests_follow_each_other_on_one_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_past_the_bound_is_answered_503_and_a_free_place_is_given_again() {
+async fn a_connection_past_the_bound_is_answered_503_and_a_free_slot_is_given_again() {
     let bound = Settings {
         connections: 2,
         ..settings()
@@ -169,7 +169,7 @@ async fn a_connection_past_the_bound_is_answered_503_and_a_free_place_is_given_a
     send(&mut held[0], GET).await;
     assert!(read_until(&mut held[0], "hello").await.contains("200 OK"));
     held.clear();
-    eventually("free places", || server.counters.open.get() == 0).await;
+    eventually("free slots", || server.counters.open.get() == 0).await;
     let mut client = server.connect().await;
     send(&mut client, GET).await;
     assert!(read_until(&mut client, "hello").await.contains("200 OK"));
@@ -198,7 +198,7 @@ async fn one_peer_that_sends_half_heads_leaves_room_for_others() {
     send(&mut other, GET).await;
     assert!(read_until(&mut other, "hello").await.contains("200 OK"));
     held.clear();
-    eventually("free places", || server.counters.open.get() == 1).await;
+    eventually("free slots", || server.counters.open.get() == 1).await;
     let mut client = server.connect().await;
     send(&mut client, GET).await;
     assert!(read_until(&mut client, "hello").await.contains("200 OK"));

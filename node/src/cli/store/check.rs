@@ -49,7 +49,7 @@ struct StoreCheck<'a> {
     stop: &'a CancellationToken,
 }
 
-pub(super) async fn run(places: &[OpenedStore], output: Output) -> ExitCode {
+pub(super) async fn run(stores: &[OpenedStore], output: Output) -> ExitCode {
     let stop = CancellationToken::new();
     let checks = tokio::select! {
         // Install the signal handlers before anything is written.
@@ -58,7 +58,7 @@ pub(super) async fn run(places: &[OpenedStore], output: Output) -> ExitCode {
             Ok(()) => fail(1, &"interrupted: test objects with \"-check-\" in their names may remain"),
             Err(cause) => fail(1, &cause),
         },
-        checks = join_all(places.iter().map(|place| StoreCheck::new(place, &stop))) => checks,
+        checks = join_all(stores.iter().map(|opened| StoreCheck::new(opened, &stop))) => checks,
     };
     let code = u8::from(checks.iter().any(|check| !check.ok));
     let text = || String::from_iter(checks.iter().map(StoreCheck::text));
@@ -86,19 +86,19 @@ async fn wait_for_second_signal(stop: &CancellationToken) -> io::Result<()> {
 }
 
 impl<'a> StoreCheck<'a> {
-    async fn new(place: &'a OpenedStore, stop: &'a CancellationToken) -> Self {
+    async fn new(opened: &'a OpenedStore, stop: &'a CancellationToken) -> Self {
         let mut check = Self {
-            name: &place.config.name,
-            r#where: &place.description,
+            name: &opened.config.name,
+            r#where: &opened.description,
             ok: true,
             steps: Vec::new(),
             left: Vec::new(),
-            config: &place.config,
+            config: &opened.config,
             stop,
         };
-        if let Some(reached) = place.probe().await
+        if let Some(reached) = opened.probe().await
             && check.record(Step::Reach, reached)
-            && let Ok(store) = &place.store
+            && let Ok(store) = &opened.store
         {
             check.run_steps(store.as_ref()).await;
         }

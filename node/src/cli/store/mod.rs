@@ -90,22 +90,22 @@ async fn run_action(
     config: &Config,
     stores: &[&StoreConfig],
 ) -> CommandResult {
-    let mut places = Vec::new();
+    let mut opened_stores = Vec::new();
     for store in stores {
-        places.extend(OpenedStore::open_all(config, store));
+        opened_stores.extend(OpenedStore::open_all(config, store));
     }
     let output = command.common.output();
     match &command.action {
-        Action::List => Ok(list(&places, output).await),
-        Action::Check { .. } => Ok(check::run(&places, output).await),
+        Action::List => Ok(list(&opened_stores, output).await),
+        Action::Check { .. } => Ok(check::run(&opened_stores, output).await),
         Action::Stat { url } => {
-            let (place, _, size, clones) = find(&places, url).await?;
-            let found = json!({"store": place.config.name, "type": place.config.kind, "where": place.description, "size": size, "clones": clones});
+            let (opened, _, size, clones) = find(&opened_stores, url).await?;
+            let found = json!({"store": opened.config.name, "type": opened.config.kind, "where": opened.description, "size": size, "clones": clones});
             Ok(show(&found, output))
         }
         Action::Get { url, file } => {
-            places.push(OpenedStore::staging(config));
-            let (_, store, size, _) = find(&places, url).await?;
+            opened_stores.push(OpenedStore::staging(config));
+            let (_, store, size, _) = find(&opened_stores, url).await?;
             get::run(store, url, size, file).await?;
             let report = json!({"file": file.to_string_lossy(), "bytes": size});
             Ok(output.print(&report, 0, String::new))
@@ -128,19 +128,19 @@ struct StoreRow<'a> {
 }
 
 impl<'a> StoreRow<'a> {
-    async fn new(place: &'a OpenedStore) -> Self {
-        let reached = place.probe().await;
+    async fn new(opened: &'a OpenedStore) -> Self {
+        let reached = opened.probe().await;
         Self {
-            name: &place.config.name,
-            r#type: &place.config.kind,
-            weight: place.config.weight,
-            default: place.config.default,
-            capabilities: place
+            name: &opened.config.name,
+            r#type: &opened.config.kind,
+            weight: opened.config.weight,
+            default: opened.config.default,
+            capabilities: opened
                 .store
                 .iter()
                 .flat_map(|store| capability_names(store.capabilities()))
                 .collect(),
-            r#where: &place.description,
+            r#where: &opened.description,
             answers: reached.as_ref().map(Result::is_ok),
             error: reached.and_then(Result::err).map(|error| error.to_string()),
         }
@@ -175,8 +175,8 @@ fn capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
         .filter_map(|(has, word)| has.then_some(word))
 }
 
-async fn list(places: &[OpenedStore], output: Output) -> ExitCode {
-    let listed = join_all(places.iter().map(StoreRow::new)).await;
+async fn list(opened_stores: &[OpenedStore], output: Output) -> ExitCode {
+    let listed = join_all(opened_stores.iter().map(StoreRow::new)).await;
     let header = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE REACHABLE";
     let rows = listed.iter().map(StoreRow::row);
     output.print(&listed, 0, || columns_with_header(header, rows))
@@ -185,18 +185,18 @@ async fn list(places: &[OpenedStore], output: Output) -> ExitCode {
 /// Finds the store that holds the object at `url`, and returns it with the object's size and whether it has clones. The
 /// error omits the URL, which may contain credentials.
 async fn find<'a>(
-    places: &'a [OpenedStore],
+    opened_stores: &'a [OpenedStore],
     url: &str,
 ) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), String> {
     let stat =
         async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
     let (mut failed, mut skipped) = (Vec::new(), String::new());
-    for place in places {
-        let name = &place.config.name;
-        match &place.store {
+    for opened in opened_stores {
+        let name = &opened.config.name;
+        match &opened.store {
             Err(error) => skipped += &format!("\nstore {name:?} was skipped: {error}"),
             Ok(store) => match stat(store.as_ref()).await {
-                Ok((size, clones)) => return Ok((place, store.as_ref(), size, clones)),
+                Ok((size, clones)) => return Ok((opened, store.as_ref(), size, clones)),
                 Err(StoreError::BadLocation) => {}
                 // Try the other stores too, because two Ceph clusters can each have a pool of this name.
                 Err(error) => failed.push(format!("store {name:?}: {error}")),

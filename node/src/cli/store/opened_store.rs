@@ -35,12 +35,12 @@ impl OpenedStore {
             parallel_parts: 1,
             ..store.clone()
         };
-        let place = |description, opened| Self {
+        let describe = |description, opened| Self {
             config: store.clone(),
             description,
             store: opened,
         };
-        let on_server = |description| vec![place(description, server::open(store, OWNER))];
+        let on_server = |description| vec![describe(description, server::open(store, OWNER))];
         let StoreConfig { rbd, s3, swift, .. } = store;
         match store.kind.as_str() {
             "rbd" if rbd.ceph_conf.is_empty() => on_server(format!("pool {}", rbd.pool)),
@@ -54,13 +54,15 @@ impl OpenedStore {
                 "container {} via {}",
                 swift.container, swift.auth_url
             )),
-            "http" => vec![place(
+            "http" => vec![describe(
                 "any server".to_owned(),
                 Ok(stores::http::open(config, store)),
             )],
             _ => store
                 .places()
-                .map(|(path, _)| place(path.display().to_string(), directory(config, store, path)))
+                .map(|(path, _)| {
+                    describe(path.display().to_string(), directory(config, store, path))
+                })
                 .collect(),
         }
     }

@@ -88,14 +88,14 @@ impl Updater {
     fn needed_update(&self, image: &Image) -> Option<RecordUpdate> {
         let (stores, now) = (&self.services.stores, self.services.registry.clock());
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
-        let mut places = image.locations.iter().map(|at| stores.get(&at.store));
+        let mut image_stores = image.locations.iter().map(|at| stores.get(&at.store));
         decide::decide_update(UpdateFacts {
             is_settled: image.is_at_rest(),
             has_stale_location: location_repair::with_repaired_locations(stores, image)
                 .is_some_and(|healed| location_repair::may_save(&self.services, image, &healed)),
             needs_backfill: image.manifest.is_none()
                 || lacks_hash && self.services.config.locations.do_secure_hash,
-            is_readable: image.size.is_some() && places.any(|store| store.is_some()),
+            is_readable: image.size.is_some() && image_stores.any(|store| store.is_some()),
             is_old: image.updated_at.plus(self.config.min_age) <= now,
         })
     }

@@ -196,7 +196,7 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_say_or_take_nothing_lose_their_places() {
+async fn clients_that_say_or_take_nothing_lose_their_slots() {
     let (origin, id) = upstream().await;
     let edge = edge_setup(&url(&origin), &[])
         .set("edge.nbd_limits.connections", 2)
