@@ -276,6 +276,11 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
     node.wait_for_log("tables.redb is damaged").await;
     let ready = node.admin().call("GET", "/ready").try_send().await;
     assert!(ready.is_err() || ready.is_ok_and(|ready| ready.status == 503));
+    // The node exits if a write has met the damage too.
+    if let Ok(health) = node.client().call("GET", "/healthcheck").try_send().await {
+        let health = health.expect(503);
+        assert!(health.text().contains("REGISTRY "), "{health:?}");
+    }
 }
 
 #[tokio::test]

@@ -364,6 +364,8 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     not_ready(&third, "are trying to reach it").await;
     // It refuses requests, because any write it accepted would be lost when it rejoins.
     third.client().get("/v2/images").await.expect(503);
+    let health = third.client().get("/healthcheck").await.expect(503);
+    assert_eq!(health.json()["reasons"], json!(["DATA DIRECTORY LOST"]));
 }
 
 fn copy(from: &Path, to: &Path) {
