@@ -50,6 +50,11 @@ impl ServerOptions {
         self.output.output
     }
 
+    /// Returns the `--config` argument.
+    pub fn config_file(&self) -> &ConfigFile {
+        &self.config
+    }
+
     /// Logs in and runs `work` with the client.
     pub fn with_client(&self, work: impl AsyncFnOnce(&Client) -> CommandResult) -> CommandResult {
         let result = block_on(async { work(&self.client_at(None).await?).await });

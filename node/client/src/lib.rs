@@ -3,6 +3,7 @@
 
 mod api;
 mod login;
+mod ranged;
 pub mod replicate;
 pub mod transfer;
 mod transport;
@@ -10,5 +11,6 @@ mod transport;
 pub(crate) use api::page_items;
 pub use api::{Client, ClientSetupError, NO_IMAGE_API, escape};
 pub use login::Login;
+pub use ranged::{RangeResponse, RangedImage};
 pub(crate) use transport::BufferedResponse;
 pub use transport::{StallPolicy, format_request_error, header_text, read_response};

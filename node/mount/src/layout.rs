@@ -2,7 +2,8 @@
 //! the same file system as Nova's image cache, and visible inside Nova's containers.
 
 use std::{
-    fmt, io,
+    fmt, fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     str::FromStr,
 };
@@ -102,7 +103,7 @@ impl Layout {
 
     /// Returns true if a running process serves the view. This call blocks until that process answers.
     pub fn is_view_mounted(&self) -> bool {
-        is_fuse(&self.view()).unwrap_or(false)
+        is_fuse_mount(&self.view()).unwrap_or(false)
     }
 }
 
@@ -117,9 +118,10 @@ pub fn linked_image(target: &Path) -> Option<ImageName> {
     (link_target(name) == target).then_some(name)
 }
 
-/// Returns true if `path` is on a FUSE file system. Fails with `NotConnected` if its process has died.
-pub(crate) fn is_fuse(path: &Path) -> io::Result<bool> {
-    Ok(rustix::fs::statfs(path)?.f_type == FUSE_SUPER_MAGIC)
+/// Returns true if a FUSE file system is mounted at `path`. Fails with `NotConnected` if its process has died.
+pub(crate) fn is_fuse_mount(path: &Path) -> io::Result<bool> {
+    Ok(rustix::fs::statfs(path)?.f_type == FUSE_SUPER_MAGIC
+        && fs::metadata(path)?.dev() != fs::metadata(path.join(".."))?.dev())
 }
 
 #[cfg(test)]
@@ -131,13 +133,8 @@ mod tests {
     #[test]
     fn a_name_has_one_spelling() {
         assert_eq!(NAME.parse::<ImageName>().unwrap().to_string(), NAME);
-        for other in [
-            &NAME.to_uppercase(),
-            &format!("{NAME}.map"),
-            &NAME[..51],
-            "..",
-            "",
-        ] {
+        let (upper, map) = (NAME.to_uppercase(), format!("{NAME}.map"));
+        for other in [upper.as_str(), map.as_str(), &NAME[..51], "..", ""] {
             assert!(other.parse::<ImageName>().is_err(), "{other}");
         }
     }

@@ -1,5 +1,25 @@
-//! A read-only FUSE file system of images.
+//! A read-only FUSE file system of images. It runs in a process of its own, so that open files survive a restart of the
+//! edge.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `session` | mounting and unmounting |
+//! | `filesystem`, `tables` | the answers to the kernel's requests; inode numbers and file handles |
+//! | `source` | what the file system needs from a source of images |
+//! | `nova` | the source for Nova: backing files that the edge fills on request |
+//! | `api` | the source for `glimpse mount DIR`: range requests to any Image API |
+//! | `layout`, `chunk_map`, `wire` | the paths, the file and the protocol that the edge shares with `nova` |
 
+mod api;
 pub mod chunk_map;
+mod filesystem;
 pub mod layout;
+mod nova;
+mod session;
+mod source;
+mod tables;
 pub mod wire;
+
+pub use api::mount_api;
+pub use nova::mount_nova;
+pub use session::Mount;

@@ -132,6 +132,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         "image",
         "task",
         "metadefs",
+        "mount",
         "replicate",
         "edge-prefetch",
         "edge-bootset-pin",

@@ -7,6 +7,7 @@ mod cluster;
 mod edge;
 pub(crate) mod host_checks;
 mod man;
+mod mount;
 mod registry;
 mod scheduled_snapshots;
 mod serve;
@@ -82,6 +83,14 @@ enum Command {
   glimpse edge up --upstream https://images.example.org:9292
   glimpse edge status")]
     Edge(edge::EdgeCommand),
+    /// Show images as read-only files, through FUSE
+    ///
+    /// Reads wait while the server or the edge is down. SIGTERM or SIGINT unmounts at once, and the command exits when
+    /// the last open file is closed. SIGINT after that exits immediately.
+    #[command(after_help = "Examples:
+  glimpse mount images --endpoint http://127.0.0.1:9292
+  glimpse mount --nova -c glimpse.toml")]
+    Mount(mount::MountCommand),
     /// List, validate and explain policy rules
     #[command(subcommand)]
     #[command(after_help = "Example:\n  glimpse policy list -c glimpse.toml")]
@@ -171,6 +180,7 @@ fn dispatch(command: &Command) -> CommandResult {
         Command::Cluster(command) => cluster::run(command),
         Command::Registry(command) => registry::run(command),
         Command::Edge(command) => edge::run(command),
+        Command::Mount(command) => command.run(),
         Command::Policy(command) => policy::run(command),
         Command::Image(command) => image::run(command),
         Command::Cache(command) => cache::run(command),

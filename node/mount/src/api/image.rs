@@ -1,0 +1,118 @@
+//! Reads an open image with range requests. A read waits for as long as the server is unreachable or busy.
+//!
+//! The image's ID may be given to other data while the file is open. A response is therefore used only if the image's
+//! record is unchanged after it, or if it has the validator of an earlier response that passed this check.
+
+use std::{io, ops::Range, sync::Arc, time::Duration};
+
+use glimpse_cache::{chunk_index, overlapping_chunks};
+use glimpse_client::{RangedImage, replicate::endpoint::Endpoint, transfer::TransferError};
+use glimpse_registry::image::ImageId;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, Semaphore};
+
+use super::catalog::ImageVersion;
+use crate::source::OpenImage;
+
+/// Limit on the concurrent requests of one open file.
+const MAX_REQUESTS: usize = 16;
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+pub(super) struct RemoteImage {
+    endpoint: Arc<Endpoint>,
+    version: Arc<ImageVersion>,
+    /// Set by the first request, which `confirm` makes. That request's check also covers the manifest in here.
+    ranged: OnceCell<RangedImage>,
+    /// The validator of the last response that was checked against the record.
+    validator: Mutex<Option<String>>,
+    requests: Semaphore,
+}
+
+impl RemoteImage {
+    pub(super) fn new(endpoint: Arc<Endpoint>, version: Arc<ImageVersion>) -> Self {
+        Self {
+            endpoint,
+            version,
+            ranged: OnceCell::new(),
+            validator: Mutex::new(None),
+            requests: Semaphore::new(MAX_REQUESTS),
+        }
+    }
+
+    fn is_zero(&self, index: u32) -> bool {
+        self.ranged
+            .get()
+            .is_some_and(|ranged| ranged.is_zero(index))
+    }
+
+    async fn attempt(&self, range: &Range<u64>) -> Result<Vec<u8>, TransferError> {
+        let open = || {
+            RangedImage::open(
+                Arc::clone(&self.endpoint),
+                self.version.id,
+                self.version.size,
+            )
+        };
+        let response = self.ranged.get_or_init(open).await.read(range).await?;
+        let is_known = response.validator.is_some() && response.validator == *self.validator.lock();
+        if !is_known {
+            let record = self.endpoint.show(self.version.id).await?;
+            let current = record.as_ref().and_then(ImageVersion::from_record);
+            if !current.is_some_and(|current| self.version.is_same_data(&current)) {
+                return Err(TransferError::Refused(
+                    "the image was deleted or replaced".to_owned(),
+                ));
+            }
+            *self.validator.lock() = response.validator;
+        }
+        Ok(response.data)
+    }
+}
+
+impl OpenImage for RemoteImage {
+    fn id(&self) -> ImageId {
+        self.version.id
+    }
+
+    fn size(&self) -> u64 {
+        self.version.size
+    }
+
+    async fn confirm(self: Arc<Self>) -> io::Result<()> {
+        match self.version.size {
+            0 => Ok(()),
+            _ => self.read(0..1).await.map(drop),
+        }
+    }
+
+    fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {
+        let is_zero = overlapping_chunks(range).all(|index| self.is_zero(index));
+        if is_zero {
+            buffer.fill(0);
+        }
+        Ok(is_zero)
+    }
+
+    async fn read(self: Arc<Self>, range: Range<u64>) -> io::Result<Vec<u8>> {
+        let _permit = self.requests.acquire().await.map_err(io::Error::other)?;
+        let mut delay = FIRST_RETRY_DELAY;
+        loop {
+            match self.attempt(&range).await {
+                Ok(data) => return Ok(data),
+                Err(TransferError::Refused(cause)) => return Err(io::Error::other(cause)),
+                Err(TransferError::Cut(cause)) if delay == FIRST_RETRY_DELAY => {
+                    tracing::warn!(image = %self.version.id, %cause, "a read is waiting for the server");
+                }
+                Err(TransferError::Cut(_)) => {}
+            }
+            tokio::time::sleep(delay).await;
+            delay = MAX_RETRY_DELAY.min(delay * 2);
+        }
+    }
+
+    fn find_chunk(&self, from: u32, zero: bool) -> io::Result<Option<u32>> {
+        let last = chunk_index(self.version.size.saturating_sub(1));
+        Ok((from..=last).find(|index| self.is_zero(*index) == zero))
+    }
+}

@@ -1,0 +1,355 @@
+//! Answers the kernel's FUSE requests from a [`Source`].
+//!
+//! A request that must wait becomes a task on the async runtime, so the FUSE threads stay free for other requests. Each
+//! such task belongs to a blocked thread or to one of `MAX_BACKGROUND_READS`, which bounds their number.
+//!
+//! The kernel handles locks itself, because the file system does not ask for them.
+
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    ffi::OsStr,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use fuser::{
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, ReplyAttr, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, Request, RequestId, TimeOrNow,
+};
+use glimpse_cache::{CHUNK_SIZE, chunk_index, chunk_offset};
+use parking_lot::Mutex;
+use tokio::{runtime::Handle, sync::oneshot};
+
+use crate::{
+    source::{Attributes, Listing, OpenImage, Source},
+    tables::{Handles, Inodes},
+};
+
+/// How long the kernel may cache names and attributes.
+const TTL: Duration = Duration::from_secs(1);
+/// Limit on the kernel's pending read-ahead requests. It is high so that those which wait do not hold up the others.
+const MAX_BACKGROUND_READS: u16 = 1024;
+/// The inode number in directory entries. It is libfuse's value for "unknown".
+const UNKNOWN_INODE: INodeNo = INodeNo(0xffff_ffff);
+const SEEK_DATA: i32 = 3;
+const SEEK_HOLE: i32 = 4;
+
+thread_local! {
+    /// Each FUSE thread's buffer for reads that need not wait.
+    static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+pub(crate) struct ImageFilesystem<S: Source> {
+    source: S,
+    runtime: Handle,
+    inodes: Mutex<Inodes<S::Node>>,
+    files: Arc<Handles<OpenFile<S::Image>>>,
+    listings: Handles<Listing>,
+    /// The requests that wait. Dropping a sender interrupts its request.
+    waiting: Arc<Mutex<HashMap<RequestId, oneshot::Sender<()>>>>,
+}
+
+struct OpenFile<I> {
+    image: Arc<I>,
+    has_logged: AtomicBool,
+}
+
+impl<I: OpenImage> OpenFile<I> {
+    /// Converts an error for the kernel. Only a file's first error is logged, because readers retry.
+    fn report(&self, error: io::Error) -> Errno {
+        if error.kind() != io::ErrorKind::Interrupted
+            && !self.has_logged.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(image = %self.image.id(), cause = %error, "cannot read the image");
+        }
+        error.into()
+    }
+}
+
+impl<S: Source> ImageFilesystem<S> {
+    pub(crate) fn new(source: S, runtime: Handle) -> Self {
+        Self {
+            source,
+            runtime,
+            inodes: Mutex::new(Inodes::new(S::ROOT)),
+            files: Arc::new(Handles::new()),
+            listings: Handles::new(),
+            waiting: Arc::default(),
+        }
+    }
+
+    fn node(&self, inode: INodeNo) -> io::Result<S::Node> {
+        self.inodes.lock().get(inode)
+    }
+
+    fn find(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
+        let name = name.to_str().ok_or(rustix::io::Errno::NOENT)?;
+        let node = self.source.lookup(&self.node(parent)?, name)?;
+        let attributes = self.source.attributes(&node)?;
+        Ok(file_attr(self.inodes.lock().remember(node), &attributes))
+    }
+
+    /// Runs `work` in a task and passes its result to `reply`. A signal for the calling process ends the wait, because
+    /// the process could not even be killed otherwise.
+    fn defer<T: Send + 'static>(
+        &self,
+        request: &Request,
+        work: impl Future<Output = io::Result<T>> + Send + 'static,
+        reply: impl FnOnce(io::Result<T>) + Send + 'static,
+    ) {
+        let (id, waiting) = (request.request_id(), Arc::clone(&self.waiting));
+        let (interrupt, interrupted) = oneshot::channel();
+        waiting.lock().insert(id, interrupt);
+        self.runtime.spawn(async move {
+            let result = tokio::select! {
+                result = work => result,
+                _ = interrupted => Err(rustix::io::Errno::INTR.into()),
+            };
+            waiting.lock().remove(&id);
+            reply(result);
+        });
+    }
+}
+
+impl<S: Source> Filesystem for ImageFilesystem<S> {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // A kernel that refuses one of these is only slower. The size of reads follows that of writes.
+        let _ = config.set_max_write(CHUNK_SIZE);
+        let _ = config.set_max_background(MAX_BACKGROUND_READS);
+        let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
+        // FUSE_ASYNC_DIO stays off: with it, a process that waits in a direct read cannot be killed.
+        Ok(())
+    }
+
+    fn interrupt(&self, _: &Request, id: RequestId) -> Result<(), Errno> {
+        self.waiting.lock().remove(&id);
+        Ok(())
+    }
+
+    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match self.find(parent, name) {
+            Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn forget(&self, _: &Request, inode: INodeNo, lookups: u64) {
+        self.inodes.lock().forget(inode, lookups);
+    }
+
+    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        match self
+            .node(inode)
+            .and_then(|node| self.source.attributes(&node))
+        {
+            Ok(attributes) => reply.attr(&TTL, &file_attr(inode, &attributes)),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    /// Nova touches a base image and libvirt changes its owner, and both fail on an error. A new owner or mode is
+    /// therefore accepted, but has no effect.
+    fn setattr(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        _mode: Option<u32>,
+        _uid: Option<u32>,
+        _gid: Option<u32>,
+        size: Option<u64>,
+        _atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
+        reply: ReplyAttr,
+    ) {
+        if size.is_some() {
+            return reply.error(Errno::EROFS);
+        }
+        if let (Some(mtime), Ok(node)) = (mtime, self.node(inode)) {
+            let time = match mtime {
+                TimeOrNow::SpecificTime(time) => time,
+                TimeOrNow::Now => SystemTime::now(),
+            };
+            self.source.set_modified(&node, time);
+        }
+        self.getattr(request, inode, handle, reply);
+    }
+
+    fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        if flags.acc_mode() != OpenAccMode::O_RDONLY {
+            return reply.error(Errno::EROFS);
+        }
+        let image = match self.node(inode).and_then(|node| self.source.open(&node)) {
+            Ok(image) => image,
+            Err(error) => return reply.error(error.into()),
+        };
+        let confirmed = Arc::clone(&image).confirm();
+        let has_logged = AtomicBool::new(false);
+        let (file, files) = (OpenFile { image, has_logged }, Arc::clone(&self.files));
+        self.defer(request, confirmed, move |result| match result {
+            Ok(()) => reply.opened(files.insert(file), FopenFlags::FOPEN_KEEP_CACHE),
+            Err(error) => reply.error(file.report(error)),
+        });
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let Ok(file) = self.files.get(handle) else {
+            return reply.error(Errno::EBADF);
+        };
+        let range = offset..offset.saturating_add(size.into()).min(file.image.size());
+        if range.is_empty() {
+            return reply.data(&[]);
+        }
+        let length = (range.end - range.start) as usize;
+        BUFFER.with_borrow_mut(|buffer| {
+            buffer.resize(length.max(buffer.len()), 0);
+            match file.image.try_read(&range, &mut buffer[..length]) {
+                Ok(true) => reply.data(&buffer[..length]),
+                Ok(false) => {
+                    let read = Arc::clone(&file.image).read(range);
+                    self.defer(request, read, move |result| match result {
+                        Ok(data) => reply.data(&data),
+                        Err(error) => reply.error(file.report(error)),
+                    });
+                }
+                Err(error) => reply.error(file.report(error)),
+            }
+        });
+    }
+
+    fn lseek(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        match self
+            .files
+            .get(handle)
+            .and_then(|file| seek(&*file.image, offset, whence))
+        {
+            Ok(found) => reply.offset(found as i64),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.files.remove(handle);
+        reply.ok();
+    }
+
+    fn opendir(&self, _: &Request, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        match self.node(inode).and_then(|node| self.source.list(&node)) {
+            Ok(mut listing) => {
+                listing.splice(
+                    ..0,
+                    [".", ".."].map(|name| (name.to_owned(), FileType::Directory)),
+                );
+                reply.opened(self.listings.insert(listing), FopenFlags::empty());
+            }
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn readdir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        let Ok(listing) = self.listings.get(handle) else {
+            return reply.error(Errno::EBADF);
+        };
+        for (index, (name, kind)) in listing.iter().enumerate().skip(offset as usize) {
+            if reply.add(UNKNOWN_INODE, index as u64 + 1, *kind, name) {
+                break;
+            }
+        }
+        reply.ok();
+    }
+
+    fn releasedir(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
+        self.listings.remove(handle);
+        reply.ok();
+    }
+}
+
+fn file_attr(ino: INodeNo, attributes: &Attributes) -> FileAttr {
+    let is_directory = attributes.kind == FileType::Directory;
+    FileAttr {
+        ino,
+        size: attributes.size,
+        blocks: attributes.blocks,
+        atime: attributes.modified,
+        mtime: attributes.modified,
+        ctime: attributes.modified,
+        crtime: attributes.modified,
+        kind: attributes.kind,
+        perm: if is_directory { 0o555 } else { 0o444 },
+        nlink: 1,
+        uid: attributes.uid,
+        gid: attributes.gid,
+        rdev: 0,
+        blksize: if is_directory { 4096 } else { CHUNK_SIZE },
+        flags: 0,
+    }
+}
+
+/// Implements `SEEK_DATA` and `SEEK_HOLE`. The holes are the chunks known to be zeros, and the end of the file.
+fn seek(image: &impl OpenImage, offset: i64, whence: i32) -> io::Result<u64> {
+    use rustix::io::Errno;
+    let offset = u64::try_from(offset)
+        .ok()
+        .filter(|offset| *offset < image.size());
+    let offset = offset.ok_or(Errno::NXIO)?;
+    let found = image.find_chunk(chunk_index(offset), whence == SEEK_HOLE)?;
+    match (whence, found) {
+        (SEEK_DATA | SEEK_HOLE, Some(index)) => Ok(chunk_offset(index).max(offset)),
+        (SEEK_DATA, None) => Err(Errno::NXIO.into()),
+        (SEEK_HOLE, None) => Ok(image.size()),
+        _ => Err(Errno::INVAL.into()),
+    }
+}

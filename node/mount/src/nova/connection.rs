@@ -1,0 +1,180 @@
+//! The connection to the edge for one open image. A task owns the socket, and reconnects until the image is closed.
+//!
+//! While the edge is unreachable, the task drops the questions that it has. Their readers then look at the chunk map
+//! and ask again, because the edge may have written a chunk just before it stopped.
+
+use std::{collections::HashMap, io, path::PathBuf, time::Duration};
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+    runtime::Handle,
+    sync::{mpsc, oneshot},
+};
+
+use crate::{
+    layout::ImageName,
+    wire::{self, Answer, MESSAGE_LEN, Request},
+};
+
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Limit on the reports of read chunks that wait for a slow or stopped edge. Further reports are dropped.
+const MAX_QUEUED_REPORTS: usize = 4096;
+
+/// What a reader waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Subject {
+    Open,
+    Chunk(u32),
+}
+
+type Question = (Subject, oneshot::Sender<bool>);
+
+/// The handle of a connection. Dropping it closes the connection.
+pub(super) struct Connection {
+    /// Each question belongs to a waiting request of the kernel, which bounds this queue.
+    questions: mpsc::UnboundedSender<Question>,
+    reports: mpsc::Sender<u32>,
+}
+
+impl Connection {
+    pub(super) fn start(runtime: &Handle, socket: PathBuf, name: ImageName) -> Self {
+        let (questions, question_queue) = mpsc::unbounded_channel();
+        let (reports, report_queue) = mpsc::channel(MAX_QUEUED_REPORTS);
+        let task = ConnectionTask {
+            socket,
+            name,
+            questions: question_queue,
+            reports: report_queue,
+            waiting: HashMap::new(),
+            is_unreachable: false,
+        };
+        runtime.spawn(task.run());
+        Self { questions, reports }
+    }
+
+    /// Asks the edge. The result is whether the edge succeeded, or an error if the caller should ask again.
+    pub(super) fn ask(&self, subject: Subject) -> oneshot::Receiver<bool> {
+        let (sender, receiver) = oneshot::channel();
+        // The task lives as long as this handle.
+        let _ = self.questions.send((subject, sender));
+        receiver
+    }
+
+    /// Tells the edge that a chunk was read, unless that would have to wait.
+    pub(super) fn report_read(&self, index: u32) {
+        let _ = self.reports.try_send(index);
+    }
+}
+
+struct ConnectionTask {
+    socket: PathBuf,
+    name: ImageName,
+    questions: mpsc::UnboundedReceiver<Question>,
+    reports: mpsc::Receiver<u32>,
+    waiting: HashMap<Subject, Vec<oneshot::Sender<bool>>>,
+    /// Whether an outage has been logged and has not ended.
+    is_unreachable: bool,
+}
+
+impl ConnectionTask {
+    async fn run(mut self) {
+        while !self.questions.is_closed() {
+            match self.converse().await {
+                // After a refusal, connect again only when a reader needs something.
+                Ok(()) => {
+                    if let Some(question) = self.questions.recv().await {
+                        self.add(question);
+                    }
+                }
+                Err(cause) => {
+                    if !std::mem::replace(&mut self.is_unreachable, true) {
+                        tracing::warn!(
+                            image = %self.name.id, socket = %self.socket.display(), %cause,
+                            "the edge is unreachable; reads of missing chunks wait for it"
+                        );
+                    }
+                    while let Ok(question) = self.questions.try_recv() {
+                        self.add(question);
+                    }
+                    self.waiting.clear();
+                    tokio::time::sleep(RECONNECT_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Uses one connection until it fails, the edge refuses the image, or the image is closed.
+    async fn converse(&mut self) -> io::Result<()> {
+        let (mut reader, mut writer) = UnixStream::connect(&self.socket).await?.into_split();
+        let mut output = wire::encode_open(self.name).to_vec();
+        output.extend(
+            self.waiting
+                .keys()
+                .filter_map(|subject| encode(*subject))
+                .flatten(),
+        );
+        let (mut input, mut filled, mut is_open) = ([0; MESSAGE_LEN], 0, false);
+        loop {
+            tokio::select! {
+                // Reading comes first, so that a refusal is seen before a write fails on the closed socket.
+                biased;
+                count = reader.read(&mut input[filled..]) => match count? {
+                    0 => return Err(io::Error::other("the edge closed the connection")),
+                    count => filled += count,
+                },
+                count = writer.write(&output), if !output.is_empty() => drop(output.drain(..count?)),
+                Some(index) = self.reports.recv(), if output.is_empty() => {
+                    output.extend(Request::WasRead(index).encode());
+                }
+                question = self.questions.recv() => match question {
+                    Some(question) => output.extend(self.add(question).and_then(encode).into_iter().flatten()),
+                    None => return Ok(()),
+                },
+            }
+            if filled == MESSAGE_LEN {
+                filled = 0;
+                match Answer::decode(input).map_err(io::Error::other)? {
+                    Answer::Opened => is_open = true,
+                    Answer::Ready(index) => self.resolve(Subject::Chunk(index), true),
+                    Answer::Failed(index) => self.resolve(Subject::Chunk(index), false),
+                    Answer::Refused => {
+                        for sender in self.waiting.drain().flat_map(|(_, senders)| senders) {
+                            let _ = sender.send(false);
+                        }
+                        return Ok(());
+                    }
+                }
+            }
+            if is_open {
+                self.resolve(Subject::Open, true);
+                if std::mem::take(&mut self.is_unreachable) {
+                    tracing::info!(image = %self.name.id, "the edge is reachable again");
+                }
+            }
+        }
+    }
+
+    /// Adds a question. Returns its subject if the edge has not been asked about it yet.
+    fn add(&mut self, (subject, sender): Question) -> Option<Subject> {
+        let senders = self.waiting.entry(subject).or_default();
+        let is_new = senders.is_empty();
+        senders.retain(|sender| !sender.is_closed());
+        senders.push(sender);
+        is_new.then_some(subject)
+    }
+
+    fn resolve(&mut self, subject: Subject, has_succeeded: bool) {
+        for sender in self.waiting.remove(&subject).unwrap_or_default() {
+            // The reader may have been interrupted.
+            let _ = sender.send(has_succeeded);
+        }
+    }
+}
+
+fn encode(subject: Subject) -> Option<[u8; MESSAGE_LEN]> {
+    match subject {
+        Subject::Open => None,
+        Subject::Chunk(index) => Some(Request::Need(index).encode()),
+    }
+}

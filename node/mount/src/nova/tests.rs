@@ -1,0 +1,163 @@
+//! Tests of Nova's view without FUSE. The tests play the edge.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt, symlink},
+    sync::Arc,
+};
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{UnixListener, UnixStream},
+};
+
+use super::{LazyImage, NovaView};
+use crate::{
+    chunk_map::{self, ChunkMap, ChunkState},
+    layout::{ImageName, Layout},
+    source::{OpenImage as _, Source as _},
+    wire::{self, Answer, Request},
+};
+
+const MIB: u64 = 1 << 20;
+const NAME: &str = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff";
+
+/// An instances directory with one empty image of three chunks.
+struct Host {
+    _directory: tempfile::TempDir,
+    view: NovaView,
+    name: ImageName,
+    file: File,
+    map: ChunkMap,
+}
+
+impl Host {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let (layout, name) = (Layout::new(directory.path()), NAME.parse().unwrap());
+        fs::create_dir_all(layout.images()).unwrap();
+        let file = File::create(layout.backing_file(name)).unwrap();
+        file.set_len(3 * MIB).unwrap();
+        let map = ChunkMap::create(&layout.chunk_map(name), 3 * MIB).unwrap();
+        let view = NovaView::new(layout, &file.metadata().unwrap());
+        Self {
+            _directory: directory,
+            view,
+            name,
+            file,
+            map,
+        }
+    }
+
+    fn open(&self) -> Arc<LazyImage> {
+        self.view
+            .open(&self.view.lookup(&None, NAME).unwrap())
+            .unwrap()
+    }
+
+    fn fill(&self, index: u32) {
+        self.file
+            .write_all_at(b"data", u64::from(index) * MIB)
+            .unwrap();
+        self.map.set(index, ChunkState::Data).unwrap();
+    }
+
+    /// Listens for one connection, and answers its open message.
+    async fn accept(&self, answer: Answer) -> UnixStream {
+        let socket = self.view.layout.socket();
+        let (mut stream, _) = UnixListener::bind(&socket).unwrap().accept().await.unwrap();
+        fs::remove_file(socket).unwrap();
+        let mut open = [0; wire::OPEN_LEN];
+        stream.read_exact(&mut open).await.unwrap();
+        assert_eq!(wire::decode_open(&open), Ok(self.name));
+        stream.write_all(&answer.encode()).await.unwrap();
+        stream
+    }
+}
+
+async fn next_request(stream: &mut UnixStream) -> Request {
+    let mut bytes = [0; wire::MESSAGE_LEN];
+    stream.read_exact(&mut bytes).await.unwrap();
+    Request::decode(bytes).unwrap()
+}
+
+#[tokio::test]
+async fn listed_chunks_are_served_without_the_edge_and_after_their_files_are_removed() {
+    let host = Host::new();
+    host.fill(0);
+    let (node, image) = (host.view.lookup(&None, NAME).unwrap(), host.open());
+    Arc::clone(&image).confirm().await.unwrap();
+    assert!(chunk_map::is_open(&host.view.layout.chunk_map(host.name)).unwrap());
+    fs::remove_dir_all(host.view.layout.images()).unwrap();
+    let mut buffer = [0; 4];
+    assert!(image.try_read(&(0..4), &mut buffer).unwrap());
+    assert_eq!(&buffer, b"data");
+    assert!(!image.try_read(&(MIB - 2..MIB + 2), &mut buffer).unwrap());
+    assert_eq!(host.view.attributes(&node).unwrap().size, 3 * MIB);
+    let mut edge = host.accept(Answer::Opened).await;
+    assert_eq!(next_request(&mut edge).await, Request::WasRead(0));
+}
+
+#[tokio::test]
+async fn a_read_waits_across_a_restart_of_the_edge() {
+    let host = Host::new();
+    let read = tokio::spawn(host.open().read(MIB..MIB + 4));
+    let mut edge = host.accept(Answer::Opened).await;
+    assert_eq!(next_request(&mut edge).await, Request::Need(1));
+    drop(edge);
+    let mut edge = host.accept(Answer::Opened).await;
+    assert_eq!(next_request(&mut edge).await, Request::Need(1));
+    host.fill(1);
+    edge.write_all(&Answer::Ready(1).encode()).await.unwrap();
+    assert_eq!(read.await.unwrap().unwrap(), b"data");
+    // The image is closed now, and so is its connection.
+    assert_eq!(edge.read(&mut [0]).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn a_chunk_that_the_map_does_not_list_is_never_served() {
+    let host = Host::new();
+    let image = host.open();
+    let mut edge = host.accept(Answer::Opened).await;
+    for answer in [Answer::Failed(2), Answer::Ready(2)] {
+        let read = tokio::spawn(Arc::clone(&image).read(2 * MIB..3 * MIB));
+        assert_eq!(next_request(&mut edge).await, Request::Need(2));
+        edge.write_all(&answer.encode()).await.unwrap();
+        assert!(read.await.unwrap().is_err(), "{answer:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_or_failed_image_does_not_open() {
+    let host = Host::new();
+    let image = host.open();
+    tokio::select! {
+        result = Arc::clone(&image).confirm() => assert!(result.is_err()),
+        () = async { loop { host.accept(Answer::Refused).await; } } => {}
+    }
+    host.fill(0);
+    host.map.mark_failed().unwrap();
+    assert!(image.try_read(&(0..4), &mut [0; 4]).is_err());
+    assert!(image.confirm().await.is_err());
+}
+
+#[tokio::test]
+async fn only_chunks_that_are_known_to_be_zeros_are_holes() {
+    let host = Host::new();
+    host.map.set(1, ChunkState::Zero).unwrap();
+    let image = host.open();
+    let found = [(0, true), (1, false), (2, true)]
+        .map(|(from, zero)| image.find_chunk(from, zero).unwrap());
+    assert_eq!(found, [Some(1), Some(2), None]);
+}
+
+#[tokio::test]
+async fn maps_and_symbolic_links_are_not_shown() {
+    let host = Host::new();
+    assert_eq!(host.view.list(&None).unwrap().len(), 1);
+    assert!(host.view.lookup(&None, &format!("{NAME}.map")).is_err());
+    let path = host.view.layout.backing_file(host.name);
+    fs::remove_file(&path).unwrap();
+    symlink(host.view.layout.chunk_map(host.name), path).unwrap();
+    assert!(host.view.lookup(&None, NAME).is_err());
+}

@@ -1,0 +1,107 @@
+//! The numbers by which the kernel refers to inodes and open files. No number is ever used twice, so the kernel cannot
+//! take one image's cached pages for another's.
+
+use std::{
+    collections::HashMap,
+    hash::Hash,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use fuser::{FileHandle, INodeNo};
+use parking_lot::RwLock;
+use rustix::io::Errno;
+
+/// The nodes that the kernel has looked up and not yet forgotten.
+pub(crate) struct Inodes<N> {
+    numbers: HashMap<N, INodeNo>,
+    /// Each inode's node and lookup count.
+    nodes: HashMap<INodeNo, (N, u64)>,
+    last: u64,
+}
+
+impl<N: Clone + Eq + Hash> Inodes<N> {
+    pub(crate) fn new(root: N) -> Self {
+        Self {
+            numbers: HashMap::new(),
+            nodes: HashMap::from([(INodeNo::ROOT, (root, u64::MAX))]),
+            last: INodeNo::ROOT.0,
+        }
+    }
+
+    pub(crate) fn get(&self, inode: INodeNo) -> io::Result<N> {
+        Ok(self.nodes.get(&inode).ok_or(Errno::STALE)?.0.clone())
+    }
+
+    /// Counts one lookup of a node, and returns its inode number.
+    pub(crate) fn remember(&mut self, node: N) -> INodeNo {
+        let inode = *self.numbers.entry(node.clone()).or_insert_with(|| {
+            self.last += 1;
+            INodeNo(self.last)
+        });
+        self.nodes.entry(inode).or_insert((node, 0)).1 += 1;
+        inode
+    }
+
+    pub(crate) fn forget(&mut self, inode: INodeNo, lookups: u64) {
+        if let Some((node, count)) = self.nodes.get_mut(&inode) {
+            *count = count.saturating_sub(lookups);
+            if *count == 0 {
+                self.numbers.remove(node);
+                self.nodes.remove(&inode);
+            }
+        }
+    }
+}
+
+/// The open files, or the open directories.
+pub(crate) struct Handles<T> {
+    open: RwLock<HashMap<FileHandle, Arc<T>>>,
+    next: AtomicU64,
+}
+
+impl<T> Handles<T> {
+    pub(crate) fn new() -> Self {
+        Self {
+            open: RwLock::default(),
+            next: AtomicU64::new(1),
+        }
+    }
+
+    pub(crate) fn insert(&self, value: T) -> FileHandle {
+        let handle = FileHandle(self.next.fetch_add(1, Ordering::Relaxed));
+        self.open.write().insert(handle, Arc::new(value));
+        handle
+    }
+
+    pub(crate) fn get(&self, handle: FileHandle) -> io::Result<Arc<T>> {
+        Ok(Arc::clone(
+            self.open.read().get(&handle).ok_or(Errno::BADF)?,
+        ))
+    }
+
+    /// Removes a handle. The value is returned so that it is dropped outside the lock.
+    pub(crate) fn remove(&self, handle: FileHandle) -> Option<Arc<T>> {
+        self.open.write().remove(&handle)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inode_lives_until_its_last_lookup_is_forgotten_and_its_number_is_not_reused() {
+        let mut inodes = Inodes::new("root");
+        let first = inodes.remember("a");
+        assert_eq!(inodes.remember("a"), first);
+        inodes.forget(first, 1);
+        assert_eq!(inodes.get(first).unwrap(), "a");
+        inodes.forget(first, 1);
+        assert!(inodes.get(first).is_err());
+        assert_ne!(inodes.remember("b"), first);
+    }
+}

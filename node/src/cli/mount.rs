@@ -1,0 +1,111 @@
+//! `glimpse mount`: shows images as read-only files through FUSE, for Nova or with the logged-in user's credentials.
+
+use std::{path::PathBuf, process::ExitCode, time::Duration};
+
+use clap::{Args, value_parser};
+use glimpse_cli::{
+    client::ServerOptions,
+    output::{CommandError, CommandResult},
+};
+use glimpse_config::Config;
+use glimpse_host::telemetry;
+use glimpse_mount::{Mount, layout::Layout, mount_api, mount_nova};
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The threads for reads that wait for a server. Other reads do not use them.
+const RUNTIME_THREADS: usize = 4;
+
+#[derive(Debug, Args)]
+pub(super) struct MountCommand {
+    /// Empty directory in which by-id/ and by-name/ appear
+    #[arg(value_name = "DIR", required_unless_present = "nova")]
+    directory: Option<PathBuf>,
+    /// Mount the edge's lazy images for Nova, below `edge.nova.instances_path` of the configuration
+    #[arg(long, conflicts_with_all = ["directory", "allow_other", "refresh", "endpoint", "os_cloud"])]
+    nova: bool,
+    /// Let every user of this machine read the images
+    #[arg(long)]
+    allow_other: bool,
+    /// How often to list the images again
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = value_parser!(u64).range(1..=86_400))]
+    refresh: u64,
+    #[command(flatten)]
+    server: ServerOptions,
+}
+
+impl MountCommand {
+    pub(super) fn run(&self) -> CommandResult {
+        let config = self.server.config_file().load()?;
+        let _log = telemetry::start(&config.log)
+            .map_err(|cause| CommandError::Usage(format!("log.level: {cause}")))?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(RUNTIME_THREADS)
+            .enable_all()
+            .build()
+            .map_err(|cause| format!("cannot start threads: {cause}"))?;
+        let result = runtime.block_on(self.serve(&config));
+        runtime.shutdown_background();
+        self.server.explain_wrong_listener(&[], result)
+    }
+
+    async fn serve(&self, config: &Config) -> CommandResult {
+        let listen = |kind| signal(kind).map_err(|cause| format!("cannot handle signals: {cause}"));
+        let mut terminate = listen(SignalKind::terminate())?;
+        let mut interrupt = listen(SignalKind::interrupt())?;
+        // A closed terminal must not take the disks from running guests.
+        let _ignored = listen(SignalKind::hangup())?;
+        let mut mount = tokio::select! {
+            mount = self.mount(config) => mount?,
+            _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
+            _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
+        };
+        let directory = mount.directory().display().to_string();
+        // Keep serving even if standard output is closed.
+        let report = json!({"directory": directory});
+        let _ = self
+            .server
+            .output()
+            .print(&report, 0, || format!("Mounted {directory}\n"));
+        let mut is_detached = false;
+        loop {
+            tokio::select! {
+                result = mount.wait() => {
+                    result.map_err(|cause| format!("the mount at {directory} failed: {cause}"))?;
+                    return Ok(ExitCode::SUCCESS);
+                }
+                // systemd may send SIGTERM twice, so only SIGINT gives up the open files.
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => if is_detached {
+                    return Err("stopped while files were still open".to_owned().into());
+                },
+            }
+            match mount.detach() {
+                Ok(()) => {
+                    tracing::info!(%directory, "unmounted; serving open files until the last one is closed")
+                }
+                Err(cause) => tracing::error!(%directory, %cause, "cannot unmount"),
+            }
+            is_detached = true;
+        }
+    }
+
+    async fn mount(&self, config: &Config) -> Result<Mount, CommandError> {
+        let (directory, mounted) = match (&self.directory, &config.edge.nova.instances_path) {
+            (Some(directory), _) => {
+                let client = self.server.client_at(None).await?;
+                let refresh = Duration::from_secs(self.refresh);
+                (
+                    directory.clone(),
+                    mount_api(client, directory, refresh, self.allow_other).await,
+                )
+            }
+            (None, None) => {
+                let message = "--nova needs edge.nova.instances_path: pass the edge's configuration with --config";
+                return Err(CommandError::Usage(message.to_owned()));
+            }
+            (None, Some(instances)) => (Layout::new(instances).view(), mount_nova(instances)),
+        };
+        mounted.map_err(|cause| format!("cannot mount {}: {cause}", directory.display()).into())
+    }
+}

@@ -1,0 +1,369 @@
+//! `glimpse mount DIR` in front of a real edge and node.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{ErrorKind, Read as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use glimpse_tests::{Node, Setup, Signal, command, eventually, glimpse, random_bytes};
+use rustix::{
+    fs::{FlockOperation, OFlags, SeekFrom},
+    process::{Pid, kill_process},
+};
+use serde_json::json;
+use tokio::{
+    process::Child,
+    task::{JoinHandle, spawn_blocking},
+};
+
+const MIB: usize = 1 << 20;
+
+struct Site {
+    node: Node,
+    edge: Node,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let node = Node::start().await;
+        let edge = Setup::new()
+            .set("edge.upstream", format!("http://{}", node.address()))
+            .set("cache.size", "128MiB")
+            .set("cache.memory", "32MiB");
+        let edge = edge.start().await;
+        fs::create_dir(edge.folder().join("mnt")).unwrap();
+        Self { node, edge }
+    }
+
+    async fn image(&self, name: &str, data: &Bytes) -> String {
+        self.node
+            .client()
+            .create_active(json!({"name": name}), data.clone())
+            .await
+    }
+
+    async fn mount(&self) -> Mount {
+        let (folder, endpoint) = (
+            self.edge.folder(),
+            format!("http://{}", self.edge.address()),
+        );
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let process = command(
+            folder,
+            &["mount", "mnt", "--refresh", "1", "--endpoint", &endpoint],
+            &[],
+        )
+        .stdout(log.as_file().try_clone().unwrap())
+        .stderr(log.as_file().try_clone().unwrap())
+        .spawn()
+        .unwrap();
+        let mount = Mount {
+            process,
+            directory: folder.join("mnt"),
+            log,
+        };
+        mount.wait_for_output("Mounted ").await;
+        mount
+    }
+}
+
+/// A running `glimpse mount`. Dropping it unmounts the directory and kills the process.
+struct Mount {
+    process: Child,
+    directory: PathBuf,
+    log: tempfile::NamedTempFile,
+}
+
+impl Mount {
+    fn by_id(&self, id: &str) -> PathBuf {
+        self.directory.join("by-id").join(id)
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(self.log.path()).unwrap_or_default()
+    }
+
+    async fn wait_for_output(&self, text: &str) {
+        eventually(text, || async {
+            self.output().contains(text).then_some(())
+        })
+        .await;
+    }
+
+    fn signal(&self, signal: Signal) {
+        let pid = Pid::from_raw(self.process.id().unwrap() as i32);
+        kill_process(pid.unwrap(), signal).unwrap();
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("output of glimpse mount:\n{}", self.output());
+        }
+        let mut umount = std::process::Command::new("umount");
+        let _ = umount
+            .arg("--lazy")
+            .arg(&self.directory)
+            .stderr(Stdio::null())
+            .status();
+    }
+}
+
+/// Opens a file so that each read reaches the mount.
+fn open_direct(path: &Path) -> Arc<File> {
+    let flags = OFlags::DIRECT.bits() as i32;
+    Arc::new(
+        File::options()
+            .read(true)
+            .custom_flags(flags)
+            .open(path)
+            .unwrap(),
+    )
+}
+
+fn read_chunk(file: &Arc<File>, index: usize) -> JoinHandle<std::io::Result<Vec<u8>>> {
+    let file = Arc::clone(file);
+    spawn_blocking(move || {
+        let mut data = vec![0; MIB];
+        file.read_exact_at(&mut data, (index * MIB) as u64)
+            .map(|()| data)
+    })
+}
+
+async fn wait_for_end<T>(task: JoinHandle<T>) -> T {
+    eventually("the read ends", || async {
+        task.is_finished().then_some(())
+    })
+    .await;
+    task.await.unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn an_image_is_a_read_only_file_with_holes_and_locks() {
+    let site = Site::start().await;
+    let data = [
+        random_bytes(MIB, 1),
+        vec![0; 2 * MIB].into(),
+        random_bytes(MIB + 7, 2),
+    ];
+    let data = Bytes::from(data.concat());
+    let id = site.image("disk", &data).await;
+    site.edge.client().download(&id).await.expect(200);
+    let mount = site.mount().await;
+    let path = mount.by_id(&id);
+    assert!(fs::read(&path).unwrap() == data);
+    assert!(read_chunk(&open_direct(&path), 3).await.unwrap().unwrap() == data[3 * MIB..4 * MIB]);
+    let (file, by_name) = (
+        File::open(&path).unwrap(),
+        File::open(mount.directory.join("by-name/disk")).unwrap(),
+    );
+    assert_eq!(
+        file.metadata().unwrap().ino(),
+        by_name.metadata().unwrap().ino()
+    );
+    assert_eq!(rustix::fs::seek(&file, SeekFrom::Hole(5)), Ok(MIB as u64));
+    assert_eq!(
+        rustix::fs::seek(&file, SeekFrom::Data(MIB as u64)),
+        Ok(3 * MIB as u64)
+    );
+    assert_eq!(
+        rustix::fs::seek(&file, SeekFrom::Hole(3 * MIB as u64)),
+        Ok(data.len() as u64)
+    );
+    rustix::fs::fcntl_lock(&file, FlockOperation::NonBlockingLockShared).unwrap();
+    file.try_lock_shared().unwrap();
+    assert!(by_name.try_lock().is_err());
+    let refused = File::options().write(true).open(&path).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn odd_and_duplicate_names_get_entries_of_their_own() {
+    let site = Site::start().await;
+    let long = "é".repeat(200);
+    let mut ids = Vec::new();
+    for name in [
+        "twin",
+        "twin",
+        "..",
+        "../a/b",
+        "red\u{1b}[31m",
+        long.as_str(),
+    ] {
+        ids.push(site.image(name, &random_bytes(100, ids.len() as u64)).await);
+    }
+    site.node
+        .client()
+        .create_queued(json!({"name": "queued"}))
+        .await;
+    let hidden = json!({"name": "hidden", "os_hidden": true});
+    let hidden = site
+        .node
+        .client()
+        .create_active(hidden, random_bytes(100, 9))
+        .await;
+    let mount = site.mount().await;
+    let expected = [
+        format!("twin~{}", ids[0]),
+        format!("twin~{}", ids[1]),
+        format!("..~{}", ids[2]),
+        ".._a_b".to_owned(),
+        r"red\u{1b}[31m".to_owned(),
+        format!("{}~{}", "é".repeat(109), ids[5]),
+    ];
+    let by_name = mount.directory.join("by-name");
+    for (seed, name) in expected.iter().enumerate() {
+        assert_eq!(
+            fs::read(by_name.join(name)).unwrap(),
+            random_bytes(100, seed as u64),
+            "{name}"
+        );
+    }
+    let listed = fs::read_dir(by_name)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from(expected));
+    assert_eq!(
+        fs::read(mount.by_id(&hidden)).unwrap(),
+        random_bytes(100, 9)
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn reads_wait_for_a_killed_edge_and_block_nothing_else() {
+    let mut site = Site::start().await;
+    let data = random_bytes(24 * MIB, 3);
+    let id = site.image("disk", &data).await;
+    let mount = site.mount().await;
+    let (mut cached, file) = (
+        File::open(mount.by_id(&id)).unwrap(),
+        open_direct(&mount.by_id(&id)),
+    );
+    let mut start = [0; 100];
+    cached.read_exact(&mut start).unwrap();
+    site.edge.kill();
+    // More reads wait than the mount has threads.
+    let reads = Vec::from_iter((8..24).map(|index| (index, read_chunk(&file, index))));
+    mount
+        .wait_for_output("a read is waiting for the server")
+        .await;
+    let directory = mount.directory.join("by-name");
+    assert_eq!(
+        wait_for_end(spawn_blocking(|| fs::read_dir(directory).unwrap().count())).await,
+        1
+    );
+    cached.read_exact_at(&mut start, 0).unwrap();
+    assert_eq!(start, data[..100]);
+    assert!(reads.iter().all(|(_, read)| !read.is_finished()));
+    site.edge.restart().await;
+    for (index, read) in reads {
+        assert!(
+            wait_for_end(read).await.unwrap() == data[index * MIB..][..MIB],
+            "chunk {index}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn a_process_that_waits_for_the_edge_can_be_killed() {
+    let mut site = Site::start().await;
+    let id = site.image("disk", &random_bytes(MIB, 4)).await;
+    let mount = site.mount().await;
+    site.edge.kill();
+    let mut reader = tokio::process::Command::new("cat");
+    let mut reader = reader
+        .arg(mount.by_id(&id))
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    mount
+        .wait_for_output("a read is waiting for the server")
+        .await;
+    wait_for_end(tokio::spawn(async move { reader.kill().await }))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn the_listing_follows_the_catalog_and_a_deleted_image_fails() {
+    let site = Site::start().await;
+    let mount = site.mount().await;
+    let id = site.image("disk", &random_bytes(2 * MIB, 5)).await;
+    let path = mount.by_id(&id);
+    eventually("the image appears", || async {
+        path.exists().then_some(())
+    })
+    .await;
+    let file = open_direct(&path);
+    site.edge.client().remove(&id).await.expect(204);
+    eventually("the image disappears", || async {
+        (!path.exists()).then_some(())
+    })
+    .await;
+    assert_eq!(file.metadata().unwrap().len(), 2 * MIB as u64);
+    assert!(wait_for_end(read_chunk(&file, 1)).await.is_err());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn after_sigterm_open_files_keep_working_and_a_new_process_can_mount() {
+    let site = Site::start().await;
+    let data = random_bytes(MIB, 6);
+    let id = site.image("disk", &data).await;
+    let mut old = site.mount().await;
+    let file = open_direct(&old.by_id(&id));
+    old.signal(Signal::TERM);
+    old.wait_for_output("serving open files until the last one is closed")
+        .await;
+    old.signal(Signal::TERM);
+    let new = site.mount().await;
+    assert!(read_chunk(&file, 0).await.unwrap().unwrap() == data);
+    drop(file);
+    let exit = tokio::time::timeout(std::time::Duration::from_secs(60), old.process.wait());
+    assert!(exit.await.unwrap().unwrap().success());
+    assert!(fs::read(new.by_id(&id)).unwrap() == data);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn a_dead_mount_is_replaced_but_a_live_one_or_a_used_directory_is_refused() {
+    let site = Site::start().await;
+    let mut dead = site.mount().await;
+    dead.process.kill().await.unwrap();
+    let live = site.mount().await;
+    let endpoint = format!("http://{}", site.edge.address());
+    for (directory, reason) in [
+        ("mnt", "already serves"),
+        (".", "not empty"),
+        ("absent", "No such file"),
+    ] {
+        let output = glimpse(
+            site.edge.folder(),
+            &["mount", directory, "--endpoint", &endpoint],
+            &[],
+        )
+        .await;
+        assert!(
+            output.code == Some(1) && output.stderr.contains(reason),
+            "{output:?}"
+        );
+    }
+    assert!(live.directory.join("by-id").is_dir());
+    let output = glimpse(site.edge.folder(), &["mount", "--nova"], &[]).await;
+    assert!(
+        output.code == Some(2) && output.stderr.contains("edge.nova.instances_path"),
+        "{output:?}"
+    );
+}
