@@ -68,6 +68,9 @@ enum Table {
     /// Benchmark an edge, with and without slow links, against nginx, Varnish, qemu-nbd and a plain download
     #[command(after_help = "Example:\n  glimpse-bench edge --row cold-boot")]
     Edge(Options),
+    /// Benchmark Nova's boots with an edge against downloads from Glance, the mount against nbdfuse, and deltas
+    #[command(after_help = "Example:\n  glimpse-bench boot --row nova-cold --quick")]
+    Boot(Options),
     /// Benchmark a node on MariaDB and on SQLite against Glance on the same MariaDB
     #[command(after_help = "Example:\n  glimpse-bench database --quick")]
     Database(Options),
@@ -212,6 +215,7 @@ fn main() -> ExitCode {
         Table::Stores(options) => run("stores", rows::stores, options),
         Table::Workers(options) => run("workers", rows::workers, options),
         Table::Edge(options) => run("edge", rows::edge, options),
+        Table::Boot(options) => run("boot", rows::boot, options),
         Table::Database(options) => run("database", rows::database, options),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),
     };

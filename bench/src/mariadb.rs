@@ -17,9 +17,13 @@ pub(crate) struct MariaDb {
 }
 
 impl MariaDb {
+    pub(crate) fn install() -> Result<()> {
+        process::install("mariadbd", &["mariadb-server"])
+    }
+
     /// Starts a server with an empty database named `glance`. `pool` is the size of the InnoDB buffer pool.
     pub(crate) fn start(dir: &Path, pool: &str) -> Result<Self> {
-        process::install("mariadbd", &["mariadb-server"])?;
+        Self::install()?;
         let data = dir.join("database");
         let socket =
             std::env::temp_dir().join(format!("glimpse-bench-{}.sock", std::process::id()));

@@ -37,6 +37,14 @@ impl Process {
         self.child.id()
     }
 
+    /// Fails if the process has exited. The error points to `log`.
+    pub(crate) fn ensure_running(&mut self, log: &Path) -> Result<()> {
+        match self.child.try_wait()? {
+            Some(status) => bail!("a process ended early ({status}); see {}", log.display()),
+            None => Ok(()),
+        }
+    }
+
     /// Waits until `port` accepts connections. Fails if the process exits or the deadline passes first.
     pub(crate) fn wait_port(&mut self, port: u16, deadline: Duration) -> Result<()> {
         let end = Instant::now() + deadline;

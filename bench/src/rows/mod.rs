@@ -2,6 +2,7 @@
 //! row or a family of rows. This module also holds the `node` suite and shared helpers.
 
 mod api;
+mod boot;
 mod cache;
 mod cluster;
 mod create;
@@ -24,6 +25,7 @@ mod upload;
 mod workers;
 
 pub(crate) use api::api;
+pub(crate) use boot::boot;
 pub(crate) use cache::cache;
 pub(crate) use cluster::cluster;
 pub(crate) use database::database;
@@ -32,7 +34,7 @@ pub(crate) use restart::crash_tables;
 pub(crate) use stores::stores;
 pub(crate) use workers::workers;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Instant};
 
 use anyhow::Result;
 
@@ -93,6 +95,26 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     record("memory", memory::run(options, &reference_memory, &mut rows));
     record("restart", restart::run(options, &mut rows));
     record("reconnect", reconnect::run(options, &mut rows));
+    rows.extend(failed.into_iter().map(Row::from_error));
+    Ok(rows)
+}
+
+/// The IDs of some rows, and the function that measures them.
+type Benchmark = (&'static [&'static str], fn(&Options) -> Result<Vec<Row>>);
+
+/// Runs the benchmarks that `--row` selects and returns their rows. A benchmark that fails gets a failing row.
+fn run_selected(options: &Options, all: &[Benchmark]) -> Result<Vec<Row>> {
+    options.check_rows(&Vec::from_iter(
+        all.iter().flat_map(|(ids, _)| *ids).copied(),
+    ))?;
+    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    for &(ids, run) in all {
+        if let Some(id) = ids.iter().find(|id| options.wants(id)) {
+            let begun = Instant::now();
+            record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
+            println!("{id} took {:.0} s", begun.elapsed().as_secs_f64());
+        }
+    }
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }

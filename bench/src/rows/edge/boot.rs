@@ -20,7 +20,6 @@ use super::{
     nodes::{ALL_ADMINS, Node},
     per_round,
     trace::{BootTrace, FULL_SIZE},
-    wait_until,
 };
 use crate::{
     Options,
@@ -100,7 +99,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         }
         anyhow::Ok((join_thread(download)?, join_thread(varnish)?))
     })?;
-    let has_set = stage.boots_shared(&unknown)? > 0;
+    let has_set = stage.upstream.boots_shared(&unknown.id)? > 0;
     ensure!(!has_set, "the cold boots have got a set");
     for ((name, ..), all) in sides.iter().zip(&boots) {
         let bytes = median(&per_round(all, |boot| (boot.bytes / MIB) as f64)).unwrap_or_default();
@@ -210,14 +209,7 @@ impl BootFixture<'_> {
     fn record_boot_set(&self, image: &EdgeImage) -> Result<()> {
         let edge = self.edge("teacher", self.network.host()?)?;
         self.boot(edge.client()?, image)?;
-        edge.admin("POST", "/boot-sets/learn")?;
-        wait_until("the set to be shared", || Ok(self.boots_shared(image)? > 0))
-    }
-
-    fn boots_shared(&self, image: &EdgeImage) -> Result<usize> {
-        let path = format!("/v2/images/{}/glimpse/v1/bootset", image.id);
-        let set = self.upstream.host.enter(|| self.upstream.api.get(&path))?;
-        Ok(set["boots"].as_array().map_or(0, Vec::len))
+        edge.share_boot_set(&self.upstream, &image.id)
     }
 
     /// Measures boots from four local sources: an edge that has prefetched the boot set, a file served by nginx, the

@@ -67,7 +67,7 @@ impl EdgeImage {
     }
 }
 
-pub(super) struct VerifyingClient {
+pub(crate) struct VerifyingClient {
     stream: BufReader<TcpStream>,
     /// Header lines that are sent with every request.
     headers: String,
@@ -90,13 +90,23 @@ impl VerifyingClient {
         })
     }
 
+    /// Requests `path`, which must have `size` bytes, and returns the response body. The caller must verify the data.
+    pub(crate) fn start_download(
+        mut self,
+        path: &str,
+        size: u64,
+    ) -> Result<io::Take<BufReader<TcpStream>>> {
+        self.send_request("GET", path, "")?;
+        self.read_response("200", size)?;
+        Ok(self.stream.take(size))
+    }
+
     /// Downloads and verifies the whole image, and returns the seconds taken.
-    pub(super) fn download(mut self, image: &EdgeImage) -> Result<f64> {
+    pub(super) fn download(self, image: &EdgeImage) -> Result<f64> {
         let begun = Instant::now();
-        self.send_request("GET", image, "")?;
-        self.read_response("200", image.size)?;
+        let mut body = self.start_download(&image.path(), image.size)?;
         image.for_each_piece(|offset, piece| {
-            let read = self.stream.read_exact(piece);
+            let read = body.read_exact(piece);
             read.with_context(|| format!("the download broke after {offset} bytes"))?;
             image.check(offset, piece)
         })?;
@@ -107,7 +117,7 @@ impl VerifyingClient {
     pub(super) fn upload(mut self, image: &EdgeImage) -> Result<f64> {
         let (begun, size) = (Instant::now(), image.size);
         let lines = format!("Content-Type: application/octet-stream\r\nContent-Length: {size}\r\n");
-        self.send_request("PUT", image, &lines)?;
+        self.send_request("PUT", &image.path(), &lines)?;
         image.write(self.stream.get_mut())?;
         self.read_response("204", 0)?;
         Ok(begun.elapsed().as_secs_f64())
@@ -122,18 +132,14 @@ impl VerifyingClient {
     ) -> Result<String> {
         let length = into.len() as u64;
         let range = format!("Range: bytes={offset}-{}\r\n", offset + length - 1);
-        self.send_request("GET", image, &range)?;
+        self.send_request("GET", &image.path(), &range)?;
         let head = self.read_response("206", length)?;
         self.stream.read_exact(into)?;
         Ok(head)
     }
 
-    fn send_request(&mut self, method: &str, image: &EdgeImage, more: &str) -> Result<()> {
-        let head = format!(
-            "{method} {} HTTP/1.1\r\n{}{more}\r\n",
-            image.path(),
-            self.headers
-        );
+    fn send_request(&mut self, method: &str, path: &str, more: &str) -> Result<()> {
+        let head = format!("{method} {path} HTTP/1.1\r\n{}{more}\r\n", self.headers);
         Ok(self.stream.get_mut().write_all(head.as_bytes())?)
     }
 

@@ -5,11 +5,11 @@
 //! verify every byte. CPU-bound benchmarks discard the data while they measure, and verify all of it before and after.
 
 mod boot;
-mod client;
+pub(super) mod client;
 mod invalidation;
 mod nbd;
-mod network;
-mod nodes;
+pub(super) mod network;
+pub(super) mod nodes;
 mod offline;
 mod overload;
 mod site;
@@ -25,9 +25,10 @@ use std::{
 use anyhow::{Result, anyhow, ensure};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
+use super::{Benchmark, run_selected};
 use crate::{Options, row::Row};
 
-const MIB: u64 = 1 << 20;
+pub(super) const MIB: u64 = 1 << 20;
 
 /// Bandwidth of a site's link in Mbit/s.
 const LINK_MBITS: u32 = 100;
@@ -41,8 +42,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the `edge` suite and returns its rows.
 pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
-    type Run = fn(&Options) -> Result<Vec<Row>>;
-    let all: [(&[&str], Run); _] = [
+    let all: [Benchmark; _] = [
         (&["site-storm"], site::storm),
         (&["site-narrow"], site::narrow),
         (&["site-cut"], site::cut),
@@ -56,17 +56,7 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
         (&["cut"], offline::run),
         (&["told"], invalidation::run),
     ];
-    options.check_rows(&all.map(|(ids, _)| ids).concat())?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
-    for (ids, run) in all {
-        if let Some(id) = ids.iter().find(|id| options.wants(id)) {
-            let begun = Instant::now();
-            super::record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
-            println!("{id} took {:.0} s", begun.elapsed().as_secs_f64());
-        }
-    }
-    rows.extend(failed.into_iter().map(Row::from_error));
-    Ok(rows)
+    run_selected(options, &all)
 }
 
 /// Runs `work` pinned to one CPU. Any processes that it starts inherit the pinning.
@@ -90,7 +80,7 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
 
 /// Measures each compared system once per round, and returns the results by system. Every second round runs in reverse
 /// order, so that no system always follows the same one.
-fn measure_interleaved<S, T, const N: usize>(
+pub(super) fn measure_interleaved<S, T, const N: usize>(
     options: &Options,
     sides: &[S; N],
     mut measure: impl FnMut(&S) -> Result<T>,
@@ -106,11 +96,11 @@ fn measure_interleaved<S, T, const N: usize>(
 }
 
 /// Extracts one value from each round.
-fn per_round<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
+pub(super) fn per_round<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
     rounds.iter().map(figure).collect()
 }
 
-fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(super) fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
     while !is_so()? {
         ensure!(begun.elapsed() < WAIT_TIMEOUT, "waited in vain for {what}");

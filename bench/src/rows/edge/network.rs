@@ -7,47 +7,50 @@
 //! ```
 //!
 //! The bridges and links are in a separate namespace, so a sender notices a congested or broken link only through TCP.
-//! Links have a rate limit and a queue but no delay, because not every kernel has netem. The namespaces are anonymous
-//! and disappear with their last user. The machine's own namespace is never modified.
+//! Links have a rate limit and a queue. A link's delay, if it has one, comes from the process `delay_line.py`, because
+//! not every kernel has netem. The namespaces are anonymous and disappear with their last user. The machine's own
+//! namespace is never modified.
 
 use std::{
     fs::File,
     io::{Read, Write},
     net::Ipv4Addr,
     os::fd::{AsFd, AsRawFd},
+    path::Path,
     process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicU16, Ordering},
     },
+    time::Duration,
 };
 
 use anyhow::{Context, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
-use crate::process;
+use crate::process::{self, Process};
 
 /// Name of the core network's bridge.
 const CORE: &str = "core";
 
 /// A simulated host with its own network namespace, or the real machine.
 #[derive(Clone)]
-pub(super) struct Host {
+pub(crate) struct Host {
     namespace: Option<Arc<File>>,
-    pub(super) address: Ipv4Addr,
+    pub(crate) address: Ipv4Addr,
 }
 
 impl Host {
     /// The real machine, reached over loopback.
-    pub(super) const LOCAL: Self = Self {
+    pub(crate) const LOCAL: Self = Self {
         namespace: None,
         address: Ipv4Addr::LOCALHOST,
     };
 
     /// Runs `work` in this host's network namespace, which then applies to the connections it opens and the processes
     /// it starts.
-    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let Some(namespace) = &self.namespace else {
             return work();
         };
@@ -82,17 +85,19 @@ fn namespace() -> Result<Arc<File>> {
 /// packet that the kernel passes to a device, and for two kernel ticks of traffic.
 fn tc_command(device: &str, megabits: u32) -> String {
     let burst = megabits.max(100) * 1000;
-    format!("tc qdisc add dev {device} root tbf rate {megabits}mbit burst {burst} latency 50ms\n")
+    format!(
+        "tc qdisc replace dev {device} root tbf rate {megabits}mbit burst {burst} latency 50ms\n"
+    )
 }
 
 /// A simulated core network to which hosts and sites are attached.
-pub(super) struct Network {
+pub(crate) struct Network {
     bridge_host: Host,
     next_number: AtomicU16,
 }
 
 impl Network {
-    pub(super) fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         process::install("ip", &["iproute2"])?;
         let wires = Host {
             namespace: Some(namespace()?),
@@ -106,25 +111,66 @@ impl Network {
     }
 
     /// Adds a host to the core network.
-    pub(super) fn host(&self) -> Result<Host> {
+    pub(crate) fn host(&self) -> Result<Host> {
         self.host_at(CORE, None)
     }
 
     /// Adds an empty site whose link to the core carries `megabits` Mbit/s in each direction.
-    pub(super) fn site(&self, megabits: u32) -> Result<Site<'_>> {
+    pub(crate) fn site(&self, megabits: u32) -> Result<Site<'_>> {
+        self.site_with(megabits, |n| {
+            let pair = format!("ip link add name down{n} type veth peer name up{n}");
+            self.bridge_host.run(&pair).map(|_| None)
+        })
+    }
+
+    /// Adds an empty site whose link carries `megabits` Mbit/s, and adds half of `round_trip` in each direction. The
+    /// delay line writes its errors to `log`.
+    pub(crate) fn distant_site(
+        &self,
+        megabits: u32,
+        round_trip: Duration,
+        log: &Path,
+    ) -> Result<Site<'_>> {
+        self.site_with(megabits, |n| {
+            self.bridge_host.run(&format!(
+                "ip link add name down{n} type veth peer name near{n}
+ip link add name up{n} type veth peer name far{n}
+ip link set dev near{n} up
+ip link set dev far{n} up"
+            ))?;
+            let mut command = Command::new("python3");
+            command.args(["-c", include_str!("delay_line.py")]);
+            command.args([format!("near{n}"), format!("far{n}")]);
+            command.arg((round_trip / 2).as_secs_f64().to_string());
+            let mut delay_line = self.bridge_host.enter(|| Process::start(command, log))?;
+            super::wait_until("the delay line", || {
+                delay_line.ensure_running(log)?;
+                Ok(std::fs::read_to_string(log)?.starts_with("ready"))
+            })?;
+            Ok(Some(delay_line))
+        })
+    }
+
+    /// Adds a site. `connect` gets its number N, creates the connected devices `downN` and `upN`, and returns the
+    /// process that forwards between them, if there is one.
+    fn site_with(
+        &self,
+        megabits: u32,
+        connect: impl FnOnce(u16) -> Result<Option<Process>>,
+    ) -> Result<Site<'_>> {
         let n = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let shaped = ["down", "up"].map(|way| tc_command(&format!("{way}{n}"), megabits));
-        self.bridge_host.run(&format!(
-            "ip link add name site{n} up type bridge
-ip link add name down{n} type veth peer name up{n}
-ip link set dev down{n} master {CORE} up
-ip link set dev up{n} master site{n} up\n{}",
-            shaped.concat()
-        ))?;
-        Ok(Site {
+        let site = Site {
             network: self,
             number: n,
-        })
+            _delay_line: connect(n)?,
+        };
+        self.bridge_host.run(&format!(
+            "ip link add name site{n} up type bridge
+ip link set dev down{n} master {CORE} up
+ip link set dev up{n} master site{n} up"
+        ))?;
+        site.set_rate(megabits)?;
+        Ok(site)
     }
 
     fn host_at(&self, bridge: &str, megabits: Option<u32>) -> Result<Host> {
@@ -154,14 +200,15 @@ ip link set dev {port} master {bridge} up\n{}",
 }
 
 /// A group of hosts that share one link to the core network.
-pub(super) struct Site<'a> {
+pub(crate) struct Site<'a> {
     network: &'a Network,
     number: u16,
+    _delay_line: Option<Process>,
 }
 
 impl Site<'_> {
     /// Adds a host to the site. Its port is limited to `megabits` Mbit/s, or unlimited if that is `None`.
-    pub(super) fn host(&self, megabits: Option<u32>) -> Result<Host> {
+    pub(crate) fn host(&self, megabits: Option<u32>) -> Result<Host> {
         let bridge = format!("site{}", self.number);
         self.network.host_at(&bridge, megabits)
     }
@@ -169,9 +216,25 @@ impl Site<'_> {
     /// Returns the bytes that the site has received over its link, including Ethernet, IP and TCP headers and
     /// retransmissions.
     pub(super) fn received(&self) -> Result<u64> {
-        let show = format!("tc -s -j qdisc show dev down{}", self.number);
+        self.bytes_through("down")
+    }
+
+    /// Returns the bytes that have crossed the link in both directions, counted as in [`Self::received`].
+    pub(crate) fn transferred(&self) -> Result<u64> {
+        Ok(self.received()? + self.bytes_through("up")?)
+    }
+
+    fn bytes_through(&self, direction: &str) -> Result<u64> {
+        let show = format!("tc -s -j qdisc show dev {direction}{}", self.number);
         let all: Value = serde_json::from_str(&self.network.bridge_host.run(&show)?)?;
         all[0]["bytes"].as_u64().context("tc tells no bytes")
+    }
+
+    /// Limits the link to `megabits` Mbit/s in each direction.
+    pub(crate) fn set_rate(&self, megabits: u32) -> Result<()> {
+        let devices = ["down", "up"].map(|direction| format!("{direction}{}", self.number));
+        let commands = devices.map(|device| tc_command(&device, megabits));
+        self.network.bridge_host.run(&commands.concat()).map(drop)
     }
 
     /// Makes the link silently drop all traffic.

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{
     client::{EdgeImage, VerifyingClient},
     network::Host,
+    wait_until,
 };
 use crate::{Options, api::Api, glimpse::Glimpse, rows::fresh_data_dir};
 
@@ -18,19 +19,19 @@ use crate::{Options, api::Api, glimpse::Glimpse, rows::fresh_data_dir};
 const NO_ACCESS_LOG: &str = "[log]\naccess = false\n";
 
 /// Settings for an upstream that treats every caller as an admin.
-pub(super) const ALL_ADMINS: &str = "[auth]\nallow_insecure = true\n";
+pub(crate) const ALL_ADMINS: &str = "[auth]\nallow_insecure = true\n";
 
 /// A running upstream or edge. On drop it is killed with SIGKILL and its data is deleted.
-pub(super) struct Node {
-    pub(super) host: Host,
+pub(crate) struct Node {
+    pub(crate) host: Host,
     glimpse: Glimpse,
     /// The node's API, as reached from its own host.
-    pub(super) api: Api,
+    pub(crate) api: Api,
     data: PathBuf,
 }
 
 impl Node {
-    pub(super) fn upstream(options: &Options, host: Host, settings: &str) -> Result<Self> {
+    pub(crate) fn upstream(options: &Options, host: Host, settings: &str) -> Result<Self> {
         let listen = match host.address.is_loopback() {
             true => host.address,
             false => Ipv4Addr::UNSPECIFIED,
@@ -39,7 +40,7 @@ impl Node {
     }
 
     /// Starts an edge. `settings` is appended to its configuration, starting inside the `[edge]` section.
-    pub(super) fn edge(
+    pub(crate) fn edge(
         options: &Options,
         name: &str,
         host: Host,
@@ -71,8 +72,13 @@ impl Node {
     }
 
     /// Returns the address at which other hosts reach this upstream.
-    pub(super) fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         (self.host.address, self.api.port).into()
+    }
+
+    /// Returns the path of the node's configuration file.
+    pub(crate) fn config_file(&self) -> PathBuf {
+        self.data.with_extension("toml")
     }
 
     pub(super) fn pid(&self) -> u32 {
@@ -80,7 +86,7 @@ impl Node {
     }
 
     /// Connects a client from the node's own host.
-    pub(super) fn client(&self) -> Result<VerifyingClient> {
+    pub(crate) fn client(&self) -> Result<VerifyingClient> {
         self.host.enter(|| VerifyingClient::from_api(self.api))
     }
 
@@ -95,6 +101,22 @@ impl Node {
     pub(super) fn admin(&self, method: &str, path: &str) -> Result<Value> {
         let ask = || self.glimpse.admin.exchange(method, path, "", b"");
         Ok(serde_json::from_slice(&self.host.enter(ask)?.1).unwrap_or_default())
+    }
+
+    /// Returns the number of boots of an image that edges have shared with this upstream.
+    pub(crate) fn boots_shared(&self, id: &str) -> Result<usize> {
+        let path = format!("/v2/images/{id}/glimpse/v1/bootset");
+        let set = self.host.enter(|| self.api.get(&path))?;
+        Ok(set["boots"].as_array().map_or(0, Vec::len))
+    }
+
+    /// Ends this edge's recordings of boots, and waits until `upstream` has a boot set for the image.
+    pub(crate) fn share_boot_set(&self, upstream: &Self, id: &str) -> Result<()> {
+        self.admin("POST", "/boot-sets/learn")?;
+        wait_until(
+            "the set to be shared",
+            || Ok(upstream.boots_shared(id)? > 0),
+        )
     }
 
     pub(super) fn is_offline(&self) -> Result<bool> {
