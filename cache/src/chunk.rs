@@ -107,6 +107,11 @@ impl fmt::Debug for ChunkName {
     }
 }
 
+/// Returns a fast hash of `bytes` (XXH3). Anyone can construct a collision, so it must never replace a digest.
+pub fn fingerprint(bytes: &[u8]) -> u64 {
+    twox_hash::XxHash3_64::oneshot(bytes)
+}
+
 /// Whether all bytes are zero.
 pub(crate) fn is_zero(data: &[u8]) -> bool {
     // Slices are compared by memcmp, which is fast in every build.

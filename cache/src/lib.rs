@@ -35,8 +35,8 @@ mod tests;
 
 pub use cache::{Cache, Config, Damage, Keep, Permit, Source, Stats, Whereabouts, Work};
 pub use chunk::{
-    CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, overlapping_chunks,
-    range_in_chunk,
+    CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, fingerprint,
+    overlapping_chunks, range_in_chunk,
 };
 pub use chunk_buffer::ChunkBuffer;
 pub use digest::ManifestBuilder;

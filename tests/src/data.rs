@@ -66,6 +66,18 @@ pub fn random_bytes(length: usize, seed: u64) -> Bytes {
     Random::new(seed).bytes(length)
 }
 
+/// Returns the data of a rebuilt successor of `base`. Of every 100 blocks of 4 KiB, 10 are replaced by 11 new ones, so
+/// all others move and the images share no chunk.
+pub fn rebuilt_image(base: &[u8], seed: u64) -> Bytes {
+    const BLOCK: usize = 4 << 10;
+    let (mut random, mut rebuilt) = (Random::new(seed), Vec::new());
+    for part in base.chunks(100 * BLOCK) {
+        rebuilt.extend_from_slice(&random.bytes(11 * BLOCK));
+        rebuilt.extend_from_slice(part.get(10 * BLOCK..).unwrap_or_default());
+    }
+    rebuilt.into()
+}
+
 /// Returns the MD5 digest in hex, as in an image's `checksum`.
 pub fn md5_hex(bytes: &[u8]) -> String {
     hex(&Md5::digest(bytes))

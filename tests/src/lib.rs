@@ -35,7 +35,7 @@ pub use balancer::Balancer;
 pub use barbican::Barbican;
 pub use client::{Client, PATCH_V20, PATCH_V21, TestRequest};
 pub use command::{Output, command, glimpse, glimpse_into};
-pub use data::{Random, md5_hex, random_bytes, sha512_hex};
+pub use data::{Random, md5_hex, random_bytes, rebuilt_image, sha512_hex};
 pub use database::{Database, MariaDb};
 pub use disk::SmallDisk;
 pub use fault_proxy::{Fault, FaultProxy};

@@ -9,12 +9,14 @@
 //! - `download` turns a manifest and a range into a response body, fetching missing chunks and reading ahead.
 //! - `copies` decides which nodes keep an image, and streams an upload to them.
 //! - `manifests` caches decoded manifests and computes missing ones from the data.
+//! - `base_indexes` indexes the blocks of older images, so that a rebuilt image can be sent as block deltas.
 //! - `peers` exchanges chunks with other nodes, so that one node reads from a store for the whole cluster.
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `snapshots` names, writes and verifies the scheduled snapshots of the registry.
 //! - `cached` tracks cached images, pins and the prefetch queue.
 //! - `imports`, `key_deletion` and `worker_state` hold what the API shares with the workers.
 
+pub mod base_indexes;
 pub mod cached;
 mod compat;
 pub mod copies;

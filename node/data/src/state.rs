@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
+    base_indexes::BaseIndexes,
     cached::tracker::CachedImageTracker,
     copies::locks::CopyLocks,
     counters::Counters,
@@ -36,6 +37,8 @@ const MAX_LEFTOVERS: usize = 1024;
 pub struct DataState {
     /// Decoded manifests.
     pub manifests: ManifestCache,
+    /// The block indexes of base images.
+    pub bases: BaseIndexes,
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: CachedImageTracker,
     /// Limits concurrent verifications of cached chunks.
@@ -79,6 +82,7 @@ impl DataState {
     pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
         Self {
             manifests: ManifestCache::new(config),
+            bases: BaseIndexes::new(config),
             cached: CachedImageTracker::open(dir, config),
             checks: ReadLimiter::new(config.max_fills),
             recents: RecentDownloads::new(config.explained_downloads),

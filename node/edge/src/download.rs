@@ -20,10 +20,10 @@ use futures_util::{
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{
-    batch,
+    batch, delta_base,
     tickets::{HEADER as TICKET, PROJECT, SUBSCRIBER},
 };
-use http::{HeaderValue, Method, header, request::Parts};
+use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use http_body::{Frame, SizeHint};
 
 use crate::{
@@ -274,6 +274,10 @@ pub(crate) async fn chunks(
     granted: Authorization,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
+    // An edge sends no block deltas, so it declines a base image instead of making its upstream index it.
+    if head.uri.query().is_some_and(delta_base::is_inquiry) {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
     let indexes = batch::indexes(head.uri.query(), granted.image.chunk_count());
     let indexes = indexes.filter(|_| granted.image.verified_by().is_some());
     let indexes = indexes.ok_or(EdgeError::Uncacheable(
@@ -281,6 +285,8 @@ pub(crate) async fn chunks(
     ))?;
     let priority = match indexes.len() {
         1 => Priority::Boot,
+        // A downstream edge names the priority of its batch, which may be part of a boot set.
+        _ if head.headers.contains_key("priority") => Priority::Interactive,
         _ => Priority::Bulk,
     };
     let reader = Reader::new(

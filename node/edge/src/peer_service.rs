@@ -15,7 +15,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
-use glimpse_cache::{Cache, ChunkName, ChunkRef, Source, Turn};
+use glimpse_cache::{Cache, ChunkName, ChunkRef};
 use glimpse_http::serve::{Client, Service};
 use http::{Method, Request, StatusCode, header, request::Parts};
 
@@ -83,13 +83,12 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
             return (edge.cache.count_held(&[name]) == 1).then(Bytes::new);
         }
         Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
-        Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
-            let found = edge.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
-            if let Ok(found) = found.await {
-                return Some(found.bytes);
+        Some(ChunkRef::Data(name)) => {
+            if let Some(bytes) = edge.cached_chunk(name, len).await {
+                return Some(bytes);
             }
         }
-        Some(ChunkRef::Data(_)) | None => {}
+        None => {}
     }
     let cache_control = head.headers.get(header::CACHE_CONTROL);
     if cache_control.is_some_and(|value| value == ONLY_IF_CACHED) {
@@ -104,13 +103,4 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
     let mut reader = Reader::new(&edge.plane, &caller, image, priority);
     reader.for_peer = true;
     reader.try_with_digest(index, name).await.ok()
-}
-
-/// A chunk source that always fails. It is used to read and verify a cached chunk without ever fetching it.
-struct NoSource;
-
-impl Source for NoSource {
-    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
-        Err("the chunk is not cached".to_owned())
-    }
 }

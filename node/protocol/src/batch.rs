@@ -2,8 +2,10 @@
 //! one frame per chunk, in the order requested.
 //!
 //! ```text
-//! index u32   coding u8 (0 plain, 1 zstd, 2 zeros)   length u32   bytes      numbers are little-endian
+//! index u32   coding u8 (0 plain, 1 zstd, 2 zeros, 3 block delta)   length u32   bytes      numbers are little-endian
 //! ```
+//!
+//! A block delta ([`crate::blocks`]) is sent only if the request offers a base image ([`crate::delta_base`]).
 
 use std::{sync::Arc, thread::available_parallelism};
 
@@ -11,6 +13,11 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use foyer_memory::{CacheBuilder, S3FifoConfig};
 use glimpse_cache::{Cache, ChunkName};
 use tokio::{sync::Semaphore, task::JoinError};
+
+use crate::{
+    blocks::{BlockIndex, PartialChunk},
+    delta_base::BaseOffer,
+};
 
 /// Maximum number of chunks in one request.
 pub const MAX_CHUNKS_PER_REQUEST: usize = 64;
@@ -21,6 +28,7 @@ pub const HEADER_BYTES: usize = 9;
 const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
 const ZEROS: u8 = 2;
+const DELTA: u8 = 3;
 
 /// The zstd level. At this level one core compresses faster than a 1 Gbit/s link can send.
 const LEVEL: i32 = 1;
@@ -116,10 +124,24 @@ impl Encoder {
         self.run(encode).await
     }
 
-    async fn run(
+    /// Encodes a chunk as a block delta against the offered chunks of the indexed base image, and returns the header
+    /// and payload of its frame. Returns `None` if the chunk should be sent whole.
+    pub async fn delta_frame(
         &self,
-        encode: impl FnOnce() -> [Bytes; 2] + Send + 'static,
-    ) -> Result<[Bytes; 2], JoinError> {
+        index: u32,
+        chunk: Bytes,
+        base: Arc<BlockIndex>,
+        offer: Arc<BaseOffer>,
+    ) -> Option<[Bytes; 2]> {
+        let encode = move || base.encode(&chunk, |source| offer.holds(source));
+        let delta = self.run(encode).await.ok()??;
+        Some(with_header(index, DELTA, delta.into()))
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        encode: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let frame = tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -157,12 +179,16 @@ impl Payload {
             Self::Zstd(bytes) => (ZSTD, bytes.clone()),
             Self::Zeros => (ZEROS, Bytes::new()),
         };
-        let mut head = BytesMut::with_capacity(HEADER_BYTES);
-        head.put_u32_le(index);
-        head.put_u8(coding);
-        head.put_u32_le(bytes.len() as u32);
-        [head.freeze(), bytes]
+        with_header(index, coding, bytes)
     }
+}
+
+fn with_header(index: u32, coding: u8, payload: Bytes) -> [Bytes; 2] {
+    let mut head = BytesMut::with_capacity(HEADER_BYTES);
+    head.put_u32_le(index);
+    head.put_u8(coding);
+    head.put_u32_le(payload.len() as u32);
+    [head.freeze(), payload]
 }
 
 fn compressed(chunk: &[u8]) -> Option<Vec<u8>> {
@@ -177,15 +203,43 @@ fn compressed(chunk: &[u8]) -> Option<Vec<u8>> {
     shrunk(&samples.concat()).and_then(|_| shrunk(chunk))
 }
 
+/// Returns the length, with its header, of the frame that `bytes` begin. Fails unless the frame is for the chunk at
+/// `index`, and its payload is at most as long as that chunk's `len` bytes.
+pub fn frame_len(bytes: &[u8], index: u32, len: u32) -> Result<usize, BadFrame> {
+    let [a, b, c, d, _, payload @ ..] = *bytes.first_chunk::<HEADER_BYTES>().ok_or(BadFrame)?;
+    let payload = u32::from_le_bytes(payload);
+    let is_valid = u32::from_le_bytes([a, b, c, d]) == index && payload <= len;
+    is_valid
+        .then_some(HEADER_BYTES + payload as usize)
+        .ok_or(BadFrame)
+}
+
+/// Returns the coding and the payload of exactly one frame.
+fn split_frame(frame: &[u8], index: u32, len: u32) -> Result<(u8, &[u8]), BadFrame> {
+    let (head, payload) = frame.split_first_chunk::<HEADER_BYTES>().ok_or(BadFrame)?;
+    let is_whole = frame_len(head, index, len)? == frame.len();
+    is_whole.then_some((head[4], payload)).ok_or(BadFrame)
+}
+
+/// Returns true if the frame holds a block delta, which needs [`decode_delta`] instead of [`decode`].
+pub fn is_delta(frame: &[u8]) -> bool {
+    frame.get(4) == Some(&DELTA)
+}
+
+/// Decodes exactly one frame, which must hold a block delta for the `len` bytes of the chunk at `index`.
+pub fn decode_delta(frame: &[u8], index: u32, len: u32) -> Result<PartialChunk, BadFrame> {
+    match split_frame(frame, index, len)? {
+        (DELTA, delta) => PartialChunk::decode(delta, len as usize).ok_or(BadFrame),
+        _ => Err(BadFrame),
+    }
+}
+
 /// Decodes exactly one frame, which must hold the `len` bytes of the chunk at `index`. The caller must still verify the
 /// digest.
 pub fn decode(frame: &Bytes, index: u32, len: u32) -> Result<Bytes, BadFrame> {
-    let (head, rest) = frame.split_first_chunk::<HEADER_BYTES>().ok_or(BadFrame)?;
-    if head[..4] != index.to_le_bytes() || head[5..] != (rest.len() as u32).to_le_bytes() {
-        return Err(BadFrame);
-    }
+    let (coding, rest) = split_frame(frame, index, len)?;
     let len = len as usize;
-    let bytes = match head[4] {
+    let bytes = match coding {
         PLAIN => frame.slice(HEADER_BYTES..),
         ZSTD => zstd::bulk::decompress(rest, len).or(Err(BadFrame))?.into(),
         ZEROS => Cache::zeros(len),

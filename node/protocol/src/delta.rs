@@ -6,7 +6,10 @@
 //! 1  digest [32]  chunk bytes                a chunk that is sent inline
 //! 2  digest [32]  image id [16]  index u32   a chunk that the receiver has in another image
 //! 3  length u64   bytes                      raw data: the rest of a chunk, or data whose digests are unknown
+//! 4  digest [32]  image id [16]  frame       a chunk as a frame, which may be a block delta against that image
 //! ```
+//!
+//! [`crate::batch`] defines frames. Only a receiver that announces block deltas ([`crate::delta_base`]) accepts them.
 //!
 //! The image size is sent separately. It determines the number of entries and the length of each chunk.
 
@@ -28,6 +31,8 @@ pub enum DeltaEntry {
     Reference(ChunkName, ChunkAddress),
     /// This many raw bytes follow, regardless of chunk boundaries.
     Raw(u64),
+    /// A frame with the chunk that has this digest follows. A block delta in it refers to this base image.
+    Frame(ChunkName, ImageId),
 }
 
 /// Identifies a chunk by an image that contains it and its index there.
@@ -49,13 +54,14 @@ impl DeltaEntry {
                 [&[2][..], &name.0, &image.0, &index.to_le_bytes()].concat()
             }
             Self::Raw(length) => [&[3][..], &length.to_le_bytes()].concat(),
+            Self::Frame(name, base) => [&[4][..], &name.0, &base.0].concat(),
         }
         .into()
     }
 
     /// Returns how many bytes of an entry follow its tag byte `first`, or `None` for an unknown tag.
     pub fn remaining_len(first: u8) -> Option<usize> {
-        [0, 32, 52, 8].get(usize::from(first)).copied()
+        [0, 32, 52, 8, 48].get(usize::from(first)).copied()
     }
 
     /// Decodes an entry from its tag byte and its remaining bytes.
@@ -71,6 +77,9 @@ impl DeltaEntry {
             return Some(Self::Inline(ChunkName(*name)));
         }
         let (image, index) = rest.split_first_chunk()?;
+        if first == 4 {
+            return Some(Self::Frame(ChunkName(*name), ImageId(*image)));
+        }
         let holder = ChunkAddress {
             image: ImageId(*image),
             index: u32::from_le_bytes(index.try_into().ok()?),

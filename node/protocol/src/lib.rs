@@ -3,9 +3,11 @@
 
 pub mod attribute;
 pub mod batch;
+pub mod blocks;
 pub mod boot_set;
 pub mod chunk_use;
 pub mod delta;
+pub mod delta_base;
 pub mod etag;
 pub mod expected;
 pub mod hashes;

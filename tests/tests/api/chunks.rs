@@ -158,6 +158,7 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
         (3, data_entry(&name, b"abc\0"), 400),
         (3, data_entry(&name[..9], b""), 400),
         (3, vec![4], 400),
+        (3, vec![5], 400),
         (3, bare(b""), 400),
         (3, bare(b"abcd"), 400),
         (3, [bare(b"a"), vec![0]].concat(), 400),

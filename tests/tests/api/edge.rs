@@ -4,6 +4,7 @@
 mod authorization;
 mod boot_sets;
 mod data;
+mod delta;
 mod link;
 mod mock_upstream;
 mod offline;

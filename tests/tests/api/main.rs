@@ -78,6 +78,7 @@ mod show;
 mod signatures;
 mod single_fetch;
 mod site_certificates;
+mod site_deltas;
 mod sites;
 mod stage;
 mod store_command;

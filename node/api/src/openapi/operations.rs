@@ -187,11 +187,23 @@ const OPERATIONS: &[Operation] = &[
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
     op(GET, "images/{id}/glimpse/v1/chunks", "download_image")
         .with_summary(
-            "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros), \
-             length (u32) and bytes, little-endian",
+            "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros, \
+             block delta), length (u32) and bytes, little-endian",
         )
         .with_parameters(&[
-            Query("at", "1 to 64 chunk indexes, such as 3,4,9; required"),
+            Query(
+                "at",
+                "1 to 64 chunk indexes, such as 3,4,9; required without base",
+            ),
+            Query(
+                "base",
+                "The ID of an image that the caller holds, for block deltas. Without at, the \
+                 response is 204, with Glimpse-Delta: ?1 if deltas are worthwhile",
+            ),
+            Query(
+                "held",
+                "1 to 64 ranges of the base's chunks that the caller holds, such as 0-9,12-12",
+            ),
             Header(
                 "Glimpse-Continuation",
                 "The continuation token of a running download",

@@ -190,6 +190,7 @@ impl UploadArgs {
             rate: self.pace.rate.unwrap_or_default(),
             max_known_chunks: known_chunks,
             resumable_size: self.resumable_size,
+            uses_block_deltas: true,
         }
     }
 }

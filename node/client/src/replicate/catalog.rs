@@ -6,7 +6,10 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::join_all;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_protocol::delta::{ChunkAddress, DeltaEntry};
+use glimpse_protocol::{
+    delta::{ChunkAddress, DeltaEntry},
+    delta_base::Lineage,
+};
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -37,7 +40,7 @@ pub(super) struct ChunkCatalog {
 #[derive(Default)]
 struct CatalogState {
     is_fresh: bool,
-    images: HashSet<ImageId>,
+    images: HashMap<ImageId, Lineage>,
     holders: HashMap<ChunkName, ChunkAddress>,
     /// The chunks that each running transfer is sending.
     in_flight: HashMap<ImageId, HashSet<ChunkName>>,
@@ -67,9 +70,11 @@ impl ChunkCatalog {
     }
 
     /// Records that the target has `image` with the chunks in `manifest`.
-    pub(super) fn add_image(&self, image: ImageId, manifest: &Manifest) {
-        let mut state = self.state.lock();
-        state.images.insert(image);
+    pub(super) fn add_image(&self, record: &Record, manifest: &Manifest) {
+        let (image, mut state) = (record.id, self.state.lock());
+        state
+            .images
+            .insert(image, Lineage::from_record(&record.image));
         for index in 0..manifest.chunk_count() {
             if state.holders.len() >= self.max_chunks {
                 break;
@@ -79,6 +84,13 @@ impl ChunkCatalog {
                 state.holders.entry(name).or_insert(address);
             }
         }
+    }
+
+    /// Returns the target's images that may be the predecessor of `image`, best first.
+    pub(super) fn rank_bases(&self, image: &Record) -> Vec<ImageId> {
+        let state = self.state.lock();
+        let others = state.images.iter().filter(|(id, _)| **id != image.id);
+        Lineage::from_record(&image.image).rank_bases(others.map(|(id, lineage)| (*id, lineage)))
     }
 
     /// Computes which chunks of an image must be sent. Waits first if other transfers are sending many of them.
@@ -114,12 +126,17 @@ impl ChunkCatalog {
         // If the target no longer lists a known image, rebuild the whole catalog. Removing only that image's chunks
         // would be wrong: the catalog records one image per chunk, and other images may contain the chunk too.
         let is_gone = |id: &ImageId| !listed.contains_key(id);
-        if self.state.lock().images.iter().any(is_gone) {
+        if self.state.lock().images.keys().any(is_gone) {
             let mut state = self.state.lock();
             (state.is_fresh, state.images, state.holders) = Default::default();
         }
+        for (id, lineage) in &mut self.state.lock().images {
+            if let Some(record) = listed.get(id) {
+                lineage.update(&record.image);
+            }
+        }
         let mut new: Vec<Record> = listed.into_values().collect();
-        new.retain(|image| image.has_data() && !self.state.lock().images.contains(&image.id));
+        new.retain(|image| image.has_data() && !self.state.lock().images.contains_key(&image.id));
         new.sort_by(|a, b| b.text("created_at").cmp(&a.text("created_at")));
         for some in new.chunks(MAX_CONCURRENT_MANIFESTS) {
             if self.state.lock().holders.len() >= self.max_chunks {
@@ -129,7 +146,7 @@ impl ChunkCatalog {
             for (image, manifest) in some.iter().zip(join_all(requests).await) {
                 // Ignore failures: a missing manifest only means that more data is sent.
                 if let Ok(Some(manifest)) = manifest {
-                    self.add_image(image.id, &manifest);
+                    self.add_image(image, &manifest);
                 }
             }
         }
@@ -170,7 +187,10 @@ impl Delta<'_> {
     pub(super) fn forget_failed_holders(&self, refusal: &str) {
         let holder = |entry: &DeltaEntry| match entry {
             DeltaEntry::Reference(_, holder) => Some(holder.image),
-            DeltaEntry::Zeros | DeltaEntry::Inline(_) | DeltaEntry::Raw(_) => None,
+            DeltaEntry::Zeros
+            | DeltaEntry::Inline(_)
+            | DeltaEntry::Raw(_)
+            | DeltaEntry::Frame(..) => None,
         };
         let mut named: HashSet<ImageId> = self.entries.iter().filter_map(holder).collect();
         named.retain(|image| refusal.contains(&image.to_string()));

@@ -2,25 +2,30 @@
 //! the first one, and repeats.
 
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_protocol::delta::DeltaEntry;
+use glimpse_protocol::{delta::DeltaEntry, delta_base::MIN_NEW_CHUNKS};
+use glimpse_registry::image::ImageId;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::{
     Source,
     catalog::ChunkCatalog,
-    endpoint::Endpoint,
+    endpoint::{Endpoint, Extensions},
     meter::Meter,
     plan::{CopyConflict, CopyOptions, Step, can_resume_upload, plan_steps},
     record::Record,
     report::{ImageReport, Outcome},
     retry::{RetryState, RunOptions},
-    send::Transfer,
+    send::{BaseUse, Transfer},
 };
 use crate::transfer::TransferError;
 
 /// Maximum number of changes made at the target per image. It is reached only if another client keeps changing the
 /// image.
 const MAX_STEPS: usize = 12;
+
+/// Maximum number of the target's images that are offered to the source as the base of one image.
+const MAX_BASE_OFFERS: usize = 3;
 
 /// Copies images to one target site.
 pub struct Copier {
@@ -30,7 +35,8 @@ pub struct Copier {
     pub meter: Meter,
     options: CopyOptions,
     resumable_size: u64,
-    supports_manifests: OnceCell<bool>,
+    uses_block_deltas: bool,
+    extensions: OnceCell<Extensions>,
     catalog: ChunkCatalog,
 }
 
@@ -43,6 +49,8 @@ pub struct TransferLimits {
     /// An upload is made resumable only if at least this many bytes must be sent, because the target writes the data of
     /// a resumable upload to disk twice.
     pub resumable_size: u64,
+    /// Whether a rebuilt image may be sent as block deltas against an older image that the target has.
+    pub uses_block_deltas: bool,
 }
 
 impl Copier {
@@ -53,7 +61,8 @@ impl Copier {
             meter: Meter::new(limits.rate),
             resumable_size: limits.resumable_size,
             options,
-            supports_manifests: OnceCell::new(),
+            uses_block_deltas: limits.uses_block_deltas,
+            extensions: OnceCell::new(),
             catalog: ChunkCatalog::new(limits.max_known_chunks),
         }
     }
@@ -80,8 +89,10 @@ impl Copier {
             meter: &self.meter,
             image: wanted,
             options,
+            base: Mutex::new(BaseUse::Unused),
         };
         loop {
+            let was_rejected = transfer.base() == BaseUse::Rejected;
             let attempt = self.attempt(&transfer, seen.take(), &mut done, &mut retries);
             let error = match attempt.await {
                 Ok(None) => break,
@@ -90,6 +101,10 @@ impl Copier {
                 }
                 Err(error) => error,
             };
+            // Send whole chunks at once. This does not count as a retry.
+            if !was_rejected && transfer.base() == BaseUse::Rejected {
+                continue;
+            }
             if let Err(error) = retries.wait_for_retry(error).await {
                 return ImageReport::new(wanted, Outcome::Failed, error.cause());
             }
@@ -192,10 +207,11 @@ impl Copier {
 
     async fn send(&self, transfer: &Transfer<'_>, begun: Option<u64>) -> Result<(), TransferError> {
         let (target, image) = (&self.target, transfer.image);
-        let knows_chunks = self
-            .supports_manifests
-            .get_or_try_init(|| target.supports_manifests(image.id));
-        if !*knows_chunks.await? {
+        let extensions = *self
+            .extensions
+            .get_or_try_init(|| target.extensions(image.id))
+            .await?;
+        if !extensions.has_chunks {
             return transfer.send_whole().await;
         }
         let manifest = transfer.source.manifest(image).await?;
@@ -204,14 +220,39 @@ impl Copier {
             return self.send_to_glimpse(transfer, None, begun).await;
         };
         let delta = self.catalog.delta(target, image.id, &manifest).await?;
+        if self.uses_block_deltas
+            && extensions.has_block_deltas
+            && transfer.base() != BaseUse::Rejected
+        {
+            let base = self.choose_base(transfer, &delta.entries).await;
+            *transfer.base.lock() = base.map_or(BaseUse::Unused, BaseUse::Against);
+        }
         let entries = Some(delta.entries.as_slice());
         let sent = self.send_to_glimpse(transfer, entries, begun).await;
         match &sent {
-            Ok(()) => self.catalog.add_image(image.id, &manifest),
+            Ok(()) => self.catalog.add_image(image, &manifest),
             Err(TransferError::Cut(cause)) => delta.forget_failed_holders(cause),
             Err(TransferError::Refused(_)) => {}
         }
         sent
+    }
+
+    /// Returns an image at the target against which the source can encode the missing chunks as block deltas.
+    async fn choose_base(
+        &self,
+        transfer: &Transfer<'_>,
+        entries: &[DeltaEntry],
+    ) -> Option<ImageId> {
+        if count_missing(entries) < MIN_NEW_CHUNKS {
+            return None;
+        }
+        let ranked = self.catalog.rank_bases(transfer.image);
+        for base in ranked.into_iter().take(MAX_BASE_OFFERS) {
+            if transfer.source.accepts_base(transfer.image, base).await {
+                return Some(base);
+            }
+        }
+        None
     }
 
     /// Sends the data to a Glimpse target. Uses a resumable upload if one has already begun, or if the data is large
@@ -225,8 +266,7 @@ impl Copier {
         let image = transfer.image;
         if let Some((size, hashes)) = image.size().zip(image.hashes()) {
             let missing = entries.map_or(size, |entries| {
-                let is_sent = |entry: &&DeltaEntry| matches!(entry, DeltaEntry::Inline(_));
-                size.min(entries.iter().filter(is_sent).count() as u64 * u64::from(CHUNK_SIZE))
+                size.min(count_missing(entries) as u64 * u64::from(CHUNK_SIZE))
             });
             if begun.is_none() && missing >= self.resumable_size {
                 let is_accepted = self.target.begin_resumable(image.id, size).await?;
@@ -242,4 +282,10 @@ impl Copier {
             None => transfer.send_whole().await,
         }
     }
+}
+
+/// Counts the chunks that the target lacks.
+fn count_missing(entries: &[DeltaEntry]) -> usize {
+    let is_sent = |entry: &&DeltaEntry| matches!(entry, DeltaEntry::Inline(_));
+    entries.iter().filter(is_sent).count()
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use glimpse_cache::{Manifest, ManifestName};
+use glimpse_cache::{Manifest, ManifestName, chunk_len};
 use glimpse_config::cloud::Cloud;
+use glimpse_protocol::{batch, delta_base};
 use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 use reqwest::{RequestBuilder, Response};
@@ -27,6 +28,14 @@ const PATCH: &str = "application/openstack-images-v2.1-json-patch";
 
 /// The Image API of a source or target site.
 pub struct Endpoint(pub Client);
+
+/// The extensions of the Image API that a site accepts in uploads.
+#[derive(Clone, Copy)]
+pub(super) struct Extensions {
+    /// The site serves manifests, and accepts references to its chunks.
+    pub(super) has_chunks: bool,
+    pub(super) has_block_deltas: bool,
+}
 
 /// Returns the URL path of an image, with `below` appended.
 pub(super) fn path(id: ImageId, below: &str) -> String {
@@ -165,13 +174,16 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns true if the site serves chunk manifests. To find out, requests the manifest of its image `id`.
-    pub(super) async fn supports_manifests(&self, id: ImageId) -> Result<bool, TransferError> {
+    /// Returns the extensions that the site supports. To find out, requests the manifest of its image `id`.
+    pub(super) async fn extensions(&self, id: ImageId) -> Result<Extensions, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;
         match TransferError::from_status(response.status, &response.body) {
             transient @ TransferError::Cut(_) => Err(transient),
-            TransferError::Refused(_) => Ok(response.status.is_success()),
+            TransferError::Refused(_) => Ok(Extensions {
+                has_chunks: response.status.is_success(),
+                has_block_deltas: delta_base::is_accepted(&response.headers),
+            }),
         }
     }
 
@@ -261,6 +273,23 @@ impl Source for Endpoint {
 
     async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, TransferError> {
         self.fetch_manifest(image.id).await
+    }
+
+    async fn accepts_base(&self, image: &Record, base: ImageId) -> bool {
+        let path = path(image.id, &format!("/glimpse/v1/chunks?base={base}"));
+        let response = self.call(Method::GET, &path, None).await;
+        response.is_ok_and(|response| delta_base::is_accepted(&response.headers))
+    }
+
+    async fn frame(&self, image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
+        let path = path(
+            image.id,
+            &format!("/glimpse/v1/chunks?at={index}&base={base}"),
+        );
+        let response = self.call(Method::GET, &path, None).await.ok()?;
+        let len = batch::frame_len(&response.body, index, chunk_len(image.size()?, index));
+        (response.status == StatusCode::OK && len == Ok(response.body.len()))
+            .then(|| response.body.into())
     }
 }
 

@@ -21,6 +21,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use glimpse_cache::Manifest;
+use glimpse_registry::image::ImageId;
 
 use self::record::Record;
 use crate::transfer::TransferError;
@@ -42,5 +43,17 @@ pub trait Source: Sync {
     /// Returns the image's chunk manifest, if the source has one.
     async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {
         Ok(None)
+    }
+
+    /// Returns true if the source can encode the image as block deltas against the image `base`, and that is
+    /// worthwhile. May wait for the source to index `base`.
+    async fn accepts_base(&self, _image: &Record, _base: ImageId) -> bool {
+        false
+    }
+
+    /// Returns the frame (see `glimpse_protocol::batch`) of the chunk at `index`, as a block delta against `base` if
+    /// possible. Returns `None` on any failure, and the chunk is then read as usual.
+    async fn frame(&self, _image: &Record, _base: ImageId, _index: u32) -> Option<Bytes> {
+        None
     }
 }

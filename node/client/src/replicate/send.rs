@@ -6,13 +6,18 @@
 use std::{io, time::Duration};
 
 use bytes::Bytes;
-use futures_util::stream;
-use glimpse_cache::{CHUNK_SIZE, chunk_len};
+use futures_util::{
+    StreamExt as _,
+    stream::{self, FuturesOrdered},
+};
+use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset};
 use glimpse_protocol::{
     delta::{self, DeltaEntry},
     expected::ExpectedHashes,
 };
+use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
+use parking_lot::Mutex;
 use reqwest::{Body, RequestBuilder, Response};
 use tokio::{
     sync::mpsc,
@@ -34,6 +39,8 @@ use crate::transfer::{Hashes, STALL_TIMEOUT, TransferError};
 const MAX_PIECE_BYTES: usize = 256 << 10;
 /// Maximum number of buffers of image data that wait to be written to the upload's connection.
 const QUEUE_CAPACITY: usize = 4;
+/// Maximum number of frames that are requested from the source at a time.
+const MAX_CONCURRENT_FRAMES: usize = 8;
 
 /// The slowest rate, in bytes per second, at which a target is assumed to store data. The image size divided by this is
 /// added to the stall timeout, because a target stops reading while it copies chunks that it already has, and may not
@@ -49,12 +56,27 @@ pub(super) struct Transfer<'a> {
     pub(super) meter: &'a Meter,
     pub(super) image: &'a Record,
     pub(super) options: RunOptions,
+    pub(super) base: Mutex<BaseUse>,
+}
+
+/// Whether the chunks that the target lacks are sent as block deltas.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BaseUse {
+    Unused,
+    /// Deltas are sent against this image of the target.
+    Against(ImageId),
+    /// The target has rejected an upload with block deltas, so later attempts send whole chunks.
+    Rejected,
 }
 
 /// The sender for a request body. `None` marks the end of the body.
 type BodySender = mpsc::Sender<Option<Bytes>>;
 
 impl Transfer<'_> {
+    pub(super) fn base(&self) -> BaseUse {
+        *self.base.lock()
+    }
+
     /// Uploads all of the data. The last piece is held back until the data has been verified against the source's
     /// hashes.
     pub(super) async fn send_whole(&self) -> Result<(), TransferError> {
@@ -161,7 +183,10 @@ impl Transfer<'_> {
         }
         for run in Vec::from_iter(entries.chunk_by(|a, b| is_sent(a) == is_sent(b))) {
             let end = index + run.len() as u32;
-            if run.iter().any(is_sent) {
+            let is_missing = run.iter().any(is_sent);
+            if is_missing && let BaseUse::Against(base) = self.base() {
+                self.write_frames(out, run, index, base).await?;
+            } else if is_missing {
                 let mut pieces = self.range_reader(offset(index), Some(offset(end)));
                 for (entry, index) in run.iter().zip(index..) {
                     self.put(out, Some(entry.encode())).await?;
@@ -175,6 +200,37 @@ impl Transfer<'_> {
             index = end;
         }
         self.put(out, None).await
+    }
+
+    /// Sends consecutive missing chunks, from the one at index `first`, as frames with block deltas against `base`.
+    async fn write_frames(
+        &self,
+        out: &BodySender,
+        run: &[DeltaEntry],
+        first: u32,
+        base: ImageId,
+    ) -> Result<(), TransferError> {
+        let size = self.image.size().unwrap_or_default();
+        let (mut to_request, mut frames) = (first..first + run.len() as u32, FuturesOrdered::new());
+        for (entry, index) in run.iter().zip(first..) {
+            while frames.len() < MAX_CONCURRENT_FRAMES
+                && let Some(next) = to_request.next()
+            {
+                frames.push_back(self.source.frame(self.image, base, next));
+            }
+            let frame = frames.next().await.flatten();
+            if let (DeltaEntry::Inline(name), Some(frame)) = (*entry, frame) {
+                self.put(out, Some(DeltaEntry::Frame(name, base).encode()))
+                    .await?;
+                self.send_throttled(out, frame).await?;
+            } else {
+                let (start, length) = (chunk_offset(index), u64::from(chunk_len(size, index)));
+                self.put(out, Some(entry.encode())).await?;
+                let mut pieces = self.range_reader(start, Some(start + length));
+                self.copy(&mut pieces, out, length).await?;
+            }
+        }
+        Ok(())
     }
 
     fn range_reader(&self, at: u64, end: Option<u64>) -> RangeReader<'_> {
@@ -246,11 +302,17 @@ impl Transfer<'_> {
             sleep(self.stall_timeout()).await;
             timeout_error()
         };
-        tokio::select! {
+        let response = tokio::select! {
             biased;
             response = request.body(Body::wrap_stream(body)).send() => response.map_err(TransferError::interrupted),
             error = failure => Err(error),
+        }?;
+        let is_rejected =
+            !response.status().is_success() && response.status() != StatusCode::UNAUTHORIZED;
+        if is_rejected && matches!(self.base(), BaseUse::Against(_)) {
+            *self.base.lock() = BaseUse::Rejected;
         }
+        Ok(response)
     }
 }
 

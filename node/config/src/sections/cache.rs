@@ -88,6 +88,9 @@ pub struct CacheConfig {
     /// Bytes of memory for chunks that were compressed for edges. 0 compresses them again for each request.
     #[serde(with = "values::size")]
     pub compressed_memory: u64,
+    /// Bytes of memory for the block indexes of base images. With 0, the node sends no block deltas.
+    #[serde(with = "values::size")]
+    pub delta_index_memory: u64,
     /// Bytes of memory for decoded manifests.
     #[serde(with = "values::size")]
     pub manifest_memory: u64,
@@ -167,6 +170,7 @@ impl Default for CacheConfig {
             unpooled_memory: 64 << 20,
             unpooled_wait: Duration::from_secs(5),
             compressed_memory: 64 << 20,
+            delta_index_memory: 64 << 20,
             manifest_memory: 64 << 20,
             manifest_rebuilds: 2,
             manifest_learns: 8,

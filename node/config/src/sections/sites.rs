@@ -55,6 +55,8 @@ pub struct SiteReplicatorConfig {
     /// Minimum size in bytes at which a resumable upload is used.
     #[serde(with = "values::size")]
     pub resumable_size: u64,
+    /// Send a rebuilt image as block deltas against an older image that the site has.
+    pub delta: bool,
 }
 
 impl Default for SiteReplicatorConfig {
@@ -65,6 +67,7 @@ impl Default for SiteReplicatorConfig {
             at_once: 4,
             known_chunks: 1 << 20,
             resumable_size: 128 << 20,
+            delta: true,
         }
     }
 }

@@ -9,14 +9,16 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
-use glimpse_protocol::{boot_set::BootSet, hashes::Algorithm};
+use glimpse_protocol::{boot_set::BootSet, delta_base::Lineage, hashes::Algorithm};
 use glimpse_registry::image::ImageId;
 use http::HeaderValue;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use super::{sweep::Sweep, verification::VerificationTask};
+use super::{delta::DeltaState, sweep::Sweep, verification::VerificationTask};
 use crate::{clock, error::EdgeError, upstream::Priority};
 
 /// A hash of an image's id and `DataAttributes`. It tells the image's data from that of an earlier or later image with
@@ -115,6 +117,10 @@ pub(crate) struct Image {
     pub(super) sweep: Sweep,
     /// The chunks that have been requested from another edge of the site, with the priority of each request.
     pub(super) requested_from_peers: Mutex<HashMap<u32, Priority>>,
+    /// The prefetched chunks that are queued behind others in a batch, each with a token that a boot may cancel.
+    pub(super) queued_in_batches: Mutex<HashMap<u32, CancellationToken>>,
+    pub(super) delta: DeltaState,
+    lineage: Mutex<Lineage>,
     pub(crate) boot_set: Mutex<BootSet>,
     /// When the image was last requested, in Unix seconds. It is used only to sort images by most recent use.
     last_used: AtomicU64,
@@ -131,6 +137,8 @@ pub(super) struct SavedImage {
     manifest: String,
     boot_set: BootSet,
     used: u64,
+    #[serde(default)]
+    lineage: Lineage,
 }
 
 impl Image {
@@ -146,6 +154,9 @@ impl Image {
             verification: VerificationTask::default(),
             sweep: Sweep::default(),
             requested_from_peers: Mutex::default(),
+            queued_in_batches: Mutex::default(),
+            delta: DeltaState::default(),
+            lineage: Mutex::default(),
             boot_set: Mutex::default(),
             last_used: AtomicU64::new(clock::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),
@@ -279,6 +290,22 @@ impl Image {
         Some(fetched)
     }
 
+    /// Returns the fields of the image record by which the edge finds a base image for block deltas.
+    pub(super) fn lineage(&self) -> Lineage {
+        self.lineage.lock().clone()
+    }
+
+    /// Updates the lineage from the image's JSON record.
+    pub(super) fn update_lineage(&self, record: &[u8]) {
+        let record: Value = serde_json::from_slice(record).unwrap_or_default();
+        let mut lineage = self.lineage.lock();
+        let before = lineage.clone();
+        lineage.update(&record);
+        if *lineage != before {
+            self.mark_dirty();
+        }
+    }
+
     pub(crate) fn last_used(&self) -> u64 {
         self.last_used.load(Ordering::Relaxed)
     }
@@ -309,6 +336,7 @@ impl Image {
             manifest: STANDARD.encode(body),
             boot_set: self.boot_set.lock().clone(),
             used: self.last_used(),
+            lineage: self.lineage(),
         })
     }
 
@@ -326,6 +354,7 @@ impl Image {
         }
         (image.boot_set, image.last_used, image.unsaved) =
             (saved.boot_set.into(), saved.used.into(), false.into());
+        image.lineage = saved.lineage.into();
         Some(image)
     }
 }

@@ -102,6 +102,11 @@ impl ImageTable {
         all.get(&id).filter(|image| image.tag == *tag).cloned()
     }
 
+    /// Returns the image with this id, whatever its data.
+    pub(super) fn get_by_id(&self, id: ImageId) -> Option<Arc<Image>> {
+        self.all.read().get(&id).cloned()
+    }
+
     /// Returns how the image with this id was last fetched from the upstream.
     pub(crate) fn fetch_method(&self, id: ImageId) -> Option<FetchMethod> {
         self.all.read().get(&id).map(|image| image.fetch_method())
@@ -167,6 +172,7 @@ pub(crate) async fn get_or_add_image(
         ));
     }
     if let Some(known) = plane.images.get(id, &attributes.tag(id)) {
+        known.update_lineage(record);
         return Ok(known);
     }
     let method = match download.has_ranges {
@@ -174,6 +180,7 @@ pub(crate) async fn get_or_add_image(
         false => FetchMethod::Whole,
     };
     let image = Image::new(id, attributes, method);
+    image.update_lineage(record);
     if let Some(name) = etag.and_then(manifest_name)
         && let Some(manifest) = manifest(plane, caller, &image, name).await?
     {

@@ -4,8 +4,10 @@
 //! upstream, each chunk's digest is computed as it arrives, and the complete image is then verified against the hash in
 //! its record (see `verification`).
 
+mod batches;
 pub(crate) mod boots;
 mod continuation;
+mod delta;
 mod image;
 mod images;
 mod origin;

@@ -1,19 +1,15 @@
 //! Fetches one chunk from the upstream, using the best method that the upstream supports. Every response is validated
 //! before it is used.
 
-use axum::body::Body;
 use bytes::Bytes;
 use glimpse_cache::chunk_offset;
 use glimpse_http::range::content_range;
-use glimpse_protocol::{batch, tickets::CONTINUATION};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
-use tokio::time::{Instant, timeout};
+use glimpse_protocol::batch;
+use http::{HeaderMap, HeaderValue, StatusCode, header};
+use tokio::time::Instant;
 
-use super::{FetchMethod, Reader, sweep};
-use crate::{
-    error::EdgeError,
-    upstream::{LinkPermit, UpstreamBody},
-};
+use super::{FetchMethod, Reader, batches, sweep};
+use crate::{error::EdgeError, upstream::LinkPermit};
 
 /// Fetches the chunk at `index`. Its length is checked, but its content is not verified yet.
 pub(super) async fn fetch(
@@ -48,46 +44,24 @@ pub(super) async fn fetch(
     sweep::wait_for(reader, index).await
 }
 
-/// Sends a request to the upstream. If no response starts within `edge.health_timeout`, releases `permit` and keeps
-/// waiting, so that one image for which the upstream is slow does not hold up the fetches of all others.
-async fn send_upstream(
-    reader: &Reader,
-    make: impl Fn() -> Request<Body>,
-    permit: &mut Option<LinkPermit>,
-) -> Result<Response<UpstreamBody>, EdgeError> {
-    let mut sending = std::pin::pin!(reader.plane.upstream.request(make));
-    if let Ok(result) = timeout(reader.plane.config.edge.health_timeout, &mut sending).await {
-        return result;
-    }
-    *permit = None;
-    sending.await
-}
-
 async fn fetch_by_index(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
-    let id = reader.image.id;
-    let path = format!("/v2/images/{id}/glimpse/v1/chunks?at={index}");
-    let continuation = reader.continuation();
-    let make = || {
-        let mut request = reader.request(&path);
-        if let Some(token) = &continuation {
-            request.headers_mut().insert(CONTINUATION, token.clone());
+    let mut frame = batches::fetch_frame(reader, index, permit).await?;
+    if batch::is_delta(&frame) {
+        if let Some(chunk) = reader.rebuild(index, frame).await {
+            return Ok(chunk);
         }
-        request
-    };
-    let len = reader.image.chunk_len(index);
-    let (head, body) = send_upstream(reader, make, permit).await?.into_parts();
-    if head.status != StatusCode::OK {
-        return Err(EdgeError::UpstreamStatus(head.status));
+        frame = batches::fetch_alone(reader, index, permit, None).await?;
     }
-    reader.store_renewed_continuation(&head.headers);
-    let frame = body.read_all(batch::HEADER_BYTES + len as usize).await?;
+    let len = reader.image.chunk_len(index);
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
-    let invalid = EdgeError::InvalidResponse("it does not contain the requested chunk");
-    decoded.await.or(Err(EdgeError::Busy))?.or(Err(invalid))
+    decoded
+        .await
+        .or(Err(EdgeError::Busy))?
+        .or(Err(batches::MISSING_CHUNK))
 }
 
 /// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
@@ -108,7 +82,10 @@ async fn fetch_by_range(
             .extend(range.map(|range| (header::RANGE, range)));
         request
     };
-    let (head, body) = send_upstream(reader, make, permit).await?.into_parts();
+    let (head, body) = reader
+        .send_upstream(make, || *permit = None)
+        .await?
+        .into_parts();
     match head.status {
         StatusCode::PARTIAL_CONTENT => {}
         StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),

@@ -1,13 +1,13 @@
 //! Reads a sequence of chunks in order. From the first chunk that is not immediately available, the following chunks
-//! are prefetched concurrently.
+//! are prefetched concurrently, and requested in batches where the upstream allows that.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use super::Reader;
-use crate::error::EdgeError;
+use super::{Reader, batches::Batcher};
+use crate::{error::EdgeError, upstream::Priority};
 
 /// A sequential read of chunks with read-ahead. Dropping it cancels the read-ahead tasks.
 pub(crate) struct ChunkStream {
@@ -16,6 +16,8 @@ pub(crate) struct ChunkStream {
     /// The indexes of the chunks being read ahead, each with whether it was already cached before the read-ahead.
     upcoming: VecDeque<(u32, bool)>,
     prefetches: JoinSet<()>,
+    /// `None` for a boot's read, which is waiting for all of its chunks.
+    batcher: Option<Arc<Batcher>>,
 }
 
 /// One chunk returned by a sequential read.
@@ -31,6 +33,7 @@ impl ChunkStream {
         indexes: impl IntoIterator<Item = u32, IntoIter: Send + 'static>,
     ) -> Self {
         Self {
+            batcher: (reader.priority != Priority::Boot).then(Arc::default),
             reader,
             rest: Box::new(indexes.into_iter()),
             upcoming: VecDeque::new(),
@@ -88,7 +91,10 @@ impl ChunkStream {
             let was_cached = is_ready || self.reader.is_cached(index);
             self.upcoming.push_back((index, was_cached));
             if !is_ready {
-                let reader = self.reader.clone();
+                let reader = Reader {
+                    batcher: self.batcher.clone(),
+                    ..self.reader.clone()
+                };
                 // Only fill the cache. Keeping the bytes would pin the chunk until a slow client gets to it.
                 self.prefetches
                     .spawn(async move { drop(reader.try_chunk(index).await) });

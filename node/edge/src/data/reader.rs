@@ -14,15 +14,16 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Turn, Work};
 use glimpse_config::Unverified;
-use http::{Method, Request};
+use glimpse_protocol::tickets::CONTINUATION;
+use http::{Method, Request, Response};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{DataPlane, FetchMethod, Image, origin};
+use super::{DataPlane, FetchMethod, Image, batches::Batcher, origin};
 use crate::{
     caller::Caller,
     error::EdgeError,
-    upstream::{LinkPermit, Priority},
+    upstream::{LinkPermit, Priority, UpstreamBody},
 };
 
 /// Minimum number of attempts to get a chunk while the upstream is reachable. Clients share fetches, so an attempt may
@@ -48,6 +49,8 @@ pub(crate) struct Reader {
     pub(crate) priority: Priority,
     /// True if the request came from another edge of the site. This edge then asks no third edge to fetch the chunk.
     pub(crate) for_peer: bool,
+    /// Collects this reader's chunk requests into batches. Only a read-ahead has one.
+    pub(super) batcher: Option<Arc<Batcher>>,
 }
 
 impl Reader {
@@ -63,6 +66,7 @@ impl Reader {
             image,
             priority,
             for_peer: false,
+            batcher: None,
         }
     }
 
@@ -80,6 +84,31 @@ impl Reader {
         let priority = self.priority.header_value();
         request.headers_mut().insert("priority", priority);
         request
+    }
+
+    /// Builds a request to a Glimpse upstream's chunk API, with the download's continuation token if there is one.
+    pub(super) fn chunk_request(&self, query: &str) -> Request<Body> {
+        let id = self.image.id;
+        let mut request = self.request(&format!("/v2/images/{id}/glimpse/v1/chunks?{query}"));
+        if let Some(token) = self.continuation() {
+            request.headers_mut().insert(CONTINUATION, token);
+        }
+        request
+    }
+
+    /// Sends a request to the upstream. If no response starts within `edge.health_timeout`, calls `release_permits` and
+    /// keeps waiting, so that one image for which the upstream is slow does not hold up the fetches of all others.
+    pub(super) async fn send_upstream(
+        &self,
+        make: impl Fn() -> Request<Body>,
+        release_permits: impl FnOnce(),
+    ) -> Result<Response<UpstreamBody>, EdgeError> {
+        let mut sending = std::pin::pin!(self.plane.upstream.request(make));
+        if let Ok(result) = timeout(self.plane.config.edge.health_timeout, &mut sending).await {
+            return result;
+        }
+        release_permits();
+        sending.await
     }
 
     /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
@@ -182,9 +211,13 @@ impl Reader {
         let is_owner =
             || self.for_peer || site.is_none_or(|site| site.owns_chunk(&self.image, index));
         let permit = match needs_link() && is_owner() && !self.plane.upstream.is_offline() {
-            true => Some(self.plane.upstream.link.acquire(self.priority).await),
+            true => {
+                self.prepare_delta(index).await;
+                Some(self.plane.upstream.link.acquire(self.priority).await)
+            }
             false => None,
         };
+        self.overtake_batch(index);
         let permit = permit.filter(|_| needs_link());
         match known() {
             Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
@@ -328,6 +361,24 @@ impl DataPlane {
             }
         }
         zeros + self.cache.count_held(&names)
+    }
+
+    /// Reads and verifies a chunk if it is cached. Never fetches it.
+    pub(crate) async fn cached_chunk(&self, name: ChunkName, len: u32) -> Option<Bytes> {
+        if self.cache.count_held(&[name]) == 0 {
+            return None;
+        }
+        let found = self.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
+        found.await.ok().map(|found| found.bytes)
+    }
+}
+
+/// A chunk source that always fails.
+struct NoSource;
+
+impl Source for NoSource {
+    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
+        Err("the chunk is not cached".to_owned())
     }
 }
 

@@ -9,6 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use glimpse_config::LinkConfig;
 use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
+use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -20,6 +21,10 @@ const MIN_CONCURRENCY: f64 = 2.0;
 
 /// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const BOOT_RESERVED_PERMITS: usize = 2;
+
+/// A batch has at most one in this many of the link's permits, so that other requests keep the link busy between two
+/// batches.
+const BATCH_DIVISOR: usize = 4;
 
 /// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
@@ -153,6 +158,12 @@ impl Link {
     /// Waits for a permit to fetch one chunk.
     pub(crate) async fn acquire(&self, priority: Priority) -> LinkPermit {
         self.permits.acquire(&priority).await
+    }
+
+    /// Returns how many chunks one request should ask for at most.
+    pub(crate) fn batch_size(&self) -> usize {
+        let limit = self.permits.with_policy(|policy, _| policy.limit());
+        limit.div_ceil(BATCH_DIVISOR).min(MAX_CHUNKS_PER_REQUEST)
     }
 
     /// Records how long a chunk took to fetch, and adjusts the concurrency limit.

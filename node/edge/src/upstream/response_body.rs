@@ -9,6 +9,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, future::BoxFuture};
+use glimpse_host::min_rate::MinRateMeter;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -33,6 +34,9 @@ pub(crate) struct UpstreamBody {
     throttle: Option<Pin<Box<tokio::time::Sleep>>>,
     /// The timeout, which runs only while waiting for data.
     timeout: Option<BoxFuture<'static, EdgeError>>,
+    /// Bytes that `read_more` has received but not returned.
+    unread: Bytes,
+    meter: MinRateMeter,
     _guard: Option<Box<dyn Send>>,
 }
 
@@ -50,6 +54,8 @@ impl UpstreamBody {
             aborted,
             throttle: None,
             timeout: None,
+            unread: Bytes::new(),
+            meter: MinRateMeter::default(),
             _guard: None,
         }
     }
@@ -67,6 +73,9 @@ impl UpstreamBody {
 
     /// Returns the next bytes of the body, or `None` at its end.
     pub(crate) async fn next_piece(&mut self) -> Result<Option<Bytes>, EdgeError> {
+        if !self.unread.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.unread)));
+        }
         if self.is_end_stream() {
             return Ok(None);
         }
@@ -78,25 +87,46 @@ impl UpstreamBody {
     pub(crate) async fn read_all(mut self, max_bytes: usize) -> Result<Bytes, EdgeError> {
         let declared = usize::try_from(self.size_hint().lower()).unwrap_or(max_bytes);
         let mut all = BytesMut::with_capacity(declared.min(max_bytes));
-        let grace = self.endpoint.response_timeout;
-        let mut meter = glimpse_host::min_rate::MinRateMeter::default();
-        let mut last = Instant::now();
-        while let Some(piece) = self.next_piece().await? {
+        while let Some(piece) = self.next_piece_in_time().await? {
             if all.len() + piece.len() > max_bytes {
                 return Err(EdgeError::InvalidResponse("the body is too long"));
             }
-            let waited = std::mem::replace(&mut last, Instant::now()).elapsed();
-            meter
-                .add(waited, piece.len(), grace, MIN_RATE)
-                .or(Err(EdgeError::Timeout))?;
             all.extend_from_slice(&piece);
         }
         Ok(all.freeze())
     }
+
+    /// Returns `start` followed by the next bytes of the body, `len` bytes in all. Fails if the body ends before that
+    /// or arrives too slowly.
+    pub(crate) async fn read_more(&mut self, start: Bytes, len: usize) -> Result<Bytes, EdgeError> {
+        let mut all = BytesMut::with_capacity(len);
+        all.extend_from_slice(&start);
+        while all.len() < len {
+            if self.unread.is_empty() {
+                let piece = self.next_piece_in_time().await?;
+                self.unread = piece.ok_or(EdgeError::InvalidResponse("the body is too short"))?;
+            }
+            let taken = self.unread.len().min(len - all.len());
+            all.extend_from_slice(&self.unread.split_to(taken));
+        }
+        Ok(all.freeze())
+    }
+
+    async fn next_piece_in_time(&mut self) -> Result<Option<Bytes>, EdgeError> {
+        let (began, grace) = (Instant::now(), self.endpoint.response_timeout);
+        let piece = self.next_piece().await?;
+        if let Some(piece) = &piece {
+            let metered = self
+                .meter
+                .add(began.elapsed(), piece.len(), grace, MIN_RATE);
+            metered.or(Err(EdgeError::Timeout))?;
+        }
+        Ok(piece)
+    }
 }
 
-/// Minimum rate in bytes per second at which a body must arrive in `read_all`, because other requests may be waiting
-/// for it. A slower body counts as a timeout.
+/// Minimum rate in bytes per second at which a body must arrive in `read_all` and `read_more`, because other requests
+/// may be waiting for it. A slower body counts as a timeout.
 const MIN_RATE: u64 = 128;
 
 impl Body for UpstreamBody {

@@ -1,21 +1,24 @@
 //! Lets this node act as the source of a copy to another site.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use glimpse_cache::Manifest;
+use glimpse_cache::{CHUNK_SIZE, Manifest, chunk_offset};
 use glimpse_client::{
     replicate::{DataStream, Source, record::Record},
     transfer::TransferError,
 };
 use glimpse_data::{
+    base_indexes::BaseStatus,
     download::{ChunkBody, locations::Locations},
     manifests::{LoadedManifest, pass_progress::ChunkDigests},
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
-use glimpse_registry::image::{Image, Member};
+use glimpse_protocol::delta_base::{BaseOffer, MAX_INDEX_WAIT};
+use glimpse_registry::image::{Image, ImageId, Member};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
@@ -67,6 +70,14 @@ impl LocalSource<'_> {
         let manifest = self.0.data.manifests.of(self.1, self.0).await;
         manifest.map_err(unreadable)
     }
+
+    async fn base_status(&self, base: ImageId, wait: Duration) -> BaseStatus {
+        let base = self.0.registry.image_local(base).ok().flatten();
+        match base.filter(|base| !base.is_deleted()) {
+            Some(base) => self.0.plane.base_status(self.1, &base, wait).await,
+            None => BaseStatus::Unused,
+        }
+    }
 }
 
 #[async_trait]
@@ -101,5 +112,31 @@ impl Source for LocalSource<'_> {
 
     async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {
         Ok(Some(self.load_manifest().await?.manifest.clone()))
+    }
+
+    async fn accepts_base(&self, _image: &Record, base: ImageId) -> bool {
+        !matches!(
+            self.base_status(base, MAX_INDEX_WAIT).await,
+            BaseStatus::Unused
+        )
+    }
+
+    async fn frame(&self, image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
+        let start = chunk_offset(index);
+        let pieces = self
+            .read(image, start, Some(start + u64::from(CHUNK_SIZE)))
+            .await
+            .ok()?;
+        let pieces: Vec<Bytes> = pieces.try_collect().await.ok()?;
+        let (chunk, encoder) = (Bytes::from(pieces.concat()), &self.0.data.bases.encoder);
+        let offer = Arc::new(BaseOffer::whole(base));
+        if let BaseStatus::Ready(blocks) = self.base_status(base, Duration::ZERO).await
+            && let Some(frame) = encoder
+                .delta_frame(index, chunk.clone(), blocks, offer)
+                .await
+        {
+            return Some(frame.concat().into());
+        }
+        Some(encoder.frame(index, chunk).await.ok()?.concat().into())
     }
 }

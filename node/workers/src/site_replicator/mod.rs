@@ -173,6 +173,7 @@ impl SiteReplicator {
             rate: site.rate,
             max_known_chunks: config.known_chunks,
             resumable_size: config.resumable_size,
+            uses_block_deltas: config.delta,
         };
         Ok(Copier::new(target, options, &limits))
     }

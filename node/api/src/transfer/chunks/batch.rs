@@ -1,7 +1,7 @@
 //! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. [`glimpse_protocol::batch`]
-//! defines the format.
+//! defines the format. If the request offers a base image ([`delta_base`]), frames may hold block deltas.
 
-use std::{collections::VecDeque, io, ops::Range, sync::Arc};
+use std::{collections::VecDeque, io, ops::Range, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use futures_util::{TryStreamExt as _, stream};
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef};
 use glimpse_data::{
+    base_indexes::BaseStatus,
     download::{
         ChunkBody,
         locations::Locations,
@@ -18,7 +19,14 @@ use glimpse_data::{
     stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_http::{error::ApiError, serve::Client};
-use glimpse_protocol::{batch, chunk_use::ChunkUse, tickets::CONTINUATION};
+use glimpse_protocol::{
+    batch,
+    blocks::BlockIndex,
+    chunk_use::ChunkUse,
+    delta_base::{self, BaseOffer},
+    tickets::CONTINUATION,
+};
+use glimpse_registry::image::Image;
 use http::{header, request::Parts};
 use http_body_util::BodyExt as _;
 
@@ -38,6 +46,21 @@ pub(crate) async fn batch(
         return Ok(responses::no_content());
     };
     let slot = download_slot(app, context)?;
+    let query = request.uri.query().unwrap_or_default();
+    let offer =
+        BaseOffer::from_query(query).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if let Some(offer) = &offer
+        && delta_base::is_inquiry(query)
+    {
+        let status = base_status(app, context, &image, offer, delta_base::MAX_INDEX_WAIT).await;
+        let mut response = responses::no_content();
+        if !matches!(status, BaseStatus::Unused) {
+            response
+                .headers_mut()
+                .insert(delta_base::HEADER, delta_base::ACCEPTED);
+        }
+        return Ok(response);
+    }
     let known = app.data.manifests.of(&image, app).await?;
     let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
@@ -66,7 +89,15 @@ pub(crate) async fn batch(
     let begun = data.first().await;
     begun.map_err(|error| unreadable(app, &error))?;
     let renewed = continuation::renew(app, edges, &image, &request.headers, &indexes).await;
+    let mut base = None;
+    if let Some(offer) = offer
+        && let BaseStatus::Ready(index) =
+            base_status(app, context, &image, &offer, Duration::ZERO).await
+    {
+        base = Some((index, Arc::new(offer)));
+    }
     let frames = Frames {
+        base,
         edges: Arc::clone(edges),
         loaded: known,
         data,
@@ -85,6 +116,23 @@ pub(crate) async fn batch(
     Ok(responses::with_header(response, header::ETAG, etag))
 }
 
+/// Returns whether `image` can be sent as deltas against the offered base. A base that the caller may not download
+/// gives the same result as one that does not exist.
+async fn base_status(
+    app: &Arc<ApiState>,
+    context: &Context,
+    image: &Arc<Image>,
+    offer: &BaseOffer,
+    wait: Duration,
+) -> BaseStatus {
+    let id = offer.image.to_string();
+    let base = find_downloadable(app, context, &id).await.ok().flatten();
+    match base {
+        Some(base) => app.plane.base_status(image, &base, wait).await,
+        None => BaseStatus::Unused,
+    }
+}
+
 /// Converts chunk indexes to byte ranges. Consecutive chunks are merged into one range, so that read-ahead applies to
 /// them.
 fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
@@ -97,6 +145,8 @@ fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
 }
 
 struct Frames {
+    /// The index and the offered chunks of the base image, if deltas can be sent.
+    base: Option<(Arc<BlockIndex>, Arc<BaseOffer>)>,
     edges: Arc<EdgeApiState>,
     loaded: Arc<LoadedManifest>,
     data: ChunkBody,
@@ -122,6 +172,11 @@ impl Frames {
             chunk = [chunk, self.read_piece().await?].concat().into();
         }
         let encoder = &self.edges.encoder;
+        if let Some((base, offer)) = self.base.clone()
+            && let Some(frame) = encoder.delta_frame(index, chunk.clone(), base, offer).await
+        {
+            return Ok(Some(frame));
+        }
         Ok(Some(match self.loaded.manifest.chunk(index) {
             ChunkRef::Data(digest) => encoder.cached_frame(index, digest, chunk).await?,
             ChunkRef::Zero => encoder.frame(index, chunk).await?,

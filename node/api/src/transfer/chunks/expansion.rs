@@ -7,7 +7,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_auth::Context;
-use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
+use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef, chunk_index};
 use glimpse_data::{
     download::{ChunkBody, locations::Locations, open::download_slot},
     manifests::{LoadedManifest, pass_progress::ChunkDigests},
@@ -18,11 +18,14 @@ use glimpse_data::{
     upload::drain,
 };
 use glimpse_http::error::ApiError;
-use glimpse_protocol::delta::{ChunkAddress, DeltaEntry};
+use glimpse_protocol::{
+    batch,
+    delta::{ChunkAddress, DeltaEntry},
+};
 use glimpse_registry::image::{ImageId, Location};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::find_downloadable;
 use crate::{ApiResult, state::ApiState};
@@ -104,7 +107,10 @@ impl Expansion {
         let left = match entry {
             DeltaEntry::Raw(length) if (1..=max_len).contains(&length) => length,
             DeltaEntry::Raw(_) => return Err(malformed("has a raw entry with an invalid length")),
-            DeltaEntry::Zeros | DeltaEntry::Inline(_) | DeltaEntry::Reference(..) => {
+            DeltaEntry::Zeros
+            | DeltaEntry::Inline(_)
+            | DeltaEntry::Reference(..)
+            | DeltaEntry::Frame(..) => {
                 if !self.remaining.start.is_multiple_of(chunk) {
                     return Err(malformed(
                         "has a chunk that does not start at a chunk boundary",
@@ -113,11 +119,22 @@ impl Expansion {
                 max_len.min(chunk)
             }
         };
+        let index = chunk_index(self.remaining.start);
         self.remaining.start += left;
         let piece = match entry {
             DeltaEntry::Zeros => Cache::zeros(left as usize),
             DeltaEntry::Reference(name, holder) => {
-                self.read_referenced(name, holder, left as u32).await?
+                self.read_referenced(holder, Some((name, left as u32)))
+                    .await?
+            }
+            DeltaEntry::Frame(name, base) => {
+                let frame = self.read_frame(index, left as u32).await?;
+                let chunk = self
+                    .expand_frame(frame, name, base, index, left as u32)
+                    .await;
+                chunk.inspect_err(|_| {
+                    self.app.metrics.delta_fallbacks.inc();
+                })?
             }
             DeltaEntry::Inline(name) => {
                 let verifier = Some((name, blake3::Hasher::new()));
@@ -135,11 +152,58 @@ impl Expansion {
         let unknown = || malformed("has an entry of an unknown type");
         let first = *self.read_required(1).await?.first().ok_or_else(unknown)?;
         let length = DeltaEntry::remaining_len(first).ok_or_else(unknown)?;
-        let mut rest = Vec::with_capacity(length);
-        while rest.len() < length {
-            rest.extend(self.read_required(length - rest.len()).await?);
-        }
+        let rest = self.read_more(Vec::new(), length).await?;
         DeltaEntry::decode(first, &rest).ok_or_else(unknown)
+    }
+
+    /// Reads the frame of the chunk at `index`, which has `len` bytes.
+    async fn read_frame(&mut self, index: u32, len: u32) -> ApiResult<Bytes> {
+        let header = self.read_more(Vec::new(), batch::HEADER_BYTES).await?;
+        let frame_len =
+            batch::frame_len(&header, index, len).map_err(|_| malformed("has an invalid frame"))?;
+        Ok(self.read_more(header, frame_len).await?.into())
+    }
+
+    /// Decodes and verifies a frame. A block delta in it is completed from the chunks of the image `base`.
+    async fn expand_frame(
+        &mut self,
+        frame: Bytes,
+        name: ChunkName,
+        base: ImageId,
+        index: u32,
+        len: u32,
+    ) -> ApiResult<Bytes> {
+        let invalid = || malformed("has an invalid frame");
+        if !batch::is_delta(&frame) {
+            let decode = move || {
+                batch::decode(&frame, index, len)
+                    .ok()
+                    .filter(|chunk| ChunkName::of([chunk]) == name)
+            };
+            return spawn_blocking(decode)
+                .await
+                .ok()
+                .flatten()
+                .ok_or_else(invalid);
+        }
+        let decoded = spawn_blocking(move || batch::decode_delta(&frame, index, len).ok()).await;
+        let (mut partial, mut reused) = (decoded.ok().flatten().ok_or_else(invalid)?, 0);
+        for index in partial.sources() {
+            let address = ChunkAddress { image: base, index };
+            let source = self.read_referenced(address, None).await?;
+            reused += partial.copy_from(index, &source);
+        }
+        let verified = spawn_blocking(move || partial.finish(name))
+            .await
+            .ok()
+            .flatten();
+        let chunk = verified.ok_or_else(|| {
+            ApiError::conflict(format!(
+                "the blocks of image {base} do not give chunk {index}"
+            ))
+        })?;
+        self.app.metrics.delta_reused.inc_by(reused);
+        Ok(chunk)
     }
 
     async fn read_inline(&mut self, mut entry: InlineEntry) -> ApiResult<Bytes> {
@@ -156,11 +220,11 @@ impl Expansion {
         Ok(piece)
     }
 
+    /// Reads a chunk of another image. It must have the `expected` digest and length, if they are given.
     async fn read_referenced(
         &mut self,
-        name: ChunkName,
         at: ChunkAddress,
-        length: u32,
+        expected: Option<(ChunkName, u32)>,
     ) -> ApiResult<Bytes> {
         let ChunkAddress { image, index } = at;
         // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
@@ -170,7 +234,10 @@ impl Expansion {
         }
         let (_, known, locations) = self.last_source.clone().ok_or_else(not_held)?;
         let manifest = &known.manifest;
-        if manifest.chunk_len(index) != length || manifest.chunk(index) != ChunkRef::Data(name) {
+        let (length, found) = (manifest.chunk_len(index), manifest.chunk(index));
+        if length == 0
+            || expected.is_some_and(|(name, len)| len != length || found != ChunkRef::Data(name))
+        {
             return Err(not_held());
         }
         let start = u64::from(index) * u64::from(CHUNK_SIZE);
@@ -182,6 +249,15 @@ impl Expansion {
         let unreadable = |error| unreadable_source_error(image, error);
         body.first().await.map_err(unreadable)?;
         Ok(body.collect().await.map_err(unreadable)?.to_bytes())
+    }
+
+    /// Appends bytes of the delta to `bytes` until it has `len`.
+    async fn read_more(&mut self, mut bytes: Vec<u8>, len: usize) -> ApiResult<Vec<u8>> {
+        while bytes.len() < len {
+            let piece = self.read_required(len - bytes.len()).await?;
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes)
     }
 
     /// Reads between 1 and `max_len` bytes of the delta. Fails at the end of the body.

@@ -21,6 +21,7 @@ use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_data::{download::open::download_slot, stores::location_repair};
 use glimpse_http::error::ApiError;
+use glimpse_protocol::delta_base;
 use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
 
@@ -36,7 +37,7 @@ pub(crate) use self::{batch::batch, events::events, expansion::Expansion};
 const SIZE_HEADER: &str = "x-openstack-image-size";
 
 /// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
-/// the image data.
+/// the image data. Every successful response also says that the node accepts block deltas in uploads.
 pub(crate) async fn manifest(
     app: &Arc<ApiState>,
     context: &Context,
@@ -46,7 +47,11 @@ pub(crate) async fn manifest(
     let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
     let image = find_downloadable(app, context, id).await?;
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
-        return Ok(responses::no_content());
+        return Ok(responses::with_header(
+            responses::no_content(),
+            delta_base::HEADER,
+            delta_base::ACCEPTED,
+        ));
     };
     let _slot = download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;
@@ -56,6 +61,7 @@ pub(crate) async fn manifest(
     let media = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, media);
     headers.insert(header::ETAG, known.etag.clone());
+    headers.insert(delta_base::HEADER, delta_base::ACCEPTED);
     Ok(response)
 }
 

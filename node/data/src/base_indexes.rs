@@ -1,0 +1,268 @@
+//! Builds and caches the block indexes of base images, with which this node sends block deltas to edges and sites.
+//!
+//! Indexing reads a whole image, so a sample of both images first shows whether they have blocks in common. These reads
+//! have the lowest priority and add nothing to the chunk cache. They are not verified, because a corrupt block can at
+//! worst yield a delta that fails verification at the receiver.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use foyer_memory::{CacheBuilder, LruConfig};
+use futures_util::{StreamExt as _, stream};
+use glimpse_cache::{ChunkName, Source as _, Work, chunk_offset};
+use glimpse_config::CacheConfig;
+use glimpse_host::single_flight::SingleFlight;
+use glimpse_protocol::{
+    batch::Encoder,
+    blocks::{BLOCKS_PER_CHUNK, Block, BlockIndex, blocks_of},
+    delta_base::MIN_NEW_CHUNKS,
+};
+use glimpse_registry::image::Image;
+use tokio::time::timeout;
+
+use crate::{
+    download::{locations::Locations, source::ChunkSource},
+    plane::DataPlane,
+    stores::read_limiter::{ReadPriority, Reader},
+};
+
+/// Maximum number of pairs of images that are being compared or that wait for an index.
+const MAX_CONCURRENT_PAIRS: usize = 8;
+
+/// Maximum number of indexes that are built at a time.
+const MAX_CONCURRENT_BUILDS: usize = 2;
+
+/// Maximum number of chunks that one sample or build reads at a time.
+const MAX_CONCURRENT_READS: usize = 8;
+
+/// Maximum number of pairs of images whose comparison is remembered.
+const MAX_REMEMBERED_PAIRS: u64 = 4096;
+
+/// How long a comparison is remembered. A failed read is retried after this time.
+const PAIR_TTL: Duration = Duration::from_secs(600);
+
+/// Number of places in the new image from which consecutive chunks are sampled.
+const SAMPLE_WINDOWS: usize = 3;
+
+/// A base image is used if the sample suggests that it has at least one in this many of the new blocks.
+const MIN_SHARE_DIVISOR: usize = 8;
+
+/// The digest of a manifest, or a hash of two such digests.
+type Key = [u8; 32];
+
+/// The block indexes of the base images that were used most recently.
+pub struct BaseIndexes {
+    /// Encodes the frames that this node sends to other sites.
+    pub encoder: Encoder,
+    max_bytes: usize,
+    indexes: foyer_memory::Cache<Key, Arc<BlockIndex>>,
+    /// Whether deltas are worthwhile, by pair of images.
+    pairs: moka::sync::Cache<Key, bool>,
+    comparisons: SingleFlight<()>,
+    builds: SingleFlight<bool>,
+}
+
+/// Whether an image can be sent as deltas against a base image.
+pub enum BaseStatus {
+    /// Deltas can be encoded with this index.
+    Ready(Arc<BlockIndex>),
+    /// The images are still being compared, or the base image is being indexed.
+    Pending,
+    /// Deltas are disabled or not worthwhile, or the base image cannot be read.
+    Unused,
+}
+
+impl BaseIndexes {
+    pub(crate) fn new(config: &CacheConfig) -> Self {
+        let max_bytes = usize::try_from(config.delta_index_memory).unwrap_or(usize::MAX);
+        let indexes = CacheBuilder::new(max_bytes.max(1))
+            .with_shards(1)
+            .with_eviction_config(LruConfig::default())
+            .with_weighter(|_: &Key, index: &Arc<BlockIndex>| size_of::<Key>() + index.memory())
+            .build();
+        let pairs = moka::sync::Cache::builder().max_capacity(MAX_REMEMBERED_PAIRS);
+        Self {
+            encoder: Encoder::default(),
+            max_bytes,
+            indexes,
+            pairs: pairs.time_to_live(PAIR_TTL).build(),
+            comparisons: SingleFlight::new(MAX_CONCURRENT_PAIRS),
+            builds: SingleFlight::new(MAX_CONCURRENT_BUILDS),
+        }
+    }
+
+    fn status(&self, pair: &Key, base: &Key) -> BaseStatus {
+        match (self.pairs.get(pair), self.indexes.get(base)) {
+            (Some(false), _) => BaseStatus::Unused,
+            (Some(true), Some(entry)) => BaseStatus::Ready(Arc::clone(entry.value())),
+            (Some(true), None) | (None, _) => BaseStatus::Pending,
+        }
+    }
+}
+
+impl DataPlane {
+    /// Returns whether `image` can be sent as deltas against `base`. If that is not known yet, starts comparing and
+    /// indexing in the background, and waits for at most `wait`.
+    pub async fn base_status(
+        self: &Arc<Self>,
+        image: &Arc<Image>,
+        base: &Arc<Image>,
+        wait: Duration,
+    ) -> BaseStatus {
+        let bases = &self.data.bases;
+        let manifests = image.manifest.as_ref().zip(base.manifest.as_ref());
+        let Some((new, old)) = manifests.filter(|_| bases.max_bytes > 0) else {
+            return BaseStatus::Unused;
+        };
+        let (pair, key): (Key, Key) = (blake3::keyed_hash(&old.name, &new.name).into(), old.name);
+        if matches!(bases.status(&pair, &key), BaseStatus::Pending) {
+            let start = || {
+                prepare(
+                    Arc::clone(self),
+                    Arc::clone(image),
+                    Arc::clone(base),
+                    pair,
+                    key,
+                )
+            };
+            drop(timeout(wait, bases.comparisons.run(pair, || None, start)).await);
+        }
+        bases.status(&pair, &key)
+    }
+}
+
+/// Compares two images unless that has been done, and indexes the base image if they are related.
+async fn prepare(plane: Arc<DataPlane>, image: Arc<Image>, base: Arc<Image>, pair: Key, key: Key) {
+    let bases = &plane.data.bases;
+    let is_related = match bases.pairs.get(&pair) {
+        Some(is_related) => is_related,
+        None => compare(&plane, &image, &base).await == Some(true),
+    };
+    bases.pairs.insert(pair, is_related);
+    if !is_related {
+        return;
+    }
+    let cached = || bases.indexes.get(&key).map(|_| true);
+    let start = || {
+        let (plane, base) = (Arc::clone(&plane), Arc::clone(&base));
+        async move {
+            let Some(index) = build(&plane, &base).await else {
+                tracing::warn!(image.id = %base.id, "cannot index a base image; sending whole chunks");
+                return false;
+            };
+            plane.data.bases.indexes.insert(key, Arc::new(index));
+            true
+        }
+    };
+    // If too many builds are running, the pair stays pending, and a later request starts its build.
+    let built = bases.builds.run(key, cached, start).await;
+    if matches!(built, Ok(false)) {
+        bases.pairs.insert(pair, false);
+    }
+}
+
+/// A chunk of an image that is not all zeros.
+#[derive(Clone, Copy)]
+struct DataChunk {
+    index: u32,
+    digest: ChunkName,
+    len: u32,
+}
+
+/// Returns the first occurrence of each chunk of the image.
+async fn distinct_chunks(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<Vec<DataChunk>> {
+    let loaded = plane.data.manifests.of(image, plane).await.ok()?;
+    let (manifest, mut seen) = (&loaded.manifest, HashSet::new());
+    let chunks = (0..manifest.chunk_count()).filter_map(|index| {
+        let (digest, len) = (manifest.chunk(index).name()?, manifest.chunk_len(index));
+        seen.insert(digest)
+            .then_some(DataChunk { index, digest, len })
+    });
+    Some(chunks.collect())
+}
+
+/// Returns true if the base image's index fits into memory and a sample shows that the images share enough blocks.
+///
+/// The sample has every n-th chunk of the base image, and a few windows of n consecutive chunks of the new one. However
+/// far the data of a window has moved, one of the sampled base chunks lies in it. With 1,024 chunks, n is 18.
+async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) -> Option<bool> {
+    let mut new = distinct_chunks(plane, image).await?;
+    let mut old = distinct_chunks(plane, base).await?;
+    let index_bytes = old
+        .len()
+        .saturating_mul(BLOCKS_PER_CHUNK as usize * size_of::<Block>());
+    // Chunks that both images have are not sent anyway.
+    let in_new: HashSet<_> = new.iter().map(|chunk| chunk.digest).collect();
+    let in_old: HashSet<_> = old.iter().map(|chunk| chunk.digest).collect();
+    new.retain(|chunk| !in_old.contains(&chunk.digest));
+    old.retain(|chunk| !in_new.contains(&chunk.digest));
+    if new.len() < MIN_NEW_CHUNKS || old.is_empty() || index_bytes > plane.data.bases.max_bytes {
+        return Some(false);
+    }
+    let stride = (old.len() / SAMPLE_WINDOWS).isqrt().max(1);
+    let mut windows = Vec::new();
+    for part in new.chunks(new.len().div_ceil(SAMPLE_WINDOWS)) {
+        let start = part.len().saturating_sub(stride) / 2;
+        windows.extend(part.iter().copied().skip(start).take(stride));
+    }
+    let spread = Vec::from_iter(old.into_iter().step_by(stride));
+    let if_all_shared = windows.len() * BLOCKS_PER_CHUNK as usize / stride;
+    let (new, old) = tokio::join!(
+        index_chunks(plane, image, windows),
+        index_chunks(plane, base, spread)
+    );
+    Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
+}
+
+async fn build(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
+    let chunks = distinct_chunks(plane, base).await?;
+    index_chunks(plane, base, chunks).await
+}
+
+/// Reads and indexes `chunks`. Returns `None` if a read fails.
+async fn index_chunks(
+    plane: &Arc<DataPlane>,
+    image: &Image,
+    chunks: Vec<DataChunk>,
+) -> Option<BlockIndex> {
+    let reader = Reader {
+        class: ReadPriority::Prefetch,
+        ..Reader::default()
+    };
+    let locations = Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader));
+    let reads = chunks
+        .into_iter()
+        .map(|chunk| read_blocks(Arc::clone(plane), Arc::clone(&locations), chunk));
+    let mut reads = stream::iter(reads)
+        .buffer_unordered(MAX_CONCURRENT_READS)
+        .boxed();
+    let mut blocks = Vec::new();
+    while let Some(read) = reads.next().await {
+        blocks.extend(read?);
+    }
+    tokio::task::spawn_blocking(move || BlockIndex::new(blocks))
+        .await
+        .ok()
+}
+
+async fn read_blocks(
+    plane: Arc<DataPlane>,
+    locations: Arc<Locations>,
+    chunk: DataChunk,
+) -> Option<Vec<Block>> {
+    let cached = plane.cache.get(chunk.digest);
+    let pieces: Vec<Bytes> = match cached {
+        Some(bytes) => vec![bytes],
+        None => {
+            let source =
+                ChunkSource::for_peer(plane, locations, chunk.digest, chunk_offset(chunk.index));
+            let _permit = source.permit(Work::Read).await;
+            source.read(chunk.len).await.ok()?
+        }
+    };
+    let hash = move || match pieces.as_slice() {
+        [only] => blocks_of(chunk.index, only),
+        several => blocks_of(chunk.index, &several.concat()),
+    };
+    tokio::task::spawn_blocking(hash).await.ok()
+}

@@ -1,0 +1,222 @@
+//! Requests chunks from a Glimpse upstream, several at a time if they are read ahead.
+//!
+//! A chunk in a batch has its own link permit and its own shared fetch, like any other, and is passed on as soon as its
+//! frame has arrived. As in Nagle's algorithm, chunks are collected only while earlier requests keep the link busy. A
+//! chunk that a reader is waiting for is requested alone and at once.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_protocol::{batch, delta_base::BaseOffer};
+use http::StatusCode;
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::Reader;
+use crate::{
+    error::EdgeError,
+    upstream::{LinkPermit, Priority},
+};
+
+/// Chunks are collected only while at least this many requests of the same read-ahead are running.
+const MIN_RUNNING_REQUESTS: usize = 2;
+
+/// How long a chunk waits at most for others to join its batch.
+const MAX_COLLECT_TIME: Duration = Duration::from_millis(50);
+
+/// A chunk's frame, and the link permit that the chunk came with unless it has been released.
+type Reply = (Result<Bytes, EdgeError>, Option<LinkPermit>);
+
+/// One chunk of a request.
+struct Member {
+    index: u32,
+    permit: Option<LinkPermit>,
+    reply: oneshot::Sender<Reply>,
+}
+
+impl Member {
+    fn new(index: u32, permit: Option<LinkPermit>) -> (Self, oneshot::Receiver<Reply>) {
+        let (reply, receiver) = oneshot::channel();
+        (
+            Self {
+                index,
+                permit,
+                reply,
+            },
+            receiver,
+        )
+    }
+
+    fn finish(self, frame: Result<Bytes, EdgeError>) {
+        drop(self.reply.send((frame, self.permit)));
+    }
+}
+
+/// Collects the chunks of one read-ahead into batches.
+#[derive(Default)]
+pub(super) struct Batcher(Mutex<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    collected: VecDeque<Member>,
+    running: usize,
+}
+
+impl Batcher {
+    fn add(self: &Arc<Self>, reader: &Reader, member: Member) {
+        let size = reader.plane.upstream.link.batch_size();
+        let mut queue = self.0.lock();
+        queue.collected.push_back(member);
+        if queue.running < MIN_RUNNING_REQUESTS || queue.collected.len() >= size {
+            self.flush(reader, &mut queue);
+        } else if queue.collected.len() == 1 {
+            let (batcher, reader) = (Arc::clone(self), reader.clone());
+            tokio::spawn(async move {
+                sleep(MAX_COLLECT_TIME).await;
+                batcher.flush(&reader, &mut batcher.0.lock());
+            });
+        }
+    }
+
+    /// Sends the collected chunks, if there are any, as one request.
+    fn flush(self: &Arc<Self>, reader: &Reader, queue: &mut Queue) {
+        let mut members = std::mem::take(&mut queue.collected);
+        members.retain(|member| !member.reply.is_closed());
+        if members.is_empty() {
+            return;
+        }
+        queue.running += 1;
+        let (batcher, reader) = (Arc::clone(self), reader.clone());
+        tokio::spawn(async move {
+            request(&reader, members, reader.image.delta.offer()).await;
+            batcher.end_request(&reader);
+        });
+    }
+
+    fn end_request(self: &Arc<Self>, reader: &Reader) {
+        let mut queue = self.0.lock();
+        queue.running -= 1;
+        if queue.running < MIN_RUNNING_REQUESTS {
+            self.flush(reader, &mut queue);
+        }
+    }
+}
+
+impl Reader {
+    /// If this is a boot's read and the chunk is queued behind others in a batch of prefetched chunks, makes its shared
+    /// fetch request it again alone.
+    pub(super) fn overtake_batch(&self, index: u32) {
+        if self.priority == Priority::Boot
+            && let Some(overtaken) = self.image.queued_in_batches.lock().get(&index)
+        {
+            overtaken.cancel();
+        }
+    }
+}
+
+/// Fetches the frame of the chunk at `index`, in a batch if the reader is a read-ahead. It may hold a block delta.
+pub(super) async fn fetch_frame(
+    reader: &Reader,
+    index: u32,
+    permit: &mut Option<LinkPermit>,
+) -> Result<Bytes, EdgeError> {
+    let image = &reader.image;
+    let Some(batcher) = &reader.batcher else {
+        return fetch_alone(reader, index, permit, image.delta.offer()).await;
+    };
+    let overtaken = CancellationToken::new();
+    if reader.priority == Priority::Prefetch {
+        image
+            .queued_in_batches
+            .lock()
+            .insert(index, overtaken.clone());
+    }
+    let (member, reply) = Member::new(index, permit.take());
+    batcher.add(reader, member);
+    let frame = tokio::select! {
+        biased;
+        frame = receive_reply(reply, permit) => Some(frame),
+        () = overtaken.cancelled() => None,
+    };
+    image.queued_in_batches.lock().remove(&index);
+    if let Some(frame) = frame {
+        return frame;
+    }
+    *permit = Some(reader.plane.upstream.link.acquire(Priority::Boot).await);
+    let urgent = reader.with_priority(Priority::Boot);
+    fetch_alone(&urgent, index, permit, image.delta.offer()).await
+}
+
+/// Fetches the frame of the chunk at `index` with a request of its own.
+pub(super) async fn fetch_alone(
+    reader: &Reader,
+    index: u32,
+    permit: &mut Option<LinkPermit>,
+    offer: Option<Arc<BaseOffer>>,
+) -> Result<Bytes, EdgeError> {
+    let (member, reply) = Member::new(index, permit.take());
+    request(reader, VecDeque::from([member]), offer).await;
+    receive_reply(reply, permit).await
+}
+
+async fn receive_reply(
+    reply: oneshot::Receiver<Reply>,
+    permit: &mut Option<LinkPermit>,
+) -> Result<Bytes, EdgeError> {
+    let (frame, returned) = reply.await.or(Err(EdgeError::Busy))?;
+    *permit = returned;
+    frame
+}
+
+/// Makes one request for the chunks of `members`, and gives each its frame or the error.
+async fn request(reader: &Reader, mut members: VecDeque<Member>, offer: Option<Arc<BaseOffer>>) {
+    if let Err(failure) = try_request(reader, &mut members, offer).await {
+        for member in members {
+            member.finish(Err(failure.clone()));
+        }
+    }
+}
+
+async fn try_request(
+    reader: &Reader,
+    members: &mut VecDeque<Member>,
+    offer: Option<Arc<BaseOffer>>,
+) -> Result<(), EdgeError> {
+    let indexes = Vec::from_iter(members.iter().map(|member| member.index));
+    let list = Vec::from_iter(indexes.iter().map(u32::to_string)).join(",");
+    let query = match offer {
+        Some(offer) => format!("at={list}&{offer}"),
+        None => format!("at={list}"),
+    };
+    // A boot gains nothing by overtaking the chunk that arrives next.
+    let mark_next = |index: u32| drop(reader.image.queued_in_batches.lock().remove(&index));
+    if let Some(first) = indexes.first() {
+        mark_next(*first);
+    }
+    let release_permits = || members.iter_mut().for_each(|member| member.permit = None);
+    let response = reader.send_upstream(|| reader.chunk_request(&query), release_permits);
+    let (head, mut body) = response.await?.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(EdgeError::UpstreamStatus(head.status));
+    }
+    reader.store_renewed_continuation(&head.headers);
+    for index in indexes {
+        mark_next(index);
+        let header = body.read_more(Bytes::new(), batch::HEADER_BYTES).await?;
+        let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
+        let frame = body.read_more(header, len.or(Err(MISSING_CHUNK))?).await?;
+        // Read to the end, so that the connection can be reused and the rate limit applies to the last bytes too.
+        if members.len() == 1 && body.next_piece().await?.is_some() {
+            return Err(EdgeError::InvalidResponse("the body is too long"));
+        }
+        if let Some(member) = members.pop_front() {
+            member.finish(Ok(frame));
+        }
+    }
+    Ok(())
+}
+
+/// The error for a frame that is malformed or holds another chunk.
+pub(super) const MISSING_CHUNK: EdgeError =
+    EdgeError::InvalidResponse("it does not contain the requested chunk");

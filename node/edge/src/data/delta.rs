@@ -1,0 +1,184 @@
+//! Receives an image as block deltas against an older image in the cache, the base image.
+//!
+//! Before it fetches chunks, the edge chooses a base image and asks the upstream whether deltas against it are
+//! worthwhile. Only downloads and prefetches wait for the answer, and they wait before they start a shared fetch, so a
+//! boot never does. A chunk that cannot be rebuilt is fetched whole.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_protocol::{
+    batch,
+    delta_base::{self, BaseOffer, MAX_INDEX_WAIT, MIN_NEW_CHUNKS},
+};
+use parking_lot::Mutex;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{DataPlane, FetchMethod, Image, Reader};
+use crate::upstream::Priority;
+
+/// How long the choice of a base image, or the decision to use none, applies.
+const CHOICE_TTL: Duration = Duration::from_secs(300);
+
+/// Maximum number of related images that are checked for cached chunks.
+const MAX_CANDIDATES: usize = 8;
+
+/// How long the edge waits for the upstream's answer about a base image.
+const ANSWER_TIMEOUT: Duration = MAX_INDEX_WAIT.saturating_add(Duration::from_secs(5));
+
+/// How long a rebuild waits for one cached chunk of the base image.
+const BASE_READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The base image against which one image is fetched.
+#[derive(Default)]
+pub(super) struct DeltaState {
+    /// When the last choice began, and a token that is cancelled when it has ended.
+    choice: Mutex<Option<(Instant, CancellationToken)>>,
+    offer: Mutex<Option<Arc<BaseOffer>>>,
+}
+
+impl DeltaState {
+    /// Returns the offer to send with chunk requests, if the upstream has accepted a base image.
+    pub(super) fn offer(&self) -> Option<Arc<BaseOffer>> {
+        self.offer.lock().clone()
+    }
+}
+
+impl Reader {
+    /// Starts choosing a base image unless that was done recently. A download or prefetch waits for the result, except
+    /// for the image's first chunk, so that its response can begin.
+    pub(super) async fn prepare_delta(&self, index: u32) {
+        if !self.plane.config.edge.link.delta
+            || self.image.fetch_method() != FetchMethod::Chunks
+            || (self.image.chunk_count() as usize) < MIN_NEW_CHUNKS
+        {
+            return;
+        }
+        let ended = self.start_choice();
+        if self.priority >= Priority::Bulk && index > 0 {
+            ended.cancelled().await;
+        }
+    }
+
+    fn start_choice(&self) -> CancellationToken {
+        let mut choice = self.image.delta.choice.lock();
+        if let Some((began, ended)) = &*choice
+            && began.elapsed() < CHOICE_TTL
+        {
+            return ended.clone();
+        }
+        let ended = CancellationToken::new();
+        *choice = Some((Instant::now(), ended.clone()));
+        let (candidates, guard) = (self.candidates(), ended.clone().drop_guard());
+        if !candidates.is_empty() {
+            let reader = self.clone();
+            tokio::spawn(async move {
+                let _guard = guard;
+                let offer = reader.negotiate(candidates).await;
+                *reader.image.delta.offer.lock() = offer;
+            });
+        }
+        ended
+    }
+
+    /// Returns the known images that may be this image's predecessor, best first.
+    fn candidates(&self) -> Vec<Arc<Image>> {
+        let images = &self.plane.images;
+        let others = images
+            .all()
+            .into_iter()
+            .filter(|other| other.id != self.image.id);
+        let others = Vec::from_iter(others.map(|other| (other.id, other.lineage())));
+        let ranked = self
+            .image
+            .lineage()
+            .rank_bases(others.iter().map(|(id, lineage)| (*id, lineage)));
+        let known = ranked.into_iter().filter_map(|id| images.get_by_id(id));
+        known.take(MAX_CANDIDATES).collect()
+    }
+
+    /// Offers the first candidate that has enough cached chunks to the upstream. Returns the offer if it is accepted.
+    async fn negotiate(&self, candidates: Vec<Arc<Image>>) -> Option<Arc<BaseOffer>> {
+        let plane = Arc::clone(&self.plane);
+        let first_held = move || candidates.iter().find_map(|base| offer_of(&plane, base));
+        let offer = spawn_blocking(first_held).await.ok()??;
+        let query = offer.to_string();
+        let request = self.plane.upstream.request(|| self.chunk_request(&query));
+        let response = timeout(ANSWER_TIMEOUT, request).await.ok()?.ok()?;
+        delta_base::is_accepted(response.headers()).then_some(offer)
+    }
+
+    /// Rebuilds and verifies the chunk at `index` from a frame with a block delta. Returns `None` if the chunk has to
+    /// be fetched whole.
+    pub(super) async fn rebuild(&self, index: u32, frame: Bytes) -> Option<Bytes> {
+        let (plane, state) = (&self.plane, &self.image.delta);
+        let base = state
+            .offer()
+            .and_then(|offer| plane.images.get_by_id(offer.image));
+        let next_offer = match base {
+            None => None,
+            Some(base) => match self.rebuild_from(&base, index, frame).await {
+                Ok(chunk) => return Some(chunk),
+                Err(RebuildError::Invalid) => None,
+                Err(RebuildError::Evicted) => {
+                    let plane = Arc::clone(plane);
+                    spawn_blocking(move || offer_of(&plane, &base))
+                        .await
+                        .ok()
+                        .flatten()
+                }
+            },
+        };
+        tracing::debug!(image.id = %self.image.id, chunk = index, "cannot rebuild a chunk from its delta");
+        plane.metrics.delta_fallbacks.inc();
+        *state.offer.lock() = next_offer;
+        None
+    }
+
+    async fn rebuild_from(
+        &self,
+        base: &Image,
+        index: u32,
+        frame: Bytes,
+    ) -> Result<Bytes, RebuildError> {
+        let digest = self
+            .image
+            .chunk_digest(index)
+            .ok_or(RebuildError::Invalid)?;
+        let len = self.image.chunk_len(index);
+        let decoded = spawn_blocking(move || batch::decode_delta(&frame, index, len).ok()).await;
+        let mut partial = decoded.ok().flatten().ok_or(RebuildError::Invalid)?;
+        let mut reused = 0;
+        for source in partial.sources() {
+            let name = base.chunk_digest(source).ok_or(RebuildError::Invalid)?;
+            let read = self.plane.cached_chunk(name, base.chunk_len(source));
+            let chunk = timeout(BASE_READ_TIMEOUT, read).await.ok().flatten();
+            reused += partial.copy_from(source, &chunk.ok_or(RebuildError::Evicted)?);
+        }
+        let verified = spawn_blocking(move || partial.finish(digest)).await;
+        let chunk = verified.ok().flatten().ok_or(RebuildError::Invalid)?;
+        self.plane.metrics.delta_reused.inc_by(reused);
+        Ok(chunk)
+    }
+}
+
+/// The reason why a chunk could not be rebuilt from its delta.
+enum RebuildError {
+    /// A chunk of the base image has left the cache since it was offered.
+    Evicted,
+    /// The delta is malformed, or its result does not match the chunk's digest.
+    Invalid,
+}
+
+/// Returns an offer of the cached chunks of `base`, or `None` if there are too few. Looks up every chunk of the image.
+fn offer_of(plane: &DataPlane, base: &Image) -> Option<Arc<BaseOffer>> {
+    // Chunks of zeros count as held, so that they do not split the ranges.
+    let is_held = |index: &u32| plane.count_cached(base, std::iter::once(*index)) == 1;
+    let held = Vec::from_iter((0..base.chunk_count()).filter(is_held));
+    let with_data = held.iter().filter(|index| !base.is_zero(**index));
+    (with_data.count() >= MIN_NEW_CHUNKS).then(|| Arc::new(BaseOffer::partial(base.id, &held)))
+}

@@ -1,0 +1,165 @@
+//! Tests what an edge saves on its link: block deltas against a cached image, and chunk requests in batches.
+
+use bytes::Bytes;
+use glimpse_tests::{Node, Persona, Setup, random_bytes, rebuilt_image};
+use serde_json::{Value, json};
+
+use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner, url};
+
+const CHUNKS_ROUTE: &str = "/v2/images/{id}/glimpse/v1/chunks";
+
+/// Uploads an image of 12 MiB, and caches it at the edge.
+async fn cached_base(centre: &UpstreamNode, edge: &Node, name: &str, seed: u64) -> (String, Bytes) {
+    let data = random_bytes(12 * MIB, seed);
+    let id = owner(&centre.node)
+        .create_active(json!({"name": name}), data.clone())
+        .await;
+    assert!(owner(edge).download(&id).await.expect(200).body == data);
+    (id, data)
+}
+
+/// Uploads an image and downloads it through the edge. Returns the bytes on the link as a share of the image's size.
+async fn link_share(centre: &UpstreamNode, edge: &Node, attributes: Value, data: Bytes) -> f64 {
+    let id = owner(&centre.node)
+        .create_active(attributes, data.clone())
+        .await;
+    let before = edge.metric("edge_link_bytes_total").await;
+    assert!(owner(edge).download(&id).await.expect(200).body == data);
+    (edge.metric("edge_link_bytes_total").await - before) / data.len() as f64
+}
+
+#[tokio::test]
+async fn a_rebuilt_image_takes_a_quarter_of_its_bytes_also_after_a_rename_and_a_restart() {
+    let centre = UpstreamNode::start().await;
+    let mut edge = centre.edge().start().await;
+    let (old, base) = cached_base(&centre, &edge, "debian", 1).await;
+    let renamed = owner(&centre.node)
+        .replace(&old, "name", json!("retired"))
+        .await;
+    renamed.expect(200);
+    edge.stop().await;
+    edge.restart().await;
+    let share = link_share(
+        &centre,
+        &edge,
+        json!({"name": "debian"}),
+        rebuilt_image(&base, 2),
+    )
+    .await;
+    assert!(share < 0.25, "{share}");
+    assert!(edge.metric("delta_reused_bytes_total").await > (9 * MIB) as f64);
+    assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
+}
+
+#[tokio::test]
+async fn the_property_names_a_base_with_another_name() {
+    let centre = UpstreamNode::start().await;
+    let edge = centre.edge().start().await;
+    let (old, base) = cached_base(&centre, &edge, "bookworm", 1).await;
+    cached_base(&centre, &edge, "trixie", 2).await;
+    let attributes = json!({"name": "trixie", "glimpse_delta_base": old});
+    let share = link_share(&centre, &edge, attributes, rebuilt_image(&base, 3)).await;
+    assert!(share < 0.25, "{share}");
+}
+
+#[tokio::test]
+async fn only_the_cached_part_of_a_base_is_used() {
+    let centre = UpstreamNode::start().await;
+    let edge = centre.edge().start().await;
+    let (old, base) = centre.image(12 * MIB, 1).await;
+    let second_half = format!("bytes={}-", 6 * MIB);
+    owner(&edge).range(&old, &second_half).await.expect(206);
+    let share = link_share(&centre, &edge, json!({}), rebuilt_image(&base, 2)).await;
+    assert!((0.5..0.7).contains(&share), "{share}");
+    assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
+}
+
+#[tokio::test]
+async fn whole_chunks_are_sent_if_either_side_disables_deltas_or_the_upstream_is_an_edge() {
+    for (memory, is_on, is_chained) in [
+        ("0B", true, false),
+        ("1MiB", false, false),
+        ("1MiB", true, true),
+    ] {
+        let centre =
+            UpstreamNode::from_setup(Setup::trusted().set("cache.delta_index_memory", memory))
+                .await;
+        let region = centre.edge().start().await;
+        let setup = edge_setup(&url(if is_chained { &region } else { &centre.node }));
+        let edge = setup.set("edge.link.delta", is_on).start().await;
+        let (_, base) = cached_base(&centre, &edge, "image", 1).await;
+        let share = link_share(&centre, &edge, json!({}), rebuilt_image(&base, 2)).await;
+        assert!((1.0..1.01).contains(&share), "{memory} {is_on}: {share}");
+    }
+}
+
+#[tokio::test]
+async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
+    let centre = UpstreamNode::start().await;
+    let (client, stranger) = (
+        owner(&centre.node),
+        centre.node.client_of(&Persona::member("stranger")),
+    );
+    let (old, base) = centre.image(6 * MIB, 1).await;
+    let (unrelated, _) = centre.image(6 * MIB, 2).await;
+    let new = client
+        .create_active(json!({}), rebuilt_image(&base, 3))
+        .await;
+    client.share(&new, "stranger").await.expect(200);
+    let missing = uuid::Uuid::new_v4().to_string();
+    let path = |query: &str| format!("/v2/images/{new}/glimpse/v1/chunks?{query}");
+    for (caller, base, is_used) in [
+        (&client, &old, true),
+        (&client, &unrelated, false),
+        (&stranger, &old, false),
+        (&stranger, &missing, false),
+    ] {
+        let answer = caller.get(&path(&format!("base={base}"))).await.expect(204);
+        assert_eq!(answer.header("glimpse-delta"), is_used.then_some("?1"));
+        let frame = caller
+            .get(&path(&format!("at=1&base={base}")))
+            .await
+            .expect(200);
+        assert_eq!(frame.body.len() < MIB, is_used);
+    }
+    for bad in ["at=1&base=x".to_owned(), format!("at=1&base={old}&held=3")] {
+        client.get(&path(&bad)).await.expect(400);
+    }
+}
+
+#[tokio::test]
+async fn a_chunk_that_cannot_be_rebuilt_is_fetched_whole_and_the_image_is_not_blamed() {
+    // Two upstreams have different data under one ID. The edge caches the first and then fails over to the second.
+    let (first, second) = (UpstreamNode::start().await, UpstreamNode::start().await);
+    let setup = first.edge().set("edge.fallbacks", vec![second.link.url()]);
+    let edge = setup.start().await;
+    let (old, _) = cached_base(&first, &edge, "image", 1).await;
+    let base = random_bytes(12 * MIB, 2);
+    owner(&second.node)
+        .create_active(json!({"id": old}), base.clone())
+        .await;
+    first.link.fail_after(glimpse_tests::Fault::Cut, 0);
+    link_share(&second, &edge, json!({}), rebuilt_image(&base, 3)).await;
+    assert!(edge.metric("delta_fallbacks_total").await > 0.0);
+    assert_eq!(edge.metric("edge_mismatches_total").await, 0.0);
+    assert!(!edge.log().contains("digest mismatch"));
+}
+
+#[tokio::test]
+async fn a_download_asks_for_chunks_in_batches_and_for_each_only_once() {
+    let centre = UpstreamNode::start().await;
+    // Keep a busy machine from lowering the link's concurrency, on which the size of a batch depends.
+    let edge = centre
+        .edge()
+        .set("edge.link.target_delay", "10m")
+        .start()
+        .await;
+    let (id, data) = centre.image(60 * MIB, 1).await;
+    assert!(owner(&edge).download(&id).await.expect(200).body == data);
+    assert_eq!(chunks_fetched(&edge).await, 60);
+    let requests = centre
+        .node
+        .metric_with_labels("http_requests_total", &[CHUNKS_ROUTE])
+        .await;
+    assert!((1.0..60.0).contains(&requests), "{requests}");
+}

@@ -1,0 +1,85 @@
+//! Tests block deltas between sites, with `glimpse replicate` and with the `site-replicator` worker.
+
+use glimpse_tests::{
+    Node, Setup, random_bytes, rebuilt_image,
+    sites::{replicate, to_site, wait_for_backlog},
+};
+use serde_json::json;
+
+const MIB: usize = 1 << 20;
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+#[tokio::test]
+async fn livecopy_sends_only_the_changed_blocks_of_a_rebuilt_image_also_in_a_resumable_upload() {
+    for resumable_size in ["1MiB", "1GiB"] {
+        let (near, far) = (Node::start().await, Node::start().await);
+        let (source, target, here) = (url(&near), url(&far), near.client());
+        let words = [
+            "livecopy",
+            &source,
+            &target,
+            "--resumable-size",
+            resumable_size,
+        ];
+        let base = random_bytes(8 * MIB, 1);
+        let old = here
+            .create_active(json!({"name": "debian"}), base.clone())
+            .await;
+        here.replace(&old, "name", json!("debian (old)"))
+            .await
+            .expect(200);
+        replicate(&words, 0).await;
+        let data = rebuilt_image(&base, 2);
+        let new = here
+            .create_active(json!({"name": "debian"}), data.clone())
+            .await;
+        let moved = replicate(&words, 0).await["bytes_moved"].as_u64().unwrap();
+        assert!(moved < data.len() as u64 / 4, "{moved}");
+        assert!(far.client().download(&new).await.expect(200).body == data);
+    }
+}
+
+#[tokio::test]
+async fn the_worker_sends_block_deltas_unless_they_are_disabled() {
+    for is_on in [true, false] {
+        let far = Node::start().await;
+        let setup = to_site(Setup::new(), &url(&far), "");
+        let node = setup
+            .set("workers.site_replicator.delta", is_on)
+            .start()
+            .await;
+        let base = random_bytes(8 * MIB, 1);
+        for data in [base.clone(), rebuilt_image(&base, 2)] {
+            let id = node
+                .client()
+                .create_active(json!({"os_distro": "debian"}), data.clone())
+                .await;
+            wait_for_backlog(&node, 0).await;
+            assert!(far.client().download(&id).await.expect(200).body == data);
+        }
+        let reused = far.metric("delta_reused_bytes_total").await;
+        assert_eq!(reused > (6 * MIB) as f64, is_on, "{reused}");
+    }
+}
+
+#[tokio::test]
+async fn whole_chunks_follow_without_an_error_if_the_sites_base_has_other_data() {
+    let far = Node::start().await;
+    let node = to_site(Setup::new(), &url(&far), "").start().await;
+    let (here, there, base) = (node.client(), far.client(), random_bytes(8 * MIB, 1));
+    let old = here.create_active(json!({}), base.clone()).await;
+    there
+        .create_active(json!({"id": old}), random_bytes(8 * MIB, 2))
+        .await;
+    let data = rebuilt_image(&base, 3);
+    let new = here
+        .create_active(json!({"os_distro": "debian"}), data.clone())
+        .await;
+    wait_for_backlog(&node, 0).await;
+    assert!(there.download(&new).await.expect(200).body == data);
+    assert_eq!(far.metric("delta_fallbacks_total").await, 1.0);
+    assert!(!node.log().contains("cannot replicate"), "{}", node.log());
+}
