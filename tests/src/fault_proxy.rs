@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -41,6 +42,8 @@ struct ProxyState {
     after: u64,
     faults_remaining: AtomicUsize,
     bytes_forwarded: AtomicU64,
+    /// The total number of forwarded bytes at which all connections pause.
+    pause_at: AtomicU64,
     /// A fault for all connections, and the total number of forwarded bytes at which it starts.
     outage: Mutex<Option<(Fault, u64)>>,
 }
@@ -56,6 +59,7 @@ impl FaultProxy {
             after,
             faults_remaining: AtomicUsize::new(times),
             bytes_forwarded: AtomicU64::new(0),
+            pause_at: AtomicU64::new(u64::MAX),
             outage: Mutex::default(),
         });
         let shared = Arc::clone(&state);
@@ -95,6 +99,12 @@ impl FaultProxy {
         *self.state.outage.lock() = Some((fault, self.bytes_forwarded() + bytes));
     }
 
+    /// Forwards about `bytes` more bytes, then pauses every connection until the next call. A pause loses no data.
+    pub fn pause_after(&self, bytes: u64) {
+        let total = self.bytes_forwarded().saturating_add(bytes);
+        self.state.pause_at.store(total, Ordering::SeqCst);
+    }
+
     /// Ends the outage. Connections that have already failed do not recover.
     pub fn end_outage(&self) {
         *self.state.outage.lock() = None;
@@ -124,6 +134,11 @@ impl ProxyState {
             let count = from.read(&mut buffer).await?;
             if count == 0 {
                 return to.shutdown().await;
+            }
+            while self.bytes_forwarded.load(Ordering::SeqCst)
+                >= self.pause_at.load(Ordering::SeqCst)
+            {
+                tokio::time::sleep(Duration::from_millis(2)).await;
             }
             own += count as u64;
             if self.fault == Fault::NoOptions && buffer.starts_with(b"OPTIONS ") {

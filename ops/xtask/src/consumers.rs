@@ -14,13 +14,19 @@ use crate::{
     workspace::Workspace,
 };
 
+const NOVA: &str = "nova==34.0.0";
+const GLANCE_CLIENT: &str = "python-glanceclient==4.14.0";
+
+/// The virtual environment for [`SERVICES`].
+const SERVICES_VENV: &str = "venv-consumers";
+
 /// Python packages: the OpenStack services whose code the tests call, and the tests' own dependencies.
 const SERVICES: &[&str] = &[
-    "nova==34.0.0",
+    NOVA,
     "cinder==29.0.0",
     "ironic==39.0.0",
     "horizon==27.0.0",
-    "python-glanceclient==4.14.0",
+    GLANCE_CLIENT,
     "openstacksdk==4.27.0",
     "pytest==9.2.0",
     "pymysql==1.2.4",
@@ -53,7 +59,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let conda = install_conda_packages(workspace)?;
     let python = conda.join("bin/python3");
     let automation = tools::venv_from(workspace, &python, "venv-automation", AUTOMATION)?;
-    let services = tools::venv_from(workspace, Path::new("python3"), "venv-consumers", SERVICES)?;
+    let services = tools::venv_from(workspace, Path::new("python3"), SERVICES_VENV, SERVICES)?;
     let keystone = tools::keystone(workspace)?;
     let registries: &[&str] = match budget {
         Budget::Standard => &["mysql"],
@@ -78,6 +84,16 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         command::run(&mut script)?;
     }
     Ok(Outcome::Passed)
+}
+
+/// Returns a Python interpreter that has Nova. If this stage has not installed its services here, only Nova is installed.
+pub(crate) fn nova_python(workspace: &Workspace) -> Result<PathBuf, String> {
+    let (name, packages) = match workspace.target.join(SERVICES_VENV).exists() {
+        true => (SERVICES_VENV, SERVICES),
+        false => ("venv-nova", &[NOVA, GLANCE_CLIENT][..]),
+    };
+    let venv = tools::venv_from(workspace, Path::new("python3"), name, packages)?;
+    Ok(venv.join("bin/python"))
 }
 
 /// Installs [`CONDA`] under the target directory unless it is already installed, and returns the installation prefix.

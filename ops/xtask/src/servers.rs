@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    command,
+    command, consumers,
     rust_tests::black_box,
     stage::{Budget, Outcome},
     tools,
@@ -78,8 +78,7 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
             "its packages need root, and are those of x86-64",
         ));
     }
-    let folder = workspace.folder("tools/boot")?;
-    command::run(Command::new(workspace.path("tests/boot/prepare.sh")).arg(&folder))?;
+    let folder = prepare_qemu(workspace)?;
     workspace.build()?;
     let mut tests = black_box(workspace);
     tests
@@ -87,6 +86,44 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
         .env("GLIMPSE_BOOT", folder);
     command::run_tests(&mut tests, 4, &[])?;
     Ok(Outcome::Passed)
+}
+
+/// Tests the FUSE mounts, and boots Debian from disks that Nova makes from the image cache that an edge has filled.
+pub(crate) fn nova(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
+    if !can_mount || std::env::consts::ARCH != "x86_64" {
+        return Ok(Outcome::gap("nova", "it needs root, FUSE and x86-64"));
+    }
+    tools::ensure_program("qemu-img", "qemu-utils")?;
+    tools::ensure_program("debootstrap", "debootstrap")?;
+    let python = consumers::nova_python(workspace)?;
+    let (qemu, disks) = (prepare_qemu(workspace)?, workspace.folder("tools/debian")?);
+    let mut debian = Command::new(workspace.path("tests/nova/debian.sh"));
+    command::run(debian.arg(&qemu).arg(&disks).arg("small"))?;
+    workspace.build()?;
+    let mut tests = black_box(workspace);
+    tests
+        .args(["--test", "nova", "--", "--include-ignored", "--nocapture"])
+        .env("GLIMPSE_BOOT", qemu)
+        .env("GLIMPSE_DEBIAN", disks.join("small.raw"))
+        .env("GLIMPSE_NOVA_PYTHON", python);
+    let modules = [
+        "boots::",
+        "cache_manager::",
+        "converted::",
+        "kills::",
+        "lazy::",
+        "mount::",
+    ];
+    command::run_tests(&mut tests, 17, &modules)?;
+    Ok(Outcome::Passed)
+}
+
+/// Unpacks QEMU, a kernel and a boot loader if necessary, and returns their directory.
+fn prepare_qemu(workspace: &Workspace) -> Result<PathBuf, String> {
+    let folder = workspace.folder("tools/boot")?;
+    command::run(Command::new(workspace.path("tests/boot/prepare.sh")).arg(&folder))?;
+    Ok(folder)
 }
 
 /// Runs the tests that use a real Keystone.

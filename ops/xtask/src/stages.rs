@@ -430,6 +430,23 @@ pub(crate) const STAGES: &[Stage] = &[
         run: servers::boot,
     },
     Stage {
+        name: "nova",
+        description: "FUSE mounts; Debian boots from Nova's disks on seeded and lazy images; an edge killed",
+        kind: Kind::Servers,
+        seconds: 280,
+        setup_seconds: 360,
+        paths: &[
+            "node/edge/src/",
+            "node/mount/",
+            "node/src/cli/mount.rs",
+            "node/config/src/sections/nova.rs",
+            "tests/boot/",
+            "tests/nova/",
+            "tests/tests/nova/",
+        ],
+        run: servers::nova,
+    },
+    Stage {
         name: "database-mariadb",
         description: "nodes on SQLite and MariaDB, also alongside Glance on one database",
         kind: Kind::Servers,

@@ -1,0 +1,104 @@
+//! Nova makes a disk from an image that the edge has put into its cache, and Debian boots from that disk.
+
+use std::{fs, process::Command};
+
+use bytes::Bytes;
+use tempfile::NamedTempFile;
+
+use crate::{
+    compute::{Compute, InstanceDisk},
+    guest::Guest,
+    host::{Host, MIB},
+    prepared,
+};
+
+/// Returns the Debian disk as an image of this format.
+fn debian(format: &str) -> Bytes {
+    let image = NamedTempFile::new().unwrap();
+    let mut convert = Command::new("qemu-img");
+    convert.args(["convert", "-f", "raw", "-O", format]);
+    convert.arg(prepared("GLIMPSE_DEBIAN")).arg(image.path());
+    assert!(convert.status().unwrap().success());
+    fs::read(image.path()).unwrap().into()
+}
+
+/// Makes a disk on the host, and checks it against the disk that a Nova without an edge makes of the same image.
+async fn make_disk_like_stock_nova(host: &Host, id: &str, force_raw_images: bool) -> InstanceDisk {
+    let stock_nova = Compute::new(force_raw_images);
+    let stock = stock_nova.make_disk(&host.upstream, id).await;
+    assert!(stock.was_downloaded);
+
+    let disk = host.nova.make_disk(&host.upstream, id).await;
+    assert!(!disk.was_downloaded);
+    assert_eq!(disk.backing_file, host.nova.entry(id));
+    assert_eq!(disk.backing_format, stock.backing_format);
+    if !disk.backing_file.is_symlink() {
+        let [seeded, downloaded] =
+            [&disk, &stock].map(|disk| fs::read(&disk.backing_file).unwrap());
+        assert!(seeded == downloaded, "the file differs from Nova's own");
+    }
+    disk
+}
+
+async fn boot_seeded(format: &str, force_raw_images: bool, backing_format: &str) {
+    let mut host = Host::start(force_raw_images).await;
+    let id = host.offer("seeded", format, &debian(format)).await;
+    // A seeded image needs no edge.
+    host.edge.kill();
+    let disk = make_disk_like_stock_nova(&host, &id, force_raw_images).await;
+    assert_eq!(disk.backing_format, backing_format);
+    Guest::boot(&disk, &["minimal"]).finish().await;
+}
+
+async fn boot_lazy(format: &str, force_raw_images: bool, kind: &str) {
+    let (mut host, data) = (Host::start(force_raw_images).await, debian(format));
+    // That is enough for Nova's inspection, and far less than a boot reads.
+    host.link.pause_after(8 * MIB as u64);
+    let id = host.offer("lazy", format, &data).await;
+    let image = host.lazy_image(&id, &data);
+    assert!(
+        host.link.bytes_forwarded() < MIB as u64,
+        "the offer fetched image data"
+    );
+    let disk = make_disk_like_stock_nova(&host, &id, force_raw_images).await;
+    assert_eq!(disk.backing_format, format);
+
+    let (mut guest, mut has_waited) = (Guest::boot(&disk, &[kind]), false);
+    while guest.is_running() {
+        has_waited = has_waited || host.awaited_chunk(&guest, &image).is_some();
+        host.feed(&guest).await;
+    }
+    guest.finish().await;
+    assert!(has_waited, "the guest never waited for a missing chunk");
+    host.complete(&id, &data).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
+async fn debian_boots_from_a_seeded_raw_image() {
+    boot_seeded("raw", true, "raw").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
+async fn debian_boots_from_a_seeded_qcow2_image() {
+    boot_seeded("qcow2", false, "qcow2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
+async fn debian_boots_from_a_qcow2_image_that_was_seeded_as_raw() {
+    boot_seeded("qcow2", true, "raw").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
+async fn debian_boots_with_systemd_before_its_raw_image_has_arrived() {
+    boot_lazy("raw", true, "systemd").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
+async fn debian_boots_before_its_qcow2_image_has_arrived() {
+    boot_lazy("qcow2", false, "minimal").await;
+}

@@ -1,0 +1,200 @@
+//! A compute host with Nova, an edge and the edge's mount, and the upstream node behind a link that a test can pause.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    process::Stdio,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, command, eventually};
+use serde_json::json;
+use tokio::process::Child;
+
+use crate::{compute::Compute, guest::Guest};
+
+pub(crate) const MIB: usize = 1 << 20;
+
+/// The bytes that may cross the link in one step of [`Host::feed`].
+const STEP_BYTES: u64 = 128 << 10;
+
+/// The time between two steps while the guest waits for data, and while it does not.
+const WAITING_STEP_INTERVAL: Duration = Duration::from_millis(5);
+const IDLE_STEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The edge treats a public image according to its name, and leaves all others to Nova.
+const RULES: &str =
+    "rules = [{ name = 'lazy', mode = 'lazy' }, { name = 'seeded', mode = 'seed' }]";
+
+/// The fields are dropped in this order, so the instances directory is removed last.
+pub(crate) struct Host {
+    mount: Child,
+    pub(crate) edge: Node,
+    pub(crate) link: FaultProxy,
+    pub(crate) upstream: Node,
+    pub(crate) nova: Compute,
+    last_step: Instant,
+}
+
+/// An image that the edge offers lazily.
+pub(crate) struct LazyImage {
+    /// The edge's sparse copy, which the mount serves.
+    backing_file: File,
+    data: Bytes,
+}
+
+impl Host {
+    pub(crate) async fn start(force_raw_images: bool) -> Self {
+        let (upstream, nova) = (Node::start().await, Compute::new(force_raw_images));
+        let link = FaultProxy::start(upstream.address(), Fault::Cut, 0, 0).await;
+        let mut rules: toml::Table = RULES.parse().unwrap();
+        let edge = Setup::on_disk()
+            .set("cache.size", "256MiB")
+            .set("edge.upstream", link.url())
+            // A paused link is slow, but not down.
+            .set("edge.health_timeout", "2m")
+            // With more, chunks that the guest has not asked for would use up most of each step.
+            .set("edge.link.max_parallel", 2)
+            .set(
+                "edge.nova.instances_path",
+                nova.instances().to_str().unwrap(),
+            )
+            .set("edge.nova.force_raw_images", force_raw_images)
+            .set("edge.nova.nova_config", "")
+            .set("edge.nova.poll_interval", "500ms")
+            .set("edge.nova.min_free_space", 0)
+            .set("edge.nova.images", rules.remove("rules").unwrap())
+            .prepare();
+        let log = File::create(edge.folder().join("mount.log")).unwrap();
+        let mount = command(
+            edge.folder(),
+            &["mount", "--nova", "--config", "glimpse.toml"],
+            &[],
+        )
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn()
+        .unwrap();
+        let mut host = Self {
+            mount,
+            edge,
+            link,
+            upstream,
+            nova,
+            last_step: Instant::now(),
+        };
+        eventually("the view is mounted", async || {
+            host.mount_log().contains("Mounted ").then_some(())
+        })
+        .await;
+        host.edge.restart().await;
+        host
+    }
+
+    fn mount_log(&self) -> String {
+        fs::read_to_string(self.edge.folder().join("mount.log")).unwrap_or_default()
+    }
+
+    /// Returns the path of a directory below the edge's own in the instances directory.
+    pub(crate) fn own_directory(&self, name: &str) -> PathBuf {
+        self.nova.instances().join(".glimpse").join(name)
+    }
+
+    /// Uploads a public image to the upstream, and returns its ID.
+    pub(crate) async fn upload(&self, name: &str, format: &str, data: &Bytes) -> String {
+        let attributes = json!({"name": name, "disk_format": format, "visibility": "public"});
+        self.upstream
+            .client()
+            .create_active(attributes, data.clone())
+            .await
+    }
+
+    /// Uploads an image with the name "lazy" or "seeded", and returns its ID once it is in Nova's cache.
+    pub(crate) async fn offer(&self, name: &str, format: &str, data: &Bytes) -> String {
+        let id = self.upload(name, format, data).await;
+        let entry = self.nova.entry(&id);
+        eventually("the image is offered", async || {
+            entry.exists().then_some(())
+        })
+        .await;
+        assert_eq!(entry.is_symlink(), name == "lazy");
+        id
+    }
+
+    /// Opens the backing file of an image whose entry is still a link. `data` is what was uploaded.
+    pub(crate) fn lazy_image(&self, id: &str, data: &Bytes) -> LazyImage {
+        let target = fs::read_link(self.nova.entry(id)).unwrap();
+        let path = self
+            .own_directory("images")
+            .join(target.file_name().unwrap());
+        LazyImage {
+            backing_file: File::open(path).unwrap(),
+            data: data.clone(),
+        }
+    }
+
+    /// Lets a little data cross the link, and then pauses it. Called in a loop, it makes the link fast while the guest
+    /// waits for the view and very slow otherwise, so the edge cannot run far ahead of a guest on any machine.
+    pub(crate) async fn feed(&mut self, guest: &Guest) {
+        let is_waiting = !guest.blocked_reads(&self.own_directory("view")).is_empty();
+        if is_waiting || self.last_step.elapsed() >= IDLE_STEP_INTERVAL {
+            self.link.pause_after(STEP_BYTES);
+            self.last_step = Instant::now();
+        }
+        tokio::time::sleep(WAITING_STEP_INTERVAL).await;
+    }
+
+    /// Returns a chunk that the guest is blocked on, and that is not in the backing file.
+    pub(crate) fn awaited_chunk(&self, guest: &Guest, image: &LazyImage) -> Option<usize> {
+        let reads = guest.blocked_reads(&self.own_directory("view"));
+        let chunks = image.data.len().div_ceil(MIB);
+        (reads.into_iter())
+            .flat_map(|read| {
+                read.start as usize / MIB..(read.end as usize).div_ceil(MIB).min(chunks)
+            })
+            .find(|chunk| !image.has_chunk(*chunk))
+    }
+
+    /// Lifts the limit on the link, and checks that the image's link becomes a plain file with the right data.
+    pub(crate) async fn complete(&mut self, id: &str, data: &Bytes) {
+        self.link.pause_after(u64::MAX);
+        let entry = self.nova.entry(id);
+        eventually("a file replaces the link", async || {
+            (!entry.is_symlink()).then_some(())
+        })
+        .await;
+        assert!(
+            fs::read(&entry).unwrap() == *data,
+            "the file has wrong data"
+        );
+        assert!(
+            self.mount.try_wait().unwrap().is_none(),
+            "the mount has ended"
+        );
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("--- the mount's log\n{}\n---", self.mount_log());
+        }
+        let mut umount = std::process::Command::new("umount");
+        umount.arg("--lazy").arg(self.own_directory("view"));
+        umount.stderr(Stdio::null()).status().ok();
+    }
+}
+
+impl LazyImage {
+    /// Returns whether the backing file has the chunk's data. A chunk of zeros is never missing.
+    pub(crate) fn has_chunk(&self, chunk: usize) -> bool {
+        let wanted = self.data.chunks(MIB).nth(chunk).unwrap();
+        let mut found = vec![0; wanted.len()];
+        self.backing_file
+            .read_exact_at(&mut found, (chunk * MIB) as u64)
+            .unwrap();
+        found == wanted
+    }
+}

@@ -1,0 +1,30 @@
+//! Tests that need FUSE, root, qemu-img, QEMU or Nova: the mounts, and Nova's image cache as an edge fills it.
+//!
+//! Stage `nova` runs them, and provides what `prepared` returns.
+
+mod boots;
+mod cache_manager;
+mod compute;
+mod converted;
+mod guest;
+mod host;
+mod kills;
+mod lazy;
+mod mount;
+
+use std::path::{Path, PathBuf};
+
+/// Returns the path in an environment variable that the stage sets.
+fn prepared(variable: &str) -> PathBuf {
+    let Some(path) = std::env::var_os(variable) else {
+        panic!("{variable} is not set: run `cargo xtask test --stage nova`");
+    };
+    path.into()
+}
+
+/// Returns the path of a script in `tests/nova`.
+fn script(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("nova")
+        .join(name)
+}
