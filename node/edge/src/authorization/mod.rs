@@ -28,6 +28,10 @@ pub(crate) use self::{events::listen, offline_auth::OfflineAuthorizer};
 /// Maximum number of authorizations that are revalidated concurrently in the background.
 const MAX_CONCURRENT_REVALIDATIONS: usize = 4;
 
+/// The failure for a new client while the edge is overloaded. The request is proxied, but the image may be cacheable.
+pub(crate) const TOO_MANY_NEW_CALLERS: EdgeError =
+    EdgeError::Uncacheable("too many new callers are waiting for authorization");
+
 /// A client's authorization to download an image.
 #[derive(Clone)]
 pub(crate) struct Authorization {
@@ -204,7 +208,7 @@ impl Authorizer {
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);
         flight.await.unwrap_or(Err(match is_known {
             true => EdgeError::Busy,
-            false => EdgeError::Uncacheable("too many new callers are waiting for authorization"),
+            false => TOO_MANY_NEW_CALLERS,
         }))
     }
 }

@@ -124,8 +124,13 @@ impl DownloadVerifier {
             true => Ok(Self::Shared {
                 _running: reader.verify(),
             }),
-            false => ImageHasher::start(reader).map(Self::Inline),
+            false => Self::inline(reader),
         }
+    }
+
+    /// Returns a verifier that hashes exactly the bytes that it is fed, whatever the image's size.
+    pub(crate) fn inline(reader: &Reader) -> Result<Self, EdgeError> {
+        ImageHasher::start(reader).map(Self::Inline)
     }
 
     /// Feeds the next chunk to the verification.

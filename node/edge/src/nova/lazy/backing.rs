@@ -1,0 +1,225 @@
+//! The backing file of a lazy image and its chunk map. A chunk enters the map only after the file holds it.
+//!
+//! Nothing is synced until the image is complete. After a crash of the host, the place of a missing chunk may therefore
+//! hold anything. All functions that return an `io::Result` block.
+
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use bytes::Bytes;
+use glimpse_cache::{Cache, ChunkName, ChunkRef, chunk_len, chunk_offset};
+use glimpse_mount::{
+    chunk_map::{ChunkMap, ChunkState, MapState},
+    layout::{ImageName, Layout},
+};
+use rustix::{
+    fs::{Advice, FallocateFlags, fadvise, fallocate},
+    io::Errno,
+};
+
+use crate::{
+    data::Image,
+    nova::{
+        Nova,
+        base::{disk_usage, if_exists},
+    },
+};
+
+/// Creates the backing file and the map of an image, or repairs them after a crash. Empties a map from another boot.
+pub(super) fn prepare(nova: &Nova, name: ImageName, size: u64) -> io::Result<ChunkMap> {
+    let path = nova.layout.chunk_map(name);
+    let map = match ChunkMap::open(&path) {
+        Ok(map) if map.size() == size => map,
+        Err(cause)
+            if !matches!(
+                cause.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::InvalidData
+            ) =>
+        {
+            return Err(cause);
+        }
+        Ok(_) | Err(_) => {
+            if_exists(fs::remove_file(&path))?;
+            ChunkMap::create(&path, size)?
+        }
+    };
+    let exists = exists(&nova.layout, name, size)?;
+    if !exists || map.state()? == MapState::Stale {
+        map.reset()?;
+    }
+    if !exists {
+        let file = File::create(nova.layout.backing_file(name))?;
+        nova.base.give_to_nova(&file)?;
+        file.set_len(size)?;
+    }
+    Ok(map)
+}
+
+/// Returns true if the image has a backing file of the right size.
+pub(super) fn exists(layout: &Layout, name: ImageName, size: u64) -> io::Result<bool> {
+    let metadata = if_exists(fs::metadata(layout.backing_file(name)))?;
+    Ok(metadata.is_some_and(|metadata| metadata.len() == size))
+}
+
+/// Returns the disk space that the complete image needs, which is its size without the chunks known to be zeros.
+pub(super) fn needed_bytes(image: &Image) -> u64 {
+    let data = (0..image.chunk_count()).filter(|index| !image.is_zero(*index));
+    data.map(|index| u64::from(image.chunk_len(index))).sum()
+}
+
+/// An open backing file with its map.
+pub(super) struct BackingFile {
+    file: File,
+    map: ChunkMap,
+    /// A copy of the map that can be read without I/O.
+    present: Vec<AtomicBool>,
+}
+
+impl BackingFile {
+    /// Opens the files that [`prepare`] has made.
+    pub(super) fn open(layout: &Layout, name: ImageName) -> io::Result<Self> {
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(layout.backing_file(name))?;
+        let map = ChunkMap::open(&layout.chunk_map(name))?;
+        let entries = map.entries()?.into_iter();
+        let present = entries
+            .map(|state| AtomicBool::new(state != ChunkState::Missing))
+            .collect();
+        Ok(Self { file, map, present })
+    }
+
+    pub(super) fn has(&self, index: u32) -> bool {
+        let present = self.present.get(index as usize);
+        present.is_some_and(|present| present.load(Ordering::Acquire))
+    }
+
+    /// Returns the indexes of the chunks that are not in the file.
+    pub(super) fn missing(&self) -> Vec<u32> {
+        (0..self.map.chunk_count())
+            .filter(|index| !self.has(*index))
+            .collect()
+    }
+
+    /// Returns the disk space that the file takes, including reserved space.
+    pub(super) fn disk_usage(&self) -> io::Result<u64> {
+        Ok(disk_usage(&self.file.metadata()?))
+    }
+
+    /// Allocates the space for all chunks that may hold data, so that a disk that fills up later cannot stop a guest.
+    /// Does nothing on a file system that cannot allocate in advance.
+    pub(super) fn reserve(&self, image: &Image) -> io::Result<()> {
+        for run in self.runs(|index| !image.is_zero(index)) {
+            match self.allocate(FallocateFlags::KEEP_SIZE, &run) {
+                Err(Errno::OPNOTSUPP) => break,
+                allocated => allocated?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds all chunks that are known to be zeros to the map.
+    pub(super) fn add_zero_chunks(&self, image: &Image) -> io::Result<()> {
+        let runs = self.runs(|index| image.is_zero(index) && !self.has(index));
+        runs.into_iter().try_for_each(|run| self.write_zeros(run))
+    }
+
+    /// Writes a chunk and adds it to the map. A chunk of zeros becomes a hole.
+    pub(super) fn write(&self, index: u32, chunk: &[u8]) -> io::Result<()> {
+        if self.has(index) {
+            return Ok(());
+        }
+        if is_zero(chunk) {
+            return self.write_zeros(index..index + 1);
+        }
+        self.file.write_all_at(chunk, chunk_offset(index))?;
+        self.set(index, ChunkState::Data)
+    }
+
+    fn write_zeros(&self, run: Range<u32>) -> io::Result<()> {
+        let punched = self.allocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, &run);
+        for index in run {
+            if punched.is_err() {
+                let found = self.read(index)?;
+                if !is_zero(&found) {
+                    self.file
+                        .write_all_at(&Cache::zeros(found.len()), chunk_offset(index))?;
+                }
+            }
+            self.set(index, ChunkState::Zero)?;
+        }
+        Ok(())
+    }
+
+    /// Returns what the file holds at the place of a chunk, whether or not the chunk is in the map.
+    pub(super) fn read(&self, index: u32) -> io::Result<Bytes> {
+        let mut bytes = vec![0; chunk_len(self.map.size(), index) as usize];
+        self.file.read_exact_at(&mut bytes, chunk_offset(index))?;
+        Ok(bytes.into())
+    }
+
+    /// Returns true if the chunk's digest is known and the file's bytes match it.
+    pub(super) fn matches_digest(&self, image: &Image, index: u32) -> io::Result<bool> {
+        Ok(match image.chunk(index) {
+            Some(ChunkRef::Data(digest)) => ChunkName::of([self.read(index)?]) == digest,
+            Some(ChunkRef::Zero) => {
+                self.map.get(index)? == ChunkState::Zero || is_zero(&self.read(index)?)
+            }
+            None => false,
+        })
+    }
+
+    /// Changes a chunk's entry in the map.
+    pub(super) fn set(&self, index: u32, state: ChunkState) -> io::Result<()> {
+        self.map.set(index, state)?;
+        if let Some(present) = self.present.get(index as usize) {
+            present.store(state != ChunkState::Missing, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Makes the mount fail all reads.
+    pub(super) fn mark_failed(&self) -> io::Result<()> {
+        self.map.mark_failed()
+    }
+
+    /// Makes the file durable. After a failure, check its chunks again.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let synced = self.file.sync_all();
+        if synced.is_err() {
+            // The kernel now takes the pages that it could not write for clean. Drop them, so that reads see the disk.
+            fadvise(&self.file, 0, None, Advice::DontNeed)?;
+        }
+        synced
+    }
+
+    /// Returns the longest ranges of consecutive chunks that meet a condition.
+    fn runs(&self, condition: impl Fn(u32) -> bool) -> Vec<Range<u32>> {
+        let mut runs = Vec::<Range<u32>>::new();
+        for index in (0..self.map.chunk_count()).filter(|index| condition(*index)) {
+            match runs.last_mut() {
+                Some(run) if run.end == index => run.end += 1,
+                Some(_) | None => runs.push(index..index + 1),
+            }
+        }
+        runs
+    }
+
+    fn allocate(&self, mode: FallocateFlags, run: &Range<u32>) -> Result<(), Errno> {
+        let (start, end) = (
+            chunk_offset(run.start),
+            chunk_offset(run.end).min(self.map.size()),
+        );
+        fallocate(&self.file, mode, start, end - start)
+    }
+}
+
+fn is_zero(chunk: &[u8]) -> bool {
+    Cache::zeros(chunk.len()) == *chunk
+}

@@ -1,0 +1,198 @@
+//! Serves the socket on which the mount asks for chunks. Each connection belongs to one open image, and reports every
+//! chunk's first read. Those reports are recorded for the boot set, and start read-ahead where they are sequential.
+
+use std::{collections::HashSet, io, ops::Range, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, stream};
+use glimpse_cache::chunk_len;
+use glimpse_http::serve::SocketFile;
+use glimpse_mount::{
+    layout::ImageName,
+    wire::{self, Answer, MESSAGE_LEN, OPEN_LEN, Request},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpStream,
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    boots::{Boot, BootHistory},
+    filler::Filler,
+    image::LazyImage,
+};
+use crate::upstream::Priority;
+
+/// How long a new connection may take to name its image.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum number of chunks that one connection fetches for waiting reads. Further requests stay in the socket.
+const MAX_NEEDED_CHUNKS: usize = 256;
+
+/// Maximum distance of the read-ahead from a sequential read, in chunks.
+const MAX_READ_AHEAD_CHUNKS: u32 = 8;
+
+/// Maximum number of chunks that one connection reads ahead at the same time, for all its sequential reads.
+const MAX_READ_AHEAD_FETCHES: usize = 32;
+
+/// Runs `serve` for each connection. Connections beyond `max_connections` wait in the socket's backlog.
+pub(super) async fn accept<F: Future<Output = io::Result<()>> + Send + 'static>(
+    socket: SocketFile,
+    max_connections: usize,
+    serve: impl Fn(TcpStream) -> F,
+) {
+    let mut connections = JoinSet::<io::Result<()>>::new();
+    loop {
+        tokio::select! {
+            accepted = socket.accept(), if connections.len() < max_connections.max(1) => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(serve(stream))),
+                Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
+            },
+            Some(ended) = connections.join_next() => {
+                if let Ok(Err(cause)) = ended
+                    && cause.kind() == io::ErrorKind::InvalidData
+                {
+                    tracing::warn!(%cause, "closed a connection of the mount");
+                }
+            }
+        }
+    }
+}
+
+/// Serves one connection until the mount closes it. `find` looks up the image that the mount names.
+pub(super) async fn serve(
+    mut stream: TcpStream,
+    find: impl FnOnce(ImageName) -> Option<Arc<LazyImage>>,
+    boots: &BootHistory,
+) -> io::Result<()> {
+    let mut message = [0; OPEN_LEN];
+    timeout(OPEN_TIMEOUT, stream.read_exact(&mut message)).await??;
+    let Some(image) = find(wire::decode_open(&message).map_err(invalid)?) else {
+        return stream.write_all(&Answer::Refused.encode()).await;
+    };
+    let (boot, began) = (
+        boots.record_open(image.name.id, &image.shared.nova.plane.metrics),
+        Instant::now(),
+    );
+    let Ok(filler) = image.open().await else {
+        return stream.write_all(&Answer::Refused.encode()).await;
+    };
+    boot.add_wait(began.elapsed(), 0);
+    stream.write_all(&Answer::Opened.encode()).await?;
+    answer_requests(stream, image.size(), filler, &boot).await
+}
+
+/// Answers requests for the chunks of an image of `size` bytes. `filler` is `None` if the image is complete.
+async fn answer_requests(
+    stream: TcpStream,
+    size: u64,
+    filler: Option<Arc<Filler>>,
+    boot: &Boot,
+) -> io::Result<()> {
+    let (input, mut output) = stream.into_split();
+    // As a stream, a partly read request survives when `select!` takes the other branch.
+    let mut requests = pin!(stream::unfold(
+        BufReader::new(input),
+        |mut input| async move {
+            let mut message = [0; MESSAGE_LEN];
+            input.read_exact(&mut message).await.ok()?;
+            Some((message, input))
+        }
+    ));
+    let (mut needed, mut read_ahead) = (JoinSet::<Answer>::new(), ReadAhead::default());
+    let mut waiting_since = Instant::now();
+    loop {
+        tokio::select! {
+            message = requests.next(), if needed.len() < MAX_NEEDED_CHUNKS => {
+                let Some(message) = message else {
+                    return Ok(());
+                };
+                let request = Request::decode(message).map_err(invalid)?;
+                let (Request::Need(index) | Request::WasRead(index)) = request;
+                if chunk_len(size, index) == 0 {
+                    return Err(invalid("the mount asked for a chunk past the end of the image"));
+                }
+                if request == Request::Need(index) {
+                    if needed.is_empty() {
+                        waiting_since = Instant::now();
+                    }
+                    needed.spawn(supply(filler.clone(), index));
+                }
+                if let Some(filler) = &filler {
+                    filler.record_read(index);
+                    read_ahead.follow(filler, index);
+                }
+            }
+            Some(answer) = needed.join_next() => {
+                let answer = answer.map_err(io::Error::other)?;
+                let bytes = if let Answer::Ready(index) = answer { chunk_len(size, index) } else { 0 };
+                boot.add_wait(std::mem::replace(&mut waiting_since, Instant::now()).elapsed(), bytes);
+                output.write_all(&answer.encode()).await?;
+            }
+        }
+    }
+}
+
+async fn supply(filler: Option<Arc<Filler>>, index: u32) -> Answer {
+    let Some(filler) = filler else {
+        return Answer::Ready(index);
+    };
+    match filler.fill(index, Priority::Boot).await {
+        Ok(()) => Answer::Ready(index),
+        Err(_) => Answer::Failed(index),
+    }
+}
+
+fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, cause)
+}
+
+/// Fetches the chunks that follow sequential reads.
+#[derive(Default)]
+struct ReadAhead {
+    read: HashSet<u32>,
+    requested: HashSet<u32>,
+    fetches: JoinSet<()>,
+}
+
+impl ReadAhead {
+    fn follow(&mut self, filler: &Arc<Filler>, index: u32) {
+        self.read.insert(index);
+        while self.fetches.try_join_next().is_some() {}
+        for next in chunks_ahead(&self.read, index) {
+            if next < filler.image.chunk_count()
+                && !filler.backing.has(next)
+                && self.fetches.len() < MAX_READ_AHEAD_FETCHES
+                && self.requested.insert(next)
+            {
+                let filler = Arc::clone(filler);
+                self.fetches
+                    .spawn(async move { drop(filler.fill(next, Priority::Interactive).await) });
+            }
+        }
+    }
+}
+
+/// Returns the chunks to read ahead after a read of `index`: half as many as were read in a row before it. A short run,
+/// as most are in a boot, thus wastes little of the link.
+fn chunks_ahead(read: &HashSet<u32>, index: u32) -> Range<u32> {
+    let before = (index.saturating_sub(2 * MAX_READ_AHEAD_CHUNKS)..index).rev();
+    let run = before.take_while(|earlier| read.contains(earlier)).count() as u32;
+    let next = index.saturating_add(1);
+    next..next.saturating_add(run / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_ahead_grows_with_the_run_and_random_reads_get_none() {
+        let read: HashSet<u32> = (0..40).chain([50, 60, 61]).collect();
+        for (index, expected) in [(0, 0), (2, 1), (8, 4), (39, 8), (50, 0), (61, 0)] {
+            assert_eq!(chunks_ahead(&read, index), index + 1..index + 1 + expected);
+        }
+    }
+}

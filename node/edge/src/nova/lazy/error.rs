@@ -1,0 +1,20 @@
+//! The failures of a lazy image that waiting would not cure. Every other failure is retried while the guest waits.
+
+use crate::error::EdgeError;
+
+/// The reason why the edge cannot supply a lazy image, or one of its chunks.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum LazyError {
+    /// The data failed the format check or does not match its hash.
+    #[error("{0}")]
+    BadData(String),
+    /// The upstream no longer has the data, or no longer gives it to the edge's login.
+    #[error("{0}")]
+    Denied(EdgeError),
+    /// The complete image would exceed the budget or the free disk space.
+    #[error("{0}")]
+    NoRoom(String),
+    /// The image is no longer offered.
+    #[error("it was withdrawn")]
+    Withdrawn,
+}

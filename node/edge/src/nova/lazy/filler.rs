@@ -1,0 +1,218 @@
+//! Copies the chunks of one lazy image into its backing file. A chunk comes from the file itself if an earlier run
+//! has left it there, and otherwise from the chunk cache or the upstream.
+
+mod completion;
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_cache::chunk_offset;
+use glimpse_mount::{chunk_map::ChunkState, layout::ImageName};
+use glimpse_registry::image::ImageId;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::{backing::BackingFile, error::LazyError, login::ImageLogin, pacing::Pacer};
+use crate::{
+    account::AccountError,
+    caller::Caller,
+    data::{Image, Reader},
+    error::EdgeError,
+    nova::{Nova, blocking, format},
+    upstream::Priority,
+};
+
+const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Fills the backing file of an image that has been opened.
+pub(super) struct Filler {
+    nova: Arc<Nova>,
+    pacer: Arc<Pacer>,
+    name: ImageName,
+    login: ImageLogin,
+    pub(super) image: Arc<Image>,
+    pub(super) backing: BackingFile,
+    /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
+    is_resumed: bool,
+    /// Why the latest attempt to fetch the rest of the image was denied.
+    denial: Mutex<Option<String>>,
+}
+
+impl Filler {
+    /// Authorizes the image. A resumed image was authorized before and may have been deleted since, so it uses the
+    /// digests that the edge has saved. The upstream still authorizes every chunk that it sends.
+    pub(super) async fn open(
+        nova: &Arc<Nova>,
+        pacer: &Arc<Pacer>,
+        name: ImageName,
+        backing: BackingFile,
+        is_resumed: bool,
+    ) -> Result<Arc<Self>, LazyError> {
+        let login = ImageLogin::new(nova, name.id).await;
+        let mut known = nova.plane.images.all();
+        known.retain(|image| is_resumed && ImageName::new(image.id, &image.tag) == name);
+        let image = match known.pop() {
+            Some(image) => image,
+            None => {
+                login
+                    .retry(|_| nova.reader(name, Priority::Boot))
+                    .await?
+                    .image
+            }
+        };
+        image.touch();
+        Ok(Arc::new(Self {
+            nova: Arc::clone(nova),
+            pacer: Arc::clone(pacer),
+            name,
+            login,
+            image,
+            backing,
+            is_resumed,
+            denial: Mutex::default(),
+        }))
+    }
+
+    pub(super) fn denial(&self) -> Option<String> {
+        self.denial.lock().clone()
+    }
+
+    fn reader(&self, caller: &Arc<Caller>, priority: Priority) -> Reader {
+        Reader::new(&self.nova.plane, caller, Arc::clone(&self.image), priority)
+    }
+
+    /// Adds a guest's read of a chunk to the recording from which boot sets are learned.
+    pub(super) fn record_read(&self, index: u32) {
+        let (reader, start) = (
+            self.reader(&self.login.caller(), Priority::Boot),
+            chunk_offset(index),
+        );
+        self.image.touch();
+        reader.record_boot_read(start..start + 1);
+    }
+
+    /// Checks the image's format, and returns the first chunk, on which that check is made.
+    pub(super) async fn check_format(
+        self: &Arc<Self>,
+        disk_format: &str,
+    ) -> Result<Bytes, LazyError> {
+        let has_first = |filler: &Self| match filler.backing.has(0) || filler.can_recover(0)? {
+            true => filler.backing.read(0).map(Some),
+            false => Ok(None),
+        };
+        let chunk = match self.on_disk(has_first).await {
+            Some(chunk) => chunk,
+            None => self.fetch(0, Priority::Boot).await?,
+        };
+        match format::check_first_chunk(&self.nova.plane.config, disk_format, &chunk) {
+            Ok(()) => Ok(chunk),
+            Err(reason) => Err(self.fail(LazyError::BadData(reason)).await),
+        }
+    }
+
+    /// Makes the first entries in the map. Call it with the chunk that has passed the format check.
+    pub(super) async fn store_first_and_zero_chunks(self: &Arc<Self>, first_chunk: Bytes) {
+        let store = move |filler: &Self| {
+            filler.backing.write(0, &first_chunk)?;
+            filler.backing.add_zero_chunks(&filler.image)
+        };
+        self.on_disk(store).await;
+    }
+
+    /// Puts a chunk into the file and the map. Waits for as long as the chunk may still arrive.
+    pub(super) async fn fill(
+        self: &Arc<Self>,
+        index: u32,
+        priority: Priority,
+    ) -> Result<(), LazyError> {
+        if self.backing.has(index) || self.recover(index).await {
+            return Ok(());
+        }
+        let chunk = self.fetch(index, priority).await?;
+        self.on_disk(move |filler| filler.backing.write(index, &chunk))
+            .await;
+        Ok(())
+    }
+
+    fn can_recover(&self, index: u32) -> io::Result<bool> {
+        Ok(self.is_resumed && self.backing.matches_digest(&self.image, index)?)
+    }
+
+    /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
+    async fn recover(self: &Arc<Self>, index: u32) -> bool {
+        let recover = move |filler: &Self| match filler.can_recover(index)? {
+            true => filler.backing.set(index, ChunkState::Data).map(|()| true),
+            false => Ok(false),
+        };
+        self.is_resumed && self.on_disk(recover).await
+    }
+
+    fn is_cached(&self, index: u32) -> bool {
+        self.nova.plane.count_cached(&self.image, index..index + 1) == 1
+    }
+
+    async fn fetch(self: &Arc<Self>, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
+        let is_urgent = priority != Priority::Prefetch && !self.is_cached(index);
+        let urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
+        let attempt = |caller: Arc<Caller>| self.try_fetch(self.reader(&caller, priority), index);
+        let fetched = self.login.retry(attempt).await;
+        drop(urgent);
+        match fetched {
+            Ok(chunk) => Ok(chunk),
+            Err(cause) => Err(self.fail(cause).await),
+        }
+    }
+
+    async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {
+        if self.login.take_needs_continuation() {
+            let reader = reader.clone();
+            tokio::spawn(async move { drop(reader.request_continuation().await) });
+        }
+        reader.ready().await?;
+        match Box::pin(reader.chunk(index, self.nova.plane.config.edge.link.patience)).await {
+            // These failures are final only if the image has other data now, which a new authorization shows.
+            Err(EdgeError::InvalidResponse(_) | EdgeError::Uncacheable(_)) => {
+                Box::pin(self.nova.reader(self.name, reader.priority)).await?;
+                Err(EdgeError::InvalidResponse("it does not contain the requested chunk").into())
+            }
+            fetched => Ok(fetched?),
+        }
+    }
+
+    /// Returns `cause`. If that is bad data, first stops all reads of the chunks in the file.
+    async fn fail(self: &Arc<Self>, cause: LazyError) -> LazyError {
+        if matches!(cause, LazyError::BadData(_)) {
+            self.on_disk(|filler| filler.backing.mark_failed()).await;
+        }
+        cause
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
+    ) -> T {
+        retry_on_disk(self.name.id, Arc::clone(self), work).await
+    }
+}
+
+/// Runs disk I/O for the image `id` on a blocking thread until it succeeds. A guest can wait for a full disk to get
+/// space again, but cannot recover from a failed read.
+pub(super) async fn retry_on_disk<S: Send + Sync + 'static, T: Send + 'static>(
+    id: ImageId,
+    state: Arc<S>,
+    work: impl Fn(&S) -> io::Result<T> + Send + Sync + 'static,
+) -> T {
+    let (work, mut has_logged) = (Arc::new(move || work(&state)), false);
+    loop {
+        let work = Arc::clone(&work);
+        match blocking(move || (*work)()).await {
+            Ok(done) => return done,
+            Err(_) if has_logged => {}
+            Err(cause) => {
+                tracing::warn!(image.id = %id, %cause, "cannot read or write a lazy image's files; retrying")
+            }
+        }
+        has_logged = true;
+        sleep(DISK_RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,250 @@
+//! One lazy image from its offer to its removal.
+//!
+//! The first open starts a task that authorizes the image, checks its format, reserves its disk space and then
+//! completes it. Every step can be repeated, so the task simply starts again after a crash.
+
+mod files;
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_mount::layout::ImageName;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::files::{SavedState, Stage};
+use super::{
+    error::LazyError,
+    filler::{Filler, retry_on_disk},
+    pacing::Pacer,
+};
+use crate::nova::{Nova, inventory, plan};
+
+/// What all lazy images share.
+pub(super) struct Shared {
+    pub(super) nova: Arc<Nova>,
+    pub(super) pacer: Arc<Pacer>,
+    /// Held from the check of the room to the reservation, so that two images cannot count on the same space.
+    pub(super) reserving: Mutex<()>,
+    pub(super) stopping: CancellationToken,
+}
+
+impl Shared {
+    /// Checks that the edge may use `bytes` more of disk space. Blocks on disk I/O.
+    pub(super) fn check_room(&self, bytes: u64) -> io::Result<Result<(), LazyError>> {
+        Ok(match bytes == 0 || bytes <= inventory::room(&self.nova)? {
+            true => Ok(()),
+            false => Err(LazyError::NoRoom(plan::NO_ROOM.to_owned())),
+        })
+    }
+}
+
+#[derive(Clone)]
+enum Phase {
+    Idle,
+    Starting,
+    Filling(Arc<Filler>),
+    Complete,
+    Refused(LazyError),
+}
+
+/// A lazy image as reported by `/status`.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct LazyStatus {
+    /// `offered`, `filling`, `complete` or `refused`.
+    pub(crate) state: &'static str,
+    pub(crate) size: u64,
+    /// The bytes that can be read without the edge, including chunks of zeros.
+    pub(crate) present_bytes: u64,
+    /// Why the edge cannot complete the image.
+    pub(crate) reason: Option<String>,
+}
+
+/// An image that has a backing file.
+pub(super) struct LazyImage {
+    pub(super) name: ImageName,
+    pub(super) shared: Arc<Shared>,
+    saved: Mutex<SavedState>,
+    phase: watch::Sender<Phase>,
+    is_withdrawn: AtomicBool,
+    /// Held while the image's files are changed, so that a task that was just stopped cannot bring one back.
+    is_removed: Mutex<bool>,
+    has_logged_cleanup_failure: AtomicBool,
+    stopping: CancellationToken,
+}
+
+impl LazyImage {
+    fn new(shared: &Arc<Shared>, name: ImageName, saved: SavedState) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            shared: Arc::clone(shared),
+            saved: Mutex::new(saved),
+            phase: watch::Sender::new(Phase::Idle),
+            is_withdrawn: false.into(),
+            is_removed: Mutex::new(false),
+            has_logged_cleanup_failure: false.into(),
+            stopping: shared.stopping.child_token(),
+        })
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.saved.lock().size
+    }
+
+    fn stage(&self) -> Stage {
+        self.saved.lock().stage
+    }
+
+    fn phase(&self) -> Phase {
+        self.phase.borrow().clone()
+    }
+
+    /// Returns true if the image has been used, and so has its disk space.
+    pub(super) fn is_reserved(&self) -> bool {
+        self.stage() != Stage::Offered
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.is_withdrawn.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_bad_data(&self) -> bool {
+        matches!(self.phase(), Phase::Refused(LazyError::BadData(_)))
+    }
+
+    pub(super) fn withdraw(&self) {
+        self.is_withdrawn.store(true, Ordering::Relaxed);
+    }
+
+    /// Undoes a withdrawal, unless the edge cannot complete the image.
+    pub(super) fn offer_again(&self) -> Result<(), String> {
+        // `refuse` sets the phase first, so this order cannot undo the withdrawal that goes with a refusal.
+        let was_withdrawn = self.is_withdrawn.swap(false, Ordering::SeqCst);
+        let Some(reason) = self.refusal() else {
+            return Ok(());
+        };
+        self.is_withdrawn.fetch_or(was_withdrawn, Ordering::SeqCst);
+        Err(reason)
+    }
+
+    /// Returns why the edge cannot complete the image, if it cannot.
+    pub(super) fn refusal(&self) -> Option<String> {
+        match self.phase() {
+            Phase::Refused(cause) => Some(cause.to_string()),
+            Phase::Filling(filler) => filler.denial(),
+            Phase::Idle | Phase::Starting | Phase::Complete => None,
+        }
+    }
+
+    pub(super) fn status(&self) -> LazyStatus {
+        let size = self.size();
+        let (state, missing_bytes) = match self.phase() {
+            Phase::Idle => ("offered", size),
+            Phase::Starting => ("filling", size),
+            Phase::Filling(filler) => (
+                "filling",
+                filler.backing.missing().len() as u64 * u64::from(CHUNK_SIZE),
+            ),
+            Phase::Complete => ("complete", 0),
+            Phase::Refused(_) => ("refused", size),
+        };
+        LazyStatus {
+            state,
+            size,
+            present_bytes: size.saturating_sub(missing_bytes),
+            reason: self.refusal(),
+        }
+    }
+
+    /// Goes on with an image that an earlier run did not complete.
+    pub(super) fn resume(self: &Arc<Self>) {
+        if self.is_reserved() {
+            self.start();
+        }
+    }
+
+    /// Waits until the image's chunks can be served. Returns `None` for a complete image, which needs no filler.
+    pub(super) async fn open(self: &Arc<Self>) -> Result<Option<Arc<Filler>>, LazyError> {
+        if self.is_withdrawn() && matches!(self.phase(), Phase::Idle) && !self.is_reserved() {
+            return Err(LazyError::Withdrawn);
+        }
+        self.start();
+        let mut changes = self.phase.subscribe();
+        loop {
+            let phase = changes.borrow_and_update().clone();
+            match phase {
+                Phase::Filling(filler) => return Ok(Some(filler)),
+                Phase::Complete => return Ok(None),
+                Phase::Refused(cause) => return Err(cause),
+                Phase::Idle | Phase::Starting => {
+                    changes.changed().await.or(Err(LazyError::Withdrawn))?
+                }
+            }
+        }
+    }
+
+    /// Starts the image's task, unless it is running or has nothing left to try.
+    fn start(self: &Arc<Self>) {
+        let is_reserved = self.is_reserved();
+        let starts = self.phase.send_if_modified(|phase| {
+            let starts = matches!(phase, Phase::Idle)
+                || (is_reserved && matches!(phase, Phase::Refused(LazyError::Denied(_))));
+            if starts {
+                *phase = Phase::Starting;
+            }
+            starts
+        });
+        if starts {
+            let image = Arc::clone(self);
+            tokio::spawn(async move {
+                if let Some(Err(cause)) = image.stopping.run_until_cancelled(image.complete()).await
+                {
+                    image.refuse(cause);
+                }
+            });
+        }
+    }
+
+    async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
+        let Shared { nova, pacer, .. } = &*self.shared;
+        let (is_resumed, disk_format) = (self.is_reserved(), self.saved.lock().disk_format.clone());
+        let backing = self.on_disk(Self::open_backing_file).await?;
+        let filler = Filler::open(nova, pacer, self.name, backing, is_resumed).await?;
+        let first_chunk = filler.check_format(&disk_format).await?;
+        if !is_resumed {
+            let filler = Arc::clone(&filler);
+            self.on_disk(move |image| image.reserve(&filler.backing, &filler.image))
+                .await?;
+        }
+        filler.store_first_and_zero_chunks(first_chunk).await;
+        self.phase.send_replace(Phase::Filling(Arc::clone(&filler)));
+        filler.complete().await?;
+        self.on_disk(|image| image.save(Stage::Complete)).await;
+        self.phase.send_replace(Phase::Complete);
+        tracing::info!(image.id = %self.name.id, "completed a lazy image");
+        Ok(())
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
+    ) -> T {
+        retry_on_disk(self.name.id, Arc::clone(self), work).await
+    }
+
+    fn refuse(&self, cause: LazyError) {
+        tracing::warn!(image.id = %self.name.id, %cause, "cannot supply a lazy image");
+        // After a denial, a file that guests have used may still hold all that they need.
+        let keeps_files = self.is_reserved() && matches!(cause, LazyError::Denied(_));
+        self.phase.send_replace(Phase::Refused(cause));
+        self.is_withdrawn.fetch_or(!keeps_files, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,206 @@
+//! Creates, repairs and removes the files of a lazy image: the backing file, its map, and a state file that records how
+//! far the image has come. All functions block on disk I/O.
+
+use std::{
+    fs, io,
+    sync::{Arc, atomic::Ordering},
+};
+
+use glimpse_mount::{
+    chunk_map::{self, ChunkState, MapState},
+    layout::ImageName,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{LazyImage, Phase, Shared};
+use crate::{
+    data::Image,
+    nova::{
+        base::{Entry, if_exists},
+        lazy::{
+            backing::{self, BackingFile},
+            error::LazyError,
+        },
+    },
+    state_file,
+};
+
+const STATE_SUFFIX: &str = ".state";
+
+/// The content of an image's state file.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct SavedState {
+    pub(super) size: u64,
+    pub(super) disk_format: String,
+    pub(super) stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Stage {
+    Offered,
+    /// The image was authorized and has its disk space.
+    Reserved,
+    /// The backing file is verified and synced.
+    Complete,
+}
+
+impl LazyImage {
+    /// Creates the files of a new image.
+    pub(in crate::nova::lazy) fn create(
+        shared: &Arc<Shared>,
+        name: ImageName,
+        size: u64,
+        disk_format: String,
+    ) -> io::Result<Arc<Self>> {
+        let stage = Stage::Offered;
+        let image = Self::new(
+            shared,
+            name,
+            SavedState {
+                size,
+                disk_format,
+                stage,
+            },
+        );
+        image.save(stage)?;
+        backing::prepare(&shared.nova, name, size)?;
+        Ok(image)
+    }
+
+    /// Loads an image, if `file_name` is the name of a state file.
+    pub(in crate::nova::lazy) fn load(shared: &Arc<Shared>, file_name: &str) -> Option<Arc<Self>> {
+        let name = file_name.strip_suffix(STATE_SUFFIX)?.parse().ok()?;
+        let image = Self::new(
+            shared,
+            name,
+            state_file::read(&shared.nova.layout.images(), file_name)?,
+        );
+        if let Err(cause) = image.repair() {
+            tracing::warn!(image.id = %image.name.id, %cause, "cannot open the files of a lazy image");
+        }
+        Some(image)
+    }
+
+    fn repair(&self) -> io::Result<()> {
+        let (nova, size) = (&self.shared.nova, self.size());
+        if !backing::exists(&nova.layout, self.name, size)? {
+            self.save(Stage::Offered)?;
+        }
+        let map = backing::prepare(nova, self.name, size)?;
+        if map.state()? == MapState::Failed {
+            self.refuse(LazyError::BadData(
+                "its data failed verification".to_owned(),
+            ));
+        } else if self.stage() == Stage::Complete {
+            let entries = (0..).zip(map.entries()?);
+            for (index, _) in entries.filter(|(_, state)| *state == ChunkState::Missing) {
+                map.set(index, ChunkState::Data)?;
+            }
+            self.phase.send_replace(Phase::Complete);
+        }
+        Ok(())
+    }
+
+    pub(super) fn save(&self, stage: Stage) -> io::Result<()> {
+        let is_removed = self.is_removed.lock();
+        if !*is_removed {
+            let mut saved = self.saved.lock().clone();
+            saved.stage = stage;
+            let folder = self.shared.nova.layout.images();
+            state_file::write(&folder, &self.state_file_name(), &saved)
+                .map_err(io::Error::other)?;
+            *self.saved.lock() = saved;
+        }
+        Ok(())
+    }
+
+    fn state_file_name(&self) -> String {
+        format!("{}{STATE_SUFFIX}", self.name)
+    }
+
+    pub(super) fn open_backing_file(&self) -> io::Result<Result<BackingFile, LazyError>> {
+        let (nova, is_removed) = (&self.shared.nova, self.is_removed.lock());
+        if *is_removed {
+            return Ok(Err(LazyError::Withdrawn));
+        }
+        backing::prepare(nova, self.name, self.size())?;
+        BackingFile::open(&nova.layout, self.name).map(Ok)
+    }
+
+    pub(super) fn reserve(
+        &self,
+        backing: &BackingFile,
+        image: &Image,
+    ) -> io::Result<Result<(), LazyError>> {
+        let _reserving = self.shared.reserving.lock();
+        let needed = backing::needed_bytes(image).saturating_sub(backing.disk_usage()?);
+        if let Err(no_room) = self.shared.check_room(needed)? {
+            return Ok(Err(no_room));
+        }
+        match backing.reserve(image) {
+            Err(cause)
+                if matches!(
+                    cause.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                ) =>
+            {
+                Ok(Err(LazyError::NoRoom(cause.to_string())))
+            }
+            reserved => reserved.and_then(|()| self.save(Stage::Reserved)).map(Ok),
+        }
+    }
+
+    /// Replaces the link if the image is complete. If it is withdrawn, removes the link, and the files unless they are
+    /// open. Returns true if the files are gone.
+    pub(in crate::nova::lazy) fn clean_up(&self) -> bool {
+        self.try_clean_up().unwrap_or_else(|cause| {
+            let is_locked_by_nova = cause.kind() == io::ErrorKind::WouldBlock;
+            if !is_locked_by_nova && !self.has_logged_cleanup_failure.swap(true, Ordering::Relaxed) {
+                tracing::warn!(image.id = %self.name.id, %cause, "cannot replace or remove a lazy image; retrying");
+            }
+            false
+        })
+    }
+
+    fn try_clean_up(&self) -> io::Result<bool> {
+        let (nova, name) = (&self.shared.nova, self.name);
+        let has_link = || {
+            nova.base
+                .entry(name.id)
+                .map(|entry| entry == Entry::Link(name))
+        };
+        if !self.is_withdrawn() {
+            if matches!(self.phase(), Phase::Complete) && has_link()? {
+                nova.base.replace_link(name)?;
+            }
+            return Ok(false);
+        }
+        let mut is_removed = self.is_removed.lock();
+        if *is_removed {
+            return Ok(true);
+        }
+        if has_link()? {
+            let locked = nova.base.lock(name.id)?;
+            if locked.entry()? == Entry::Link(name) {
+                locked.remove()?;
+            }
+        }
+        let map = nova.layout.chunk_map(name);
+        let Some(_unused) = chunk_map::lock_if_unused(&map)? else {
+            return Ok(false);
+        };
+        self.stopping.cancel();
+        if !self.has_bad_data() {
+            self.phase
+                .send_replace(Phase::Refused(LazyError::Withdrawn));
+        }
+        // The state file goes last, so that the next run finds what a crash has left.
+        let state = nova.layout.images().join(self.state_file_name());
+        for path in [nova.layout.backing_file(name), map, state] {
+            if_exists(fs::remove_file(path))?;
+        }
+        *is_removed = true;
+        Ok(true)
+    }
+}

@@ -1,0 +1,148 @@
+//! Retries the requests of one lazy image for as long as their failure may pass, because a guest does not retry a
+//! failed read. A denial is final only for a token that is new: an upstream may treat an expired token as anonymous,
+//! and then responds as if the image did not exist.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use glimpse_registry::image::ImageId;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::error::LazyError;
+use crate::{
+    account::AccountError, authorization::TOO_MANY_NEW_CALLERS, caller::Caller, error::EdgeError,
+    nova::Nova,
+};
+
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long after a login its token is taken to be valid.
+const NEW_TOKEN_AGE: Duration = Duration::from_secs(60);
+
+/// The token with which one lazy image is fetched.
+pub(super) struct ImageLogin {
+    nova: Arc<Nova>,
+    id: ImageId,
+    /// Each image has its own `Caller`, which holds that image's continuation token.
+    caller: Mutex<Arc<Caller>>,
+    /// When the token was issued, if that is known. The lock is held while the token is replaced.
+    issued_at: tokio::sync::Mutex<Option<Instant>>,
+    needs_continuation: AtomicBool,
+    /// True from a logged failure to the next success, so that an outage is logged once.
+    is_failing: AtomicBool,
+}
+
+impl ImageLogin {
+    /// Takes the token of the account's latest login. If the login fails, starts without a token, which is enough for
+    /// the chunks in the cache.
+    pub(super) async fn new(nova: &Arc<Nova>, id: ImageId) -> Self {
+        let caller = match nova.account.session(LOCALHOST, None).await {
+            Ok(session) => session.caller,
+            Err(_) => nova.plane.caller(&HeaderMap::new(), LOCALHOST),
+        };
+        Self {
+            nova: Arc::clone(nova),
+            id,
+            caller: Mutex::new(caller),
+            issued_at: tokio::sync::Mutex::default(),
+            needs_continuation: true.into(),
+            is_failing: false.into(),
+        }
+    }
+
+    pub(super) fn caller(&self) -> Arc<Caller> {
+        Arc::clone(&self.caller.lock())
+    }
+
+    /// Returns true once for each token: a continuation token should then be requested with it.
+    pub(super) fn take_needs_continuation(&self) -> bool {
+        self.needs_continuation.swap(false, Ordering::Relaxed)
+    }
+
+    /// Runs `work` until it succeeds, or fails for a reason that will not pass.
+    pub(super) async fn retry<T, F: Future<Output = Result<T, AccountError>>>(
+        &self,
+        work: impl Fn(Arc<Caller>) -> F,
+    ) -> Result<T, LazyError> {
+        loop {
+            let caller = self.caller();
+            let failure = match work(Arc::clone(&caller)).await {
+                Ok(done) => {
+                    self.is_failing.store(false, Ordering::Relaxed);
+                    return Ok(done);
+                }
+                Err(failure) => failure,
+            };
+            match &failure {
+                AccountError::Edge(cause @ EdgeError::Mismatch(_)) => {
+                    return Err(LazyError::BadData(cause.to_string()));
+                }
+                AccountError::Edge(cause) if cause.is_denial() => {
+                    match Box::pin(self.replace_token(&caller, cause)).await {
+                        Ok(true) => continue,
+                        Ok(false) => return Err(LazyError::Denied(cause.clone())),
+                        Err(_) => {}
+                    }
+                }
+                AccountError::Edge(cause) if is_final(cause) => {
+                    return Err(LazyError::Denied(cause.clone()));
+                }
+                AccountError::Edge(_) | AccountError::Login => {}
+            }
+            if !self.is_failing.swap(true, Ordering::Relaxed) {
+                tracing::warn!(image.id = %self.id, cause = %failure, "cannot fetch a lazy image; its reads wait");
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Replaces the token of `refused`, unless another task has done so. Returns false if another token would get the
+    /// same `denial`.
+    async fn replace_token(
+        &self,
+        refused: &Arc<Caller>,
+        denial: &EdgeError,
+    ) -> Result<bool, AccountError> {
+        let mut issued_at = self.issued_at.lock().await;
+        if !Arc::ptr_eq(refused, &self.caller()) {
+            return Ok(true);
+        }
+        if *denial != EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)
+            && issued_at.is_some_and(|at| at.elapsed() < NEW_TOKEN_AGE)
+        {
+            return Ok(false);
+        }
+        let account = &self.nova.account;
+        let latest = account.session(LOCALHOST, None).await?;
+        let (session, at) = match latest.caller.key == refused.key {
+            true => (
+                account.session(LOCALHOST, Some(&latest)).await?,
+                Some(Instant::now()),
+            ),
+            false => (latest, None),
+        };
+        *issued_at = at;
+        *self.caller.lock() = session.caller;
+        self.needs_continuation.store(true, Ordering::Relaxed);
+        Ok(true)
+    }
+}
+
+/// Returns true if the edge cannot expect to get an image's data after this failure.
+pub(super) fn is_final(failure: &EdgeError) -> bool {
+    let may_pass = [
+        TOO_MANY_NEW_CALLERS,
+        EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED),
+    ];
+    (failure.is_lasting() && !may_pass.contains(failure))
+        || *failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,231 @@
+//! The edge's side of lazy images: it fills their backing files, first with the chunks that guests read and then with
+//! the rest, and finally replaces each link in Nova's cache with the complete file.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `connection` | The socket on which the mount asks for chunks, and read-ahead. |
+//! | `image` | One image from its offer to its removal, and what is saved about it. |
+//! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
+//! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
+//! | `boots`, `error` | Statistics of recent boots; the failures that are final. |
+
+mod backing;
+mod boots;
+mod connection;
+mod error;
+mod filler;
+mod image;
+mod login;
+mod pacing;
+
+use std::{collections::HashMap, fs, io, sync::Arc, time::Duration};
+
+use glimpse_http::serve::SocketFile;
+use glimpse_mount::{chunk_map, layout::ImageName};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    boots::BootHistory,
+    image::{LazyImage, Shared},
+    pacing::Pacer,
+};
+pub(crate) use self::{boots::BootReport, image::LazyStatus};
+use super::{Nova, blocking};
+use crate::{account::AccountError, upstream::Priority};
+
+/// How often the links of complete images are replaced, and the files of withdrawn images are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The reason why an image is not offered.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OfferError {
+    /// The edge could not complete the image, so Nova must not get a link to it.
+    #[error("{0}")]
+    Refused(String),
+    /// The edge cannot decide now. An existing link may stay.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<io::Error> for OfferError {
+    fn from(cause: io::Error) -> Self {
+        Self::Unavailable(cause.to_string())
+    }
+}
+
+/// All images that have a backing file.
+pub(super) struct LazyImages {
+    shared: Arc<Shared>,
+    /// An image with bad data stays here after its files are removed, so that it is not offered again.
+    images: Mutex<HashMap<ImageName, Arc<LazyImage>>>,
+    /// The disk space that each authorized image needs. It saves asking the upstream again at every offer.
+    needed_bytes: Mutex<HashMap<ImageName, u64>>,
+    /// Held while an image is offered or removed.
+    changing: Mutex<()>,
+    boots: BootHistory,
+}
+
+impl LazyImages {
+    /// Loads the images of earlier runs. Blocks on disk I/O.
+    pub(super) fn open(nova: &Arc<Nova>) -> Arc<Self> {
+        let shared = Arc::new(Shared {
+            nova: Arc::clone(nova),
+            pacer: Arc::new(Pacer::new()),
+            reserving: Mutex::new(()),
+            stopping: CancellationToken::new(),
+        });
+        let files = fs::read_dir(nova.layout.images())
+            .into_iter()
+            .flatten()
+            .flatten();
+        let images = files.filter_map(|file| LazyImage::load(&shared, file.file_name().to_str()?));
+        let images = Mutex::new(images.map(|image| (image.name, image)).collect());
+        Arc::new(Self {
+            shared,
+            images,
+            needed_bytes: Mutex::default(),
+            changing: Mutex::new(()),
+            boots: BootHistory::default(),
+        })
+    }
+
+    /// Binds the mount's socket. The returned future serves it and completes the images that have been used, until it
+    /// is dropped. Only the edge's user and root can connect.
+    pub(super) fn bind(self: &Arc<Self>) -> io::Result<impl Future<Output = ()> + use<>> {
+        let socket = SocketFile::bind(&self.shared.nova.layout.socket(), None)?;
+        let lazy = Arc::clone(self);
+        Ok(async move {
+            let _stop = lazy.shared.stopping.clone().drop_guard();
+            lazy.all().iter().for_each(LazyImage::resume);
+            let max_connections = lazy.shared.nova.plane.config.edge.max_images;
+            let serve = |stream| {
+                let lazy = Arc::clone(&lazy);
+                async move { connection::serve(stream, |name| lazy.get(name), &lazy.boots).await }
+            };
+            tokio::join!(
+                connection::accept(socket, max_connections, serve),
+                lazy.clean_up_loop()
+            );
+        })
+    }
+
+    /// Makes sure that the image has a backing file, if the edge could complete it. Call it at every poll, because the
+    /// answer changes with the free space. Only the first call asks the upstream, and none fetches image data.
+    pub(super) async fn offer(
+        self: &Arc<Self>,
+        name: ImageName,
+        size: u64,
+        disk_format: &str,
+    ) -> Result<(), OfferError> {
+        let known = self.get(name);
+        if let Some(reason) = known.as_ref().and_then(|image| image.refusal()) {
+            return Err(OfferError::Refused(reason));
+        }
+        let needed = match known.is_some_and(|image| image.is_reserved()) {
+            true => 0,
+            false => self.measure(name).await?,
+        };
+        let (lazy, disk_format) = (Arc::clone(self), disk_format.to_owned());
+        let offer = move || -> io::Result<Result<(), OfferError>> {
+            let _changing = lazy.changing.lock();
+            let known = lazy.get(name);
+            // The first open may have reserved the space in the meantime.
+            if !known.as_ref().is_some_and(|image| image.is_reserved())
+                && let Err(no_room) = lazy.shared.check_room(needed)?
+            {
+                return Ok(Err(OfferError::Refused(no_room.to_string())));
+            }
+            if let Some(image) = known {
+                return Ok(image.offer_again().map_err(OfferError::Refused));
+            }
+            let image = LazyImage::create(&lazy.shared, name, size, disk_format)?;
+            lazy.images.lock().insert(name, image);
+            Ok(Ok(()))
+        };
+        blocking(offer).await?
+    }
+
+    /// Authorizes the edge's login for an image, and returns the disk space that the complete image needs.
+    async fn measure(&self, name: ImageName) -> Result<u64, OfferError> {
+        let (nova, known) = (
+            &self.shared.nova,
+            self.needed_bytes.lock().get(&name).copied(),
+        );
+        if let Some(needed) = known {
+            return Ok(needed);
+        }
+        let image = match nova.reader(name, Priority::Prefetch).await {
+            Ok(reader) => reader.image,
+            Err(AccountError::Edge(cause)) if login::is_final(&cause) => {
+                return Err(OfferError::Refused(cause.to_string()));
+            }
+            Err(cause) => return Err(OfferError::Unavailable(cause.to_string())),
+        };
+        let needed = blocking(move || Ok(backing::needed_bytes(&image))).await?;
+        let mut all = self.needed_bytes.lock();
+        if all.len() >= nova.plane.config.edge.max_images {
+            all.clear();
+        }
+        all.insert(name, needed);
+        Ok(needed)
+    }
+
+    /// Removes the image's link, if it has one, and after the last close its files. An open image is still served.
+    pub(super) fn withdraw(&self, name: ImageName) {
+        if let Some(image) = self.get(name) {
+            image.withdraw();
+        }
+    }
+
+    /// Returns the images that are not withdrawn.
+    pub(super) fn names(&self) -> Vec<ImageName> {
+        let offered = self.all().into_iter().filter(|image| !image.is_withdrawn());
+        offered.map(|image| image.name).collect()
+    }
+
+    /// Returns true if the mount has the image open, or if that cannot be determined. Blocks on disk I/O.
+    pub(super) fn is_in_use(&self, name: ImageName) -> bool {
+        let _changing = self.changing.lock();
+        chunk_map::is_open(&self.shared.nova.layout.chunk_map(name)).unwrap_or(true)
+    }
+
+    pub(super) fn status(&self, name: ImageName) -> Option<LazyStatus> {
+        self.get(name).map(|image| image.status())
+    }
+
+    /// Returns the most recent boots, newest first.
+    pub(super) fn boots(&self) -> Vec<BootReport> {
+        self.boots.reports()
+    }
+
+    fn get(&self, name: ImageName) -> Option<Arc<LazyImage>> {
+        self.images.lock().get(&name).cloned()
+    }
+
+    fn all(&self) -> Vec<Arc<LazyImage>> {
+        self.images.lock().values().cloned().collect()
+    }
+
+    async fn clean_up_loop(self: &Arc<Self>) {
+        loop {
+            let lazy = Arc::clone(self);
+            drop(tokio::task::spawn_blocking(move || lazy.clean_up()).await);
+            tokio::time::sleep(CLEANUP_INTERVAL).await;
+        }
+    }
+
+    fn clean_up(&self) {
+        let max_images = self.shared.nova.plane.config.edge.max_images;
+        for image in self.all() {
+            let _changing = self.changing.lock();
+            if image.clean_up() {
+                self.needed_bytes.lock().remove(&image.name);
+                let mut images = self.images.lock();
+                if !image.has_bad_data() || images.len() > max_images {
+                    images.remove(&image.name);
+                }
+            }
+        }
+    }
+}

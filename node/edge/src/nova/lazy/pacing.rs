@@ -1,0 +1,92 @@
+//! Keeps the link free for booting guests while the rest of their images is fetched.
+//!
+//! A low priority is not enough for that. It only orders the requests that wait for a permit, while those in flight
+//! share the link with a guest's read and may delay it by `edge.link.target_delay`. A boot makes hundreds of such reads
+//! one after another. The background fetch therefore stops at every urgent fetch, and comes back gradually.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// How long after the last urgent fetch the background fetch resumes, with one chunk at a time.
+const RESUME_AFTER: Duration = Duration::from_secs(1);
+
+/// How often the number of concurrent background fetches then doubles.
+const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long urgent fetches that make no progress hold up the background fetch.
+const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
+
+/// Tracks the urgent fetches of all lazy images: guests' reads, read-ahead and boot sets.
+pub(super) struct Pacer(Mutex<Activity>);
+
+struct Activity {
+    running: usize,
+    /// When an urgent fetch last began or ended.
+    changed_at: Instant,
+}
+
+/// Pauses the background fetch until it is dropped.
+pub(super) struct UrgentFetch<'a>(&'a Pacer);
+
+impl Pacer {
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(Activity {
+            running: 0,
+            changed_at: Instant::now(),
+        }))
+    }
+
+    pub(super) fn begin_urgent_fetch(&self) -> UrgentFetch<'_> {
+        let mut activity = self.0.lock();
+        activity.running += 1;
+        activity.changed_at = Instant::now();
+        UrgentFetch(self)
+    }
+
+    /// Returns how many chunks of one image may now be fetched concurrently in the background.
+    pub(super) fn background_limit(&self) -> usize {
+        let activity = self.0.lock();
+        let pause = match activity.running {
+            0 => RESUME_AFTER,
+            _ => MAX_URGENT_WAIT,
+        };
+        let resumed = activity.changed_at.elapsed().checked_sub(pause);
+        resumed.map_or(0, |resumed| {
+            1 << (resumed.as_secs() / DOUBLING_INTERVAL.as_secs()).min(16)
+        })
+    }
+}
+
+impl Drop for UrgentFetch<'_> {
+    fn drop(&mut self) {
+        let mut activity = self.0.0.lock();
+        activity.running -= 1;
+        activity.changed_at = Instant::now();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_background_fetch_stops_for_an_urgent_one_and_comes_back_gradually() {
+        let pacer = Pacer::new();
+        let urgent = pacer.begin_urgent_fetch();
+        advance(Duration::from_secs(10)).await;
+        assert_eq!(pacer.background_limit(), 0);
+        drop(urgent);
+        for expected in [0, 1, 1, 2, 2, 4] {
+            assert_eq!(pacer.background_limit(), expected);
+            advance(Duration::from_secs(1)).await;
+        }
+        let _stuck = pacer.begin_urgent_fetch();
+        assert_eq!(pacer.background_limit(), 0);
+        advance(MAX_URGENT_WAIT).await;
+        assert_eq!(pacer.background_limit(), 1);
+    }
+}

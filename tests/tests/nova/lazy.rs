@@ -1,0 +1,271 @@
+//! Lazy images with a real node, edge and mount. The tests read Nova's entry as QEMU would, and pause the link to keep
+//! the edge from completing an image too early.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use glimpse_tests::{eventually, random_bytes, samples};
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use crate::host::{Host, MIB};
+
+/// Where a chunk map has the kernel's boot ID.
+const BOOT_ID_OFFSET: u64 = 16;
+
+/// Returns 8 chunks of data, 8 of zeros, 8 of data and a short one.
+fn disk() -> Bytes {
+    let parts = [
+        random_bytes(8 * MIB, 1),
+        Bytes::from(vec![0_u8; 8 * MIB]),
+        random_bytes(8 * MIB + 512, 2),
+    ];
+    Bytes::from(parts.concat())
+}
+
+/// Opens on another thread, because the link's proxy runs on the test's thread.
+async fn open(path: PathBuf) -> io::Result<Arc<File>> {
+    spawn_blocking(move || File::open(path).map(Arc::new))
+        .await
+        .unwrap()
+}
+
+fn read(file: &Arc<File>, offset: usize, length: usize) -> JoinHandle<io::Result<Vec<u8>>> {
+    let file = Arc::clone(file);
+    spawn_blocking(move || {
+        let mut bytes = vec![0; length];
+        file.read_exact_at(&mut bytes, offset as u64)
+            .map(|()| bytes)
+    })
+}
+
+async fn assert_block(file: &Arc<File>, data: &Bytes, offset: usize) {
+    let found = read(file, offset, 4096).await.unwrap().unwrap();
+    assert!(
+        found == data[offset..offset + 4096],
+        "wrong data at {offset}"
+    );
+}
+
+/// Opens an offered image and reads its start, over a link that pauses in the middle of the second chunk.
+async fn begin_boot(host: &Host, id: &str, data: &Bytes) -> Arc<File> {
+    host.link.pause_after(3 * MIB as u64 / 2);
+    let file = open(host.nova.entry(id)).await.unwrap();
+    assert_block(&file, data, 0).await;
+    file
+}
+
+fn backing_file(host: &Host, id: &str) -> PathBuf {
+    let target = fs::read_link(host.nova.entry(id)).unwrap();
+    host.own_directory("images")
+        .join(target.file_name().unwrap())
+}
+
+fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
+    let file = File::options().write(true).open(path).unwrap();
+    file.write_all_at(bytes, offset).unwrap();
+}
+
+async fn chunks_fetched(host: &Host) -> usize {
+    host.edge.metric("edge_link_bytes_total").await as usize / MIB
+}
+
+async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
+    host.edge.stop().await;
+    host.edge.configure(key, value);
+    host.edge.restart().await;
+}
+
+/// Starts a host whose upstream has no manifests, like Glance, and whose edge has a cache of 16 MiB.
+async fn host_without_manifests() -> Host {
+    let mut host = Host::start(true).await;
+    host.upstream.stop().await;
+    host.upstream.configure("api.chunks", false);
+    host.upstream.restart().await;
+    host.edge.configure("cache.memory", "8MiB");
+    reconfigure_edge(&mut host, "cache.size", "16MiB").await;
+    host
+}
+
+/// Waits until Nova's cache has no entry for the image, and checks that the edge's next updates make none.
+async fn assert_not_offered(host: &Host, id: &str) {
+    let is_absent = || host.nova.entry(id).symlink_metadata().is_err();
+    eventually("the link is removed", async || is_absent().then_some(())).await;
+    let before = host.edge.metric("edge_nova_updates_total").await;
+    eventually("further updates", async || {
+        assert!(is_absent(), "the image is offered");
+        (host.edge.metric("edge_nova_updates_total").await >= before + 4.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn an_offer_costs_no_image_data_and_no_disk_space() {
+    let host = Host::start(true).await;
+    let id = host.offer("lazy", "raw", &disk()).await;
+    assert_eq!(
+        fs::metadata(host.nova.entry(&id)).unwrap().len(),
+        disk().len() as u64
+    );
+    assert_eq!(chunks_fetched(&host).await, 0);
+    assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link() {
+    let (mut host, data) = (Host::start(true).await, disk());
+    reconfigure_edge(&mut host, "edge.link.prefetch_window", "0 0 29 2 *").await;
+    let id = host.offer("lazy", "raw", &data).await;
+    let backing = backing_file(&host, &id);
+    let file = begin_boot(&host, &id, &data).await;
+    assert_block(&file, &data, 12 * MIB).await;
+    assert_eq!(chunks_fetched(&host).await, 1);
+    let used_mib = || fs::metadata(&backing).unwrap().blocks() as usize * 512 / MIB;
+    assert_eq!(used_mib(), 16, "the space for the data is reserved");
+
+    host.complete(&id, &data).await;
+    assert_eq!(
+        fs::metadata(host.nova.entry(&id)).unwrap().ino(),
+        fs::metadata(&backing).unwrap().ino()
+    );
+    assert_eq!((used_mib(), chunks_fetched(&host).await), (16, 16));
+    assert_block(&file, &data, 20 * MIB).await;
+    assert_eq!(host.edge.metric("edge_nova_boots_total").await, 1.0);
+    assert!(host.edge.metric("edge_nova_read_wait_seconds_total").await > 0.0);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
+    let (mut host, data) = (Host::start(true).await, disk());
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = begin_boot(&host, &id, &data).await;
+    let reading = read(&file, 0, data.len());
+    eventually("the second chunk is on its way", async || {
+        (host.edge.metric("edge_link_bytes_total").await > 1.2 * MIB as f64).then_some(())
+    })
+    .await;
+    host.edge.kill();
+    host.upstream.kill();
+    host.link.pause_after(u64::MAX);
+    assert_block(&file, &data, 12 * MIB).await;
+    host.edge.restart().await;
+    eventually("the edge is offline", async || {
+        (host.edge.metric("edge_offline").await == 1.0).then_some(())
+    })
+    .await;
+    assert!(!reading.is_finished());
+
+    host.upstream.restart().await;
+    assert!(reading.await.unwrap().unwrap() == data);
+    host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_deleted_image_keeps_its_present_chunks_until_the_last_close() {
+    let (host, data) = (Host::start(true).await, disk());
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = begin_boot(&host, &id, &data).await;
+    host.upstream.client().remove(&id).await.expect(204);
+    host.link.pause_after(u64::MAX);
+    assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());
+    assert_not_offered(&host, &id).await;
+    assert_block(&file, &data, MIB - 4096).await;
+
+    drop(file);
+    let files = || fs::read_dir(host.own_directory("images")).unwrap().count();
+    eventually("the files are removed", async || {
+        (files() == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_deleted_image_is_still_read_from_the_chunk_cache() {
+    let (host, data) = (Host::start(true).await, disk());
+    let id = host.offer("lazy", "raw", &data).await;
+    let last = 22 * MIB;
+    let range = format!("bytes={last}-{last}");
+    host.edge.client().range(&id, &range).await.expect(206);
+    let file = begin_boot(&host, &id, &data).await;
+    host.upstream.client().remove(&id).await.expect(204);
+    host.link.pause_after(u64::MAX);
+    assert!(read(&file, 19 * MIB, 4096).await.unwrap().is_err());
+    assert_block(&file, &data, last).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_qcow2_that_is_declared_as_raw_is_refused_and_withdrawn() {
+    let host = Host::start(true).await;
+    let id = host
+        .offer("lazy", "raw", &Bytes::from(samples::qcow2(1 << 30)))
+        .await;
+    assert!(open(host.nova.entry(&id)).await.is_err());
+    host.edge.wait_for_log("its data is qcow2").await;
+    assert_not_offered(&host, &id).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn an_image_is_offered_only_if_its_data_fits_into_the_budget() {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.budget", "10MiB").await;
+    let too_large = host.upload("lazy", "raw", &disk()).await;
+    host.offer("lazy", "raw", &disk().slice(..16 * MIB)).await;
+    assert_not_offered(&host, &too_large).await;
+    assert_eq!(chunks_fetched(&host).await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn after_a_reboot_intact_chunks_are_kept_and_wrong_bytes_are_replaced() {
+    let (mut host, data) = (Host::start(true).await, disk());
+    let id = host.offer("lazy", "raw", &data).await;
+    let backing = backing_file(&host, &id);
+    drop(begin_boot(&host, &id, &data).await);
+    host.edge.kill();
+    // The map lists the first chunk and the zeros. Neither was synced, while other chunks did reach the disk.
+    overwrite(&backing, 0, &data);
+    for chunk in [0, 10, 20] {
+        overwrite(&backing, (chunk * MIB + 4096) as u64, b"wrong bytes");
+    }
+    let map = format!("{}.map", backing.display());
+    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+
+    host.edge.restart().await;
+    host.complete(&id, &data).await;
+    assert!(chunks_fetched(&host).await <= 2);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn an_image_without_a_manifest_is_completed_although_it_is_larger_than_the_cache() {
+    let (mut host, data) = (host_without_manifests().await, random_bytes(40 * MIB, 3));
+    let id = host.offer("lazy", "raw", &data).await;
+    let _file = begin_boot(&host, &id, &data).await;
+    host.complete(&id, &data).await;
+    assert_eq!(chunks_fetched(&host).await, 40);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_file_that_does_not_match_the_hash_fails_its_reads_and_is_withdrawn() {
+    // The image is too large to be verified in the cache, from which the edge could otherwise repair the file.
+    let (host, data) = (host_without_manifests().await, random_bytes(40 * MIB, 3));
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = begin_boot(&host, &id, &data).await;
+    overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
+    host.link.pause_after(u64::MAX);
+    assert_not_offered(&host, &id).await;
+    assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());
+}
