@@ -162,6 +162,7 @@ impl Admin {
                 "boot_sets_held": sets.iter().filter(|(_, is_held)| *is_held).count(),
                 "transfers": transfers.collect::<Vec<_>>(),
                 "cache_audit": audit::status(&self.edge),
+                "nova": self.edge.nova.as_ref().map(|nova| nova.status()),
                 "corrupt_chunks": self.edge.cache.stats().corrupt_slots,
             },
             "warnings": reload::warnings(&self.edge),

@@ -1,5 +1,5 @@
-//! The checks that `glimpse doctor` runs on an edge. They read only state that the edge already has in memory, and
-//! their results have the same form as those of a node.
+//! The checks that `glimpse doctor` runs on an edge. Apart from Nova's directories and configuration, they read only
+//! state that the edge already has in memory. Their results have the same form as those of a node.
 
 use glimpse_http::admin::doctor::{ADVICE, CheckReport};
 use serde_json::{Value, json};
@@ -14,6 +14,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
     ("upstream", check_upstream),
     ("site", check_site),
     ("cache", check_cache),
+    ("nova", check_nova),
 ];
 
 /// Returns the names of all checks.
@@ -79,6 +80,13 @@ fn check_site(edge: &Edge) -> Vec<Value> {
     let peers = edge.site.iter().flat_map(|site| site.others());
     let down = peers.filter(|(_, is_up)| !is_up);
     down.map(|(peer, _)| down_finding(&peer.endpoint, remedy))
+        .collect()
+}
+
+fn check_nova(edge: &Edge) -> Vec<Value> {
+    let found = edge.nova.iter().flat_map(|nova| nova.findings());
+    found
+        .map(|found| finding(&found.subject, &found.problem, found.remedy))
         .collect()
 }
 

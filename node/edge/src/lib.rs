@@ -70,6 +70,8 @@ pub(crate) struct Edge {
     certificate: Option<Arc<Certificate>>,
     /// The background audit of the cache, unless it is disabled.
     audit: Option<Mutex<CacheAudit>>,
+    /// Nova's image cache, if `[edge.nova]` is on.
+    nova: Option<Arc<nova::NovaCache>>,
 }
 
 impl Deref for Edge {

@@ -38,6 +38,7 @@ use crate::{
     documents::Documents,
     grants::AuthorizationCache,
     headers, nbd_exports,
+    nova::NovaCache,
     peer_service::PeerService,
     persistence::{self, StateSaver},
     reload,
@@ -131,6 +132,9 @@ impl RunningEdge {
         tasks.spawn(boots::watch(Arc::clone(&edge.plane)));
         tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
         tasks.spawn(audit::run(Arc::clone(&edge)));
+        if let Some(nova) = &edge.nova {
+            tasks.spawn(Arc::clone(nova).run());
+        }
         tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
         tracing::info!(
             api = %api.address(),
@@ -236,8 +240,10 @@ fn build(
     });
     let audit_settings = plane.config.cache.audit_settings();
     let audit = CacheAudit::new(Arc::clone(&plane.cache), audit_settings, clock::now());
+    let authorizer = Authorizer::new(Arc::clone(&plane), offline);
     let edge = Edge {
-        authorizer: Authorizer::new(Arc::clone(&plane), offline),
+        nova: NovaCache::new(&plane, &authorizer),
+        authorizer,
         plane,
         pseudonym,
         overload: OverloadDetector::default(),

@@ -20,7 +20,7 @@ use prometheus_client::{
 
 pub use self::labels::{
     BuildLabel, CallLabels, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel,
-    StoreLabel, WorkerLabels,
+    StateLabel, StoreLabel, WorkerLabels,
 };
 pub use self::registration::Description;
 use self::registration::{NewMetric, metrics, register};
@@ -376,6 +376,23 @@ metrics! {
         "Requests from NBD clients";
     nbd_errors: Counter = "nbd_errors_total",
         "NBD requests that got an error response";
+    nova_images: Family<StateLabel, Gauge> = "edge_nova_images",
+        "Images of `[edge.nova]` by state: lazy, filling, complete, seeding, seeded, waiting, withdrawn, foreign, \
+         skipped or failed";
+    nova_disk: Gauge = "edge_nova_disk_bytes",
+        "Disk space of the edge's files in Nova's instances directory, which counts against edge.nova.budget";
+    nova_mounted: Gauge = "edge_nova_mounted",
+        "1 while the mount for lazy images is running";
+    nova_problems: Gauge = "edge_nova_problems",
+        "Problems that keep the edge from offering images to Nova. `glimpse doctor` lists them";
+    nova_updates: Counter = "edge_nova_updates_total",
+        "Times that the edge has compared Nova's image cache with the selected images";
+    nova_boots: Counter = "edge_nova_boots_total",
+        "Boots from lazy images. Boots of one image within two minutes count as one";
+    nova_read_wait: Counter<f64> = "edge_nova_read_wait_seconds_total",
+        "Time that reads of lazy images waited for the edge";
+    nova_read_wait_bytes: Counter = "edge_nova_read_wait_bytes_total",
+        "Bytes of the chunks that reads of lazy images waited for";
 }
 
 /// The label values of `auth_validations`. Their series are exported as 0 from startup, as are those of the other label

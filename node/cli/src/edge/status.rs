@@ -74,11 +74,55 @@ pub(crate) fn table(status: &Value) -> String {
         let image = text(&transfer["image"]);
         row("transfer", format!("{image}: {held} of {size}"));
     }
+    for (name, value) in nova_rows(&edge["nova"]) {
+        row(name, value);
+    }
     for warning in items(&status["warnings"]) {
         let (key, message) = (text(&warning["key"]), text(&warning["message"]));
         row("warning", format!("{key}: {message}"));
     }
     columns(&rows)
+}
+
+/// Returns the rows for `[edge.nova]`, or none if it is off.
+fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
+    if !nova.is_object() {
+        return Vec::new();
+    }
+    let (used, budget) = (bytes(&nova["disk_bytes"]), bytes(&nova["budget_bytes"]));
+    let mount = if nova["mounted"] == true {
+        "mounted"
+    } else {
+        "not mounted"
+    };
+    let mut rows = vec![(
+        "nova",
+        format!("{used} of {budget} used; the view is {mount}"),
+    )];
+    rows.extend(items(&nova["problems"]).map(|problem| ("nova problem", text(problem).to_owned())));
+    for image in items(&nova["images"]) {
+        let [id, name, state, reason] =
+            ["id", "name", "state", "reason"].map(|key| text(&image[key]));
+        let line = format!(
+            "{id} ({name}) {state}, {} on disk",
+            bytes(&image["disk_bytes"])
+        );
+        rows.push(("nova image", with_cause(&line, reason)));
+    }
+    for boot in items(&nova["boots"]) {
+        let started = jiff::Timestamp::from_second(count(&boot["started_at"]).cast_signed())
+            .unwrap_or_default();
+        let (seconds, waited) = (
+            boot["waited_seconds"].as_f64().unwrap_or(0.0),
+            bytes(&boot["waited_bytes"]),
+        );
+        let image = text(&boot["image"]);
+        rows.push((
+            "nova boot",
+            format!("{image} at {started:.0} waited {seconds:.1} s for {waited}"),
+        ));
+    }
+    rows
 }
 
 fn format_health(server: &Value) -> String {

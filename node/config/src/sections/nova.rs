@@ -73,6 +73,14 @@ pub enum NovaMode {
 }
 
 impl NovaConfig {
+    /// Returns true if a rule has this mode, counting the default rule.
+    pub fn has_mode(&self, mode: NovaMode) -> bool {
+        match self.images.as_slice() {
+            [] => NovaRule::default().mode == mode,
+            rules => rules.iter().any(|rule| rule.mode == mode),
+        }
+    }
+
     /// Returns the login settings. The file is read on every call, so that secrets can be rotated.
     pub fn cloud(&self) -> Result<Cloud, String> {
         cloud::in_file(self.credentials.as_deref(), &self.cloud)

@@ -22,6 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     fs::{FlockOperation, OFlags, fcntl_lock},
     io::Errno,
+    process::geteuid,
 };
 use sha1::{Digest as _, Sha1};
 
@@ -79,6 +80,14 @@ impl BaseDirectory {
 
     /// Creates the directories that are missing in the instances directory, which itself must exist.
     pub(super) fn prepare(&self) -> io::Result<()> {
+        // Nova could not open the lock files of a third user, and its boots would fail.
+        let (user, owner) = (geteuid(), fs::metadata(&self.instances)?.uid());
+        if !user.is_root() && user.as_raw() != owner {
+            let problem = format!(
+                "it belongs to user {owner}, and the edge runs neither as that user nor as root"
+            );
+            return Err(io::Error::other(problem));
+        }
         let (root, images, seeds) = (
             self.layout.root().to_owned(),
             self.layout.images(),
@@ -119,7 +128,7 @@ impl BaseDirectory {
     /// Returns the user and group of the instances directory if the edge runs as root, and so can hand files to them.
     fn new_owner(&self) -> io::Result<Option<(u32, u32)>> {
         let instances = fs::metadata(&self.instances)?;
-        Ok(rustix::process::geteuid()
+        Ok(geteuid()
             .is_root()
             .then(|| (instances.uid(), instances.gid())))
     }

@@ -1,16 +1,45 @@
 //! Fills the image cache of the Nova on this host, for `[edge.nova]`. See `docs/nova.md`.
+//!
+//! The edge never changes an entry that it did not make, and never removes one that an instance's disk needs or gives
+//! it another format.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `manager` | The task that runs the listings, updates, offers and seeds. |
+//! | `update`, `survey`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
+//! | `report`, `settings` | Status, metrics and the checks of `glimpse doctor`. |
+//! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
+//! | `catalog` | The upstream's images, and the rules that select them. |
+//! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
+//! | `format` | The format checks that Nova skips for a cached file. |
 
+mod apply;
 mod base;
+mod catalog;
+mod disks;
 mod format;
+mod inventory;
 mod lazy;
+mod manager;
+mod plan;
+mod report;
+mod seed;
+mod settings;
+mod survey;
+mod update;
 
-use std::{io, net::Ipv4Addr, sync::Arc};
+use std::{
+    io,
+    net::Ipv4Addr,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use glimpse_config::NovaConfig;
 use glimpse_mount::layout::{ImageName, Layout};
 use parking_lot::Mutex;
 
 use self::base::BaseDirectory;
+pub(crate) use self::manager::NovaCache;
 use crate::{
     account::{Account, AccountError},
     authorization::Authorizer,
@@ -28,6 +57,8 @@ struct Nova {
     config: NovaConfig,
     layout: Layout,
     base: BaseDirectory,
+    /// The disk space of the completed lazy images that nothing used at the latest update.
+    evictable: AtomicU64,
 }
 
 impl Nova {
@@ -44,6 +75,7 @@ impl Nova {
             account: Account::new(plane, "edge.nova", move || login.cloud()),
             layout: Layout::new(instances),
             base: BaseDirectory::new(instances, &config),
+            evictable: AtomicU64::new(0),
             config,
         }))
     }

@@ -59,6 +59,13 @@ pub struct ReasonLabel {
     pub reason: &'static str,
 }
 
+/// A label for the state of the counted things.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct StateLabel {
+    /// The state, from a small fixed set.
+    pub state: &'static str,
+}
+
 /// A label for the outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OutcomeLabel {

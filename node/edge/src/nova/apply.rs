@@ -1,0 +1,128 @@
+//! Carries out the decision for one of the edge's files. Nova changes its cache at any time, so every change to an
+//! entry checks again, under Nova's lock, what the decision relied on. All functions block on disk I/O.
+
+use std::{
+    collections::HashMap,
+    fs, io,
+    path::PathBuf,
+    time::{Instant, SystemTime},
+};
+
+use super::{
+    Nova,
+    base::if_exists,
+    lazy::LazyImages,
+    plan::{Attachment, FileAction, FileFacts},
+    report::State,
+    survey::{Disks, SurveyedFile},
+};
+
+/// The files whose entries are about to be removed, each with the start of its wait and its modification time then.
+///
+/// Nova looks for an entry, touches it and inspects it before it takes its lock to make a disk. An entry is therefore
+/// removed only after it has not been touched for `edge.nova.poll_interval`.
+pub(super) type Withdrawals = HashMap<PathBuf, (Instant, SystemTime)>;
+
+/// Carries out `action`. Returns true if an entry was removed.
+pub(super) fn apply(
+    nova: &Nova,
+    lazy: &LazyImages,
+    found: &SurveyedFile<'_>,
+    action: FileAction,
+    withdrawals: &mut Withdrawals,
+) -> io::Result<bool> {
+    let (file, interval) = (&found.file, nova.config.poll_interval);
+    let waiting = withdrawals.remove(&file.path);
+    match action {
+        FileAction::Keep => {}
+        FileAction::Refresh => file.refresh(interval)?,
+        FileAction::InstallFile | FileAction::InstallLink => {
+            file.refresh(interval)?;
+            let locked = nova.base.lock(file.name.id)?;
+            let disks = Disks::scan(nova);
+            if !found.offer.is_some_and(|offer| disks.accept(offer)) {
+                return Err(io::ErrorKind::AlreadyExists.into());
+            }
+            match action == FileAction::InstallFile {
+                true => locked.install_file(&file.path)?,
+                false => locked.install_link(file.name)?,
+            }
+        }
+        FileAction::Withdraw => {
+            let untouched = waiting.filter(|(_, modified)| *modified == file.modified);
+            let since = untouched.map_or_else(Instant::now, |(since, _)| since);
+            withdrawals.insert(file.path.clone(), (since, file.modified));
+            if since.elapsed() >= interval {
+                return remove_entry(nova, found);
+            }
+        }
+        FileAction::RemoveLink => return remove_entry(nova, found),
+        FileAction::Delete if found.status.is_some() => lazy.withdraw(file.name),
+        FileAction::Delete => if_exists(fs::remove_file(&file.path))?.unwrap_or_default(),
+    }
+    Ok(false)
+}
+
+fn remove_entry(nova: &Nova, found: &SurveyedFile<'_>) -> io::Result<bool> {
+    let (file, locked) = (&found.file, nova.base.lock(found.file.name.id)?);
+    let is_unused = file.attachment(locked.entry()?) == found.facts.attachment
+        && fs::metadata(&file.path)?.modified()? == file.modified
+        && !Disks::scan(nova).need(file.name.id);
+    if is_unused {
+        locked.remove()?;
+    }
+    Ok(is_unused)
+}
+
+/// Returns the state of a file's image after `action` has succeeded, with its reason. `no_links` is the reason why the
+/// edge can make no links, if there is one.
+pub(super) fn describe(
+    found: &SurveyedFile<'_>,
+    action: FileAction,
+    no_links: Option<&str>,
+) -> (State, Option<String>) {
+    let FileFacts {
+        is_wanted,
+        attachment,
+        has_disks,
+        is_open,
+        ..
+    } = found.facts;
+    let no_links = no_links.map(str::to_owned);
+    if is_wanted == Some(false) {
+        let user = match (has_disks, is_open) {
+            (true, _) => "; an instance's disk still uses it",
+            (false, true) => "; a guest still has it open",
+            (false, false) => "",
+        };
+        return (State::Withdrawn, Some(format!("{}{user}", found.reason)));
+    }
+    if attachment == Attachment::Other {
+        return (State::Foreign, None);
+    }
+    if matches!(action, FileAction::RemoveLink | FileAction::Delete)
+        || (attachment, action) == (Attachment::Absent, FileAction::Keep)
+    {
+        return (
+            if no_links.is_some() {
+                State::Skipped
+            } else {
+                State::Waiting
+            },
+            no_links,
+        );
+    }
+    let is_link = attachment == Attachment::Link || action == FileAction::InstallLink;
+    match (&found.status, is_link) {
+        (None, false) if found.file.seeded_as.is_some() => (State::Seeded, None),
+        (_, false) => (State::Complete, None),
+        (Some(status), true) if status.state != "offered" => {
+            let progress = format!(
+                "{} of {} bytes are present",
+                status.present_bytes, status.size
+            );
+            (State::Filling, no_links.or(Some(progress)))
+        }
+        (_, true) => (State::Lazy, no_links),
+    }
+}

@@ -1,0 +1,228 @@
+//! Lists the upstream's images and applies `[[edge.nova.images]]` to them. It reads only records: no manifest and no
+//! image data. A listing counts only as a whole, so that a failure in the middle withdraws nothing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use glimpse_config::{NovaMode, NovaRule};
+use glimpse_mount::layout::ImageName;
+use glimpse_registry::image::ImageId;
+use http::Method;
+use serde::Deserialize as _;
+use serde_json::Value;
+
+use super::{
+    Nova,
+    format::{self, QCOW2, RAW},
+};
+use crate::{caller::Caller, data::DataAttributes};
+
+const PAGE_SIZE: usize = 200;
+/// Maximum number of pages for one visibility. It also ends a listing that goes in circles.
+const MAX_PAGES: usize = 1000;
+const MAX_TITLE_CHARS: usize = 255;
+
+/// The images that a `lazy` or `seed` rule matches.
+pub(super) type Catalog = BTreeMap<ImageId, Selected>;
+
+/// An image that a `lazy` or `seed` rule matches.
+pub(super) struct Selected {
+    /// The image's `name` attribute.
+    pub(super) title: String,
+    /// What the edge can offer, or why it leaves the image to Nova.
+    pub(super) offer: Result<Offer, &'static str>,
+}
+
+/// An image that the edge can put into Nova's cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Offer {
+    pub(super) name: ImageName,
+    pub(super) size: u64,
+    pub(super) disk_format: String,
+    /// QEMU's name for the format of the image's data.
+    pub(super) source_format: &'static str,
+    /// QEMU's name for the format that Nova would give the file.
+    pub(super) format: &'static str,
+    pub(super) is_lazy: bool,
+}
+
+/// Lists the images of every visibility that the rules select.
+pub(super) async fn list(nova: &Nova) -> Result<Catalog, String> {
+    let default = [NovaRule::default()];
+    let rules = match nova.config.images.as_slice() {
+        [] => default.as_slice(),
+        rules => rules,
+    };
+    let mut visibilities = BTreeSet::new();
+    for rule in rules.iter().filter(|rule| rule.mode != NovaMode::Skip) {
+        visibilities.extend(rule.visibility.clone());
+    }
+    let mut catalog = Catalog::new();
+    for visibility in visibilities {
+        list_visibility(nova, rules, &visibility, &mut catalog).await?;
+    }
+    Ok(catalog)
+}
+
+async fn list_visibility(
+    nova: &Nova,
+    rules: &[NovaRule],
+    visibility: &str,
+    catalog: &mut Catalog,
+) -> Result<(), String> {
+    let (plane, mut marker) = (&nova.plane, String::new());
+    for _ in 0..MAX_PAGES {
+        let path = &format!("/v2/images?visibility={visibility}&limit={PAGE_SIZE}{marker}");
+        let fetch = |caller: Arc<Caller>| async move {
+            let request = || caller.request(Method::GET, path);
+            plane
+                .upstream
+                .get(request, plane.config.limits.page_bytes)
+                .await
+        };
+        let page = nova
+            .with_login(fetch)
+            .await
+            .map_err(|cause| cause.to_string())?;
+        let page: Value = serde_json::from_slice(&page).unwrap_or_default();
+        let records = page["images"]
+            .as_array()
+            .ok_or("the response is not a list of images")?;
+        for record in records {
+            let Ok(id) = text(record, "id").parse::<ImageId>() else {
+                continue;
+            };
+            let rule = rules.iter().find(|rule| matches(rule, record));
+            if let Some(rule) = rule.filter(|rule| rule.mode != NovaMode::Skip) {
+                let title = text(record, "name").chars().take(MAX_TITLE_CHARS).collect();
+                let offer = offer(nova, id, record, rule.mode == NovaMode::Lazy);
+                catalog.insert(id, Selected { title, offer });
+            }
+        }
+        if catalog.len() > plane.config.edge.max_images {
+            return Err("the rules select more images than edge.max_images".to_owned());
+        }
+        // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.
+        let Some(next) = page["next"].as_str() else {
+            return Ok(());
+        };
+        let last = next
+            .split(['?', '&'])
+            .find_map(|pair| pair.strip_prefix("marker=")?.parse::<ImageId>().ok());
+        marker = format!(
+            "&marker={}",
+            last.ok_or("the link to the next page has no marker")?
+        );
+    }
+    Err(format!("the list has more than {MAX_PAGES} pages"))
+}
+
+fn text<'a>(record: &'a Value, key: &str) -> &'a str {
+    record[key].as_str().unwrap_or_default()
+}
+
+fn matches(rule: &NovaRule, record: &Value) -> bool {
+    let tags = record["tags"]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    let allows_signed = rule.signed || rule.mode == NovaMode::Skip;
+    rule.visibility
+        .iter()
+        .any(|visibility| visibility == text(record, "visibility"))
+        && (allows_signed || record["img_signature"].is_null())
+        && rule
+            .tags
+            .iter()
+            .all(|wanted| tags.iter().any(|tag| tag == wanted))
+        && rule
+            .properties
+            .iter()
+            .all(|(key, value)| record[key] == *value)
+        && matches_pattern(&rule.name, text(record, "name"))
+}
+
+/// Matches text against a pattern with `*` and `?`, in time proportional to the product of their lengths.
+fn matches_pattern(pattern: &str, text: &str) -> bool {
+    let text: Vec<char> = text.chars().collect();
+    // `matched[n]` is true if the pattern so far matches the first `n` characters.
+    let mut matched = vec![false; text.len() + 1];
+    matched[0] = true;
+    for symbol in pattern.chars() {
+        if symbol == '*' {
+            let first = matched
+                .iter()
+                .position(|is_match| *is_match)
+                .unwrap_or(matched.len());
+            matched[first..].fill(true);
+            continue;
+        }
+        for (at, found) in text.iter().enumerate().rev() {
+            matched[at + 1] = matched[at] && (symbol == '?' || symbol == *found);
+        }
+        matched[0] = false;
+    }
+    matched[text.len()]
+}
+
+fn offer(nova: &Nova, id: ImageId, record: &Value, is_lazy: bool) -> Result<Offer, &'static str> {
+    if text(record, "status") != "active" {
+        return Err("it is not active");
+    }
+    if text(record, "container_format") != "bare" {
+        return Err("its container_format is not bare");
+    }
+    let disk_format = text(record, "disk_format");
+    let source_format =
+        format::qemu_format(disk_format).ok_or("the edge does not support its disk_format")?;
+    let format = if nova.config.force_raw_images {
+        RAW
+    } else {
+        source_format
+    };
+    if is_lazy && ![RAW, QCOW2].contains(&disk_format) {
+        return Err("only raw and qcow2 images can be lazy");
+    }
+    if is_lazy && format != source_format {
+        return Err("a qcow2 image can be lazy only with force_raw_images = false");
+    }
+    let size = record["size"]
+        .as_u64()
+        .filter(|size| (1..=nova.plane.config.limits.image_size_cap).contains(size));
+    let size = size.ok_or("its size is unknown, 0, or above limits.image_size_cap")?;
+    let attributes = DataAttributes::deserialize(record).ok();
+    let tag = attributes
+        .and_then(|attributes| attributes.tag_by_hash(id))
+        .ok_or("it has no hash")?;
+    Ok(Offer {
+        name: ImageName::new(id, &tag),
+        size,
+        disk_format: disk_format.to_owned(),
+        source_format,
+        format,
+        is_lazy,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::matches_pattern;
+
+    #[test]
+    fn a_pattern_matches_the_whole_name() {
+        for (pattern, name, expected) in [
+            ("*", "", true),
+            ("debian-*", "debian-13", true),
+            ("debian-*", "old-debian-13", false),
+            ("*-1?", "é-12-13", true),
+            ("?", "é", true),
+            ("?", "", false),
+            ("a*b", "abc", false),
+            ("x*", "y", false),
+        ] {
+            assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Finds the entries of Nova's image cache that instances' disks name as their backing file. A guest that is stopped or
+//! rebooting has no open file, so only its disk shows that it needs the entry.
+
+use std::{
+    collections::HashMap,
+    fs::{self, File},
+    io::{self, Read as _},
+    path::Path,
+};
+
+use super::base::if_exists;
+
+/// How much of a disk is read. QEMU puts the backing file's name right after the header and its few extensions.
+const MAX_HEADER_BYTES: u64 = 8 << 10;
+const BACKING_FORMAT_EXTENSION: usize = 0xe279_2aca;
+
+/// The file names that disks have as their backing file, each with the formats that those disks expect.
+pub(super) type BackingFiles = HashMap<String, Vec<String>>;
+
+/// Reads the header of every `disk*` file in the directories below `instances`. Fails if one cannot be read, because
+/// that disk may need any entry. Blocks on disk I/O.
+pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
+    let mut found = BackingFiles::new();
+    for folder in fs::read_dir(instances)? {
+        let folder = folder?.path();
+        if !folder.is_dir() || folder.ends_with("lost+found") {
+            continue;
+        }
+        let files =
+            if_exists(fs::read_dir(&folder)).map_err(|cause| unreadable(&folder, &cause))?;
+        for file in files.into_iter().flatten() {
+            let file = file?;
+            let path = file.path();
+            if !file.file_name().as_encoded_bytes().starts_with(b"disk") || !path.is_file() {
+                continue;
+            }
+            let mut header = Vec::new();
+            let read = File::open(&path)
+                .and_then(|disk| disk.take(MAX_HEADER_BYTES).read_to_end(&mut header));
+            if_exists(read).map_err(|cause| unreadable(&path, &cause))?;
+            if let Some(name) = backing_name(&header) {
+                found
+                    .entry(name)
+                    .or_default()
+                    .extend(backing_format(&header));
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn unreadable(path: &Path, cause: &io::Error) -> io::Error {
+    io::Error::new(
+        cause.kind(),
+        format!("cannot read {}: {cause}", path.display()),
+    )
+}
+
+/// Reads a big-endian number of `len` bytes.
+fn number(header: &[u8], at: usize, len: usize) -> Option<usize> {
+    let bytes = header.get(at..)?.get(..len)?;
+    Some(
+        bytes
+            .iter()
+            .fold(0, |sum, byte| (sum << 8) | usize::from(*byte)),
+    )
+}
+
+/// Returns the last component of a qcow2 file's backing file. Nova in a container may have written another directory.
+fn backing_name(header: &[u8]) -> Option<String> {
+    header.strip_prefix(b"QFI\xfb")?;
+    let at = number(header, 8, 8).filter(|at| *at > 0)?;
+    let path = header.get(at..)?.get(..number(header, 16, 4)?)?;
+    let name = path.rsplit(|byte| *byte == b'/').next()?;
+    Some(String::from_utf8_lossy(name).into_owned())
+}
+
+/// Returns the format that a qcow2 file expects of its backing file, if a header extension names it.
+fn backing_format(header: &[u8]) -> Option<String> {
+    let mut at = match number(header, 4, 4)? {
+        2 => 72,
+        _ => number(header, 100, 4)?,
+    };
+    loop {
+        let kind = number(header, at, 4).filter(|kind| *kind != 0)?;
+        let data = header.get(at + 8..)?.get(..number(header, at + 4, 4)?)?;
+        if kind == BACKING_FORMAT_EXTENSION {
+            return Some(String::from_utf8_lossy(data).into_owned());
+        }
+        at += 8 + data.len().next_multiple_of(8);
+    }
+}

@@ -1,0 +1,174 @@
+//! The files that the edge keeps for Nova, and the disk that they are on. Their names and inodes are all that the edge
+//! needs to know after a restart. All functions block on disk I/O.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::atomic::Ordering,
+    time::{Duration, SystemTime},
+};
+
+use glimpse_mount::layout::ImageName;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
+
+use super::{
+    Nova,
+    base::{Entry, disk_usage, if_exists},
+    format::qemu_format,
+    plan::Attachment,
+};
+
+const PARTIAL: &str = "part";
+
+/// The `statfs` types of NFS, SMB, CIFS, SMB2, CephFS, GFS2, OCFS2, Lustre, GPFS and FUSE, which GlusterFS uses.
+const NETWORK_FILE_SYSTEMS: [u32; 10] = [
+    0x6969,
+    0x517b,
+    0xff53_4d42,
+    0xfe53_4d42,
+    0x00c3_6400,
+    0x0116_1970,
+    0x7461_636f,
+    0x0bd0_0bd0,
+    0x4750_4653,
+    0x6573_5546,
+];
+
+/// A seeded file, or the backing file of a lazy image.
+pub(super) struct OwnFile {
+    pub(super) name: ImageName,
+    /// QEMU's name for the format of a seeded file. `None` for a backing file, which has the format of the image.
+    pub(super) seeded_as: Option<&'static str>,
+    pub(super) path: PathBuf,
+    pub(super) len: u64,
+    pub(super) usage: u64,
+    pub(super) modified: SystemTime,
+    inode: u64,
+}
+
+impl OwnFile {
+    pub(super) fn attachment(&self, entry: Entry) -> Attachment {
+        match entry {
+            Entry::Absent => Attachment::Absent,
+            Entry::Link(name) if name == self.name && self.seeded_as.is_none() => Attachment::Link,
+            Entry::File(inode) if inode == self.inode => Attachment::File,
+            Entry::Link(_) | Entry::File(_) => Attachment::Other,
+        }
+    }
+
+    /// Sets the modification time to now if it is older than `max_age`. The view shows the time of the backing file, so
+    /// this never passes through the mount.
+    pub(super) fn refresh(&self, max_age: Duration) -> io::Result<()> {
+        if self.modified.elapsed().is_ok_and(|age| age >= max_age) {
+            // Setting both times to now needs only write access, where any other change needs ownership.
+            let now = Timespec {
+                tv_sec: 0,
+                tv_nsec: UTIME_NOW,
+            };
+            let times = Timestamps {
+                last_access: now,
+                last_modification: now,
+            };
+            utimensat(CWD, &self.path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the path of a complete seeded file, which records its format.
+pub(super) fn seed_path(nova: &Nova, name: ImageName, format: &str) -> PathBuf {
+    nova.base.seeds().join(format!("{name}.{format}"))
+}
+
+/// Returns a new path for a file that is being seeded. It is random because an aborted attempt may still use its own.
+pub(super) fn partial_path(nova: &Nova) -> PathBuf {
+    nova.base
+        .seeds()
+        .join(format!("{:016x}.{PARTIAL}", rand::random::<u64>()))
+}
+
+/// Returns the edge's files, and the disk space of those that are being seeded. Removes the latter unless `is_seeding`.
+pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
+    let (mut files, mut partial_usage) = (Vec::new(), 0);
+    for (folder, is_seed) in [(nova.base.seeds(), true), (nova.layout.images(), false)] {
+        for found in fs::read_dir(folder)? {
+            let found = found?;
+            let (path, file_name) = (found.path(), found.file_name());
+            let Some(metadata) = if_exists(found.metadata())?.filter(fs::Metadata::is_file) else {
+                continue;
+            };
+            let text = file_name.to_str().unwrap_or_default();
+            let (stem, seeded_as) = match text.rsplit_once('.') {
+                Some((_, PARTIAL)) if is_seed => {
+                    match is_seeding {
+                        true => partial_usage += disk_usage(&metadata),
+                        false => if_exists(fs::remove_file(&path))?.unwrap_or_default(),
+                    }
+                    continue;
+                }
+                Some((stem, format)) if is_seed => (stem, qemu_format(format)),
+                Some(_) | None => (text, None),
+            };
+            if let Ok(name) = stem.parse::<ImageName>()
+                && seeded_as.is_some() == is_seed
+            {
+                files.push(OwnFile {
+                    name,
+                    seeded_as,
+                    path,
+                    len: metadata.len(),
+                    usage: disk_usage(&metadata),
+                    modified: metadata.modified()?,
+                    inode: metadata.ino(),
+                });
+            }
+        }
+    }
+    Ok((files, partial_usage))
+}
+
+/// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
+pub(super) fn signed_room(nova: &Nova, used: u64) -> io::Result<i128> {
+    let on_disk =
+        i128::from(free_space(&nova.base.instances)?) - i128::from(nova.config.min_free_space);
+    Ok(on_disk.min(i128::from(nova.config.budget) - i128::from(used)))
+}
+
+pub(super) fn at_least_zero(bytes: i128) -> u64 {
+    u64::try_from(bytes.max(0)).unwrap_or(u64::MAX)
+}
+
+/// Returns the bytes that a lazy image may take. A boot cannot wait for an eviction, so the image may exceed the budget
+/// by what the next updates can evict. It cannot borrow disk space that way.
+pub(super) fn room(nova: &Nova) -> io::Result<u64> {
+    let (files, partial_usage) = list(nova, true)?;
+    let used = partial_usage + files.iter().map(|file| file.usage).sum::<u64>();
+    signed_room(
+        nova,
+        used.saturating_sub(nova.evictable.load(Ordering::Relaxed)),
+    )
+    .map(at_least_zero)
+}
+
+/// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.
+pub(super) fn lock(nova: &Nova) -> io::Result<File> {
+    let path = nova.layout.root().join("edge.lock");
+    let file = File::options().append(true).create(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => nova.base.give_to_nova(&file).map(|()| file),
+        Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use by another edge")),
+        Err(TryLockError::Error(cause)) => Err(cause),
+    }
+}
+
+/// Returns the bytes that an unprivileged user can still write to the file system of `path`.
+pub(super) fn free_space(path: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+pub(super) fn is_on_network(path: &Path) -> io::Result<bool> {
+    Ok(NETWORK_FILE_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
+}

@@ -1,0 +1,308 @@
+//! The task that keeps Nova's image cache up to date. Listing, offering and seeding need the upstream and run beside
+//! the updates, so that a slow upstream cannot delay the removal of a dead link.
+
+use std::{
+    collections::HashMap,
+    fs::File,
+    io,
+    net::Ipv4Addr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use glimpse_config::NovaMode;
+use glimpse_mount::layout::ImageName;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::{
+    sync::{oneshot, watch},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    Nova, blocking,
+    catalog::{self, Catalog, Offer},
+    inventory,
+    lazy::{LazyImages, OfferError},
+    report::{self, Finding, GRANT_ACCESS, Report},
+    seed::{self, SeedError},
+    update::{Outcome, Updater},
+};
+use crate::{authorization::Authorizer, data::DataPlane};
+
+/// How long the mount may take to show that it is running.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_OFFERS: usize = 4;
+/// The longest wait before the edge tries again to open Nova's directories. Guests may be waiting for it.
+const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+const NOT_MOUNTED: &str = "the view is not mounted";
+const ON_NETWORK: &str = "the instances directory is on a network file system";
+const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
+
+/// The latest complete listing, and why the latest attempt failed if it did.
+#[derive(Clone, Default)]
+struct Listing {
+    catalog: Option<Arc<Catalog>>,
+    failure: Option<String>,
+}
+
+/// Nova's image cache, as the rest of the edge sees it.
+pub(crate) struct NovaCache {
+    nova: Arc<Nova>,
+    lazy: OnceLock<Arc<LazyImages>>,
+    report: Mutex<Report>,
+}
+
+impl NovaCache {
+    /// Returns `None` if `[edge.nova]` is off.
+    pub(crate) fn new(plane: &Arc<DataPlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
+        let (nova, report) = (Nova::new(plane, authorizer)?, Report::default());
+        report.set_metrics(&plane.metrics);
+        Some(Arc::new(Self {
+            nova,
+            lazy: OnceLock::new(),
+            report: Mutex::new(report),
+        }))
+    }
+
+    /// Returns the part `edge.nova` of `/status`.
+    pub(crate) fn status(&self) -> Value {
+        let mut status = self.report.lock().to_json(&self.nova);
+        let boots = self.lazy.get().map(|lazy| lazy.boots()).unwrap_or_default();
+        let boots = boots.iter().map(|boot| {
+            let mut described = json!(boot);
+            described["image"] = boot.image.to_string().into();
+            described
+        });
+        status["boots"] = boots.collect();
+        status
+    }
+
+    /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let mut found = self.report.lock().findings();
+        found.extend(report::check_host(&self.nova));
+        found
+    }
+
+    /// Runs until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let (_lock, lazy, is_on_network) = self.open().await;
+        self.lazy.get_or_init(|| Arc::clone(&lazy));
+        let (mut tasks, (listings, listing)) = (JoinSet::new(), watch::channel(Listing::default()));
+        tasks.spawn(follow(Arc::clone(&self.nova), listings));
+        let never_links = match lazy.bind() {
+            _ if is_on_network => Some(ON_NETWORK),
+            Ok(serve) => {
+                tasks.spawn(serve);
+                None
+            }
+            Err(cause) => {
+                tracing::error!(path = %self.nova.layout.socket().display(), %cause, "cannot listen for the mount");
+                Some(NO_SOCKET)
+            }
+        };
+        self.update_loop(&lazy, listing, never_links).await;
+    }
+
+    /// Waits until the edge has its directories to itself. They may appear only after the edge has started.
+    async fn open(&self) -> (File, Arc<LazyImages>, bool) {
+        loop {
+            let nova = Arc::clone(&self.nova);
+            let opened = blocking(move || {
+                nova.base.prepare()?;
+                let (lock, is_on_network) = (
+                    inventory::lock(&nova)?,
+                    inventory::is_on_network(&nova.base.instances)?,
+                );
+                Ok((lock, LazyImages::open(&nova), is_on_network))
+            });
+            match opened.await {
+                Ok(opened) => return opened,
+                Err(cause) => self.publish(failed(&cause).report),
+            }
+            sleep(self.nova.config.poll_interval.min(MAX_OPEN_RETRY_DELAY)).await;
+        }
+    }
+
+    async fn update_loop(
+        &self,
+        lazy: &Arc<LazyImages>,
+        mut listing: watch::Receiver<Listing>,
+        never_links: Option<&'static str>,
+    ) {
+        let (nova, updater) = (
+            &self.nova,
+            Arc::new(Mutex::new(Updater::new(&self.nova, lazy))),
+        );
+        let (mut seeding, mut offering) = (
+            JoinSet::<Result<(), SeedError>>::new(),
+            JoinSet::<HashMap<ImageName, OfferError>>::new(),
+        );
+        // Offers are made once for each poll, or a refused one would be repeated without a pause.
+        let (mut may_offer, mut mount_check) = (true, None);
+        loop {
+            let Listing { catalog, failure } = listing.borrow_and_update().clone();
+            let is_mounted = is_mounted(nova, &mut mount_check).await;
+            let no_links = never_links.or((!is_mounted).then_some(NOT_MOUNTED));
+            let shared = Arc::clone(&updater);
+            let updated =
+                blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
+            let mut outcome = updated.unwrap_or_else(|cause| failed(&cause));
+            outcome.report.is_mounted = is_mounted;
+            outcome
+                .report
+                .problems
+                .extend(self.other_problems(no_links, failure));
+            let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
+            let state = running
+                .and_then(|id| outcome.report.images.get(&id))
+                .map(|image| image.state);
+            if running.is_some() && state != Some(report::State::Seeding) {
+                seeding.shutdown().await;
+                updater.lock().seeding = None;
+            }
+            self.publish(outcome.report);
+            nova.plane.metrics.nova_updates.inc();
+            if let Some((offer, room)) = outcome.seed {
+                updater.lock().seeding = Some(offer.clone());
+                seeding.spawn(seed::run(Arc::clone(nova), offer, room));
+            }
+            if offering.is_empty() && outcome.offers.is_empty() {
+                updater.lock().failed_offers.clear();
+            } else if offering.is_empty() && std::mem::take(&mut may_offer) {
+                offering.spawn(offer_all(Arc::clone(lazy), outcome.offers));
+            }
+            if outcome.has_removed {
+                continue;
+            }
+            tokio::select! {
+                Some(ended) = seeding.join_next() => {
+                    let result = ended.unwrap_or_else(|cause| Err(SeedError::Failed(cause.to_string())));
+                    updater.lock().end_seed(result);
+                }
+                Some(ended) = offering.join_next() => updater.lock().failed_offers = ended.unwrap_or_default(),
+                Ok(()) = listing.changed() => may_offer = true,
+                () = sleep(nova.config.poll_interval) => may_offer = true,
+            }
+        }
+    }
+
+    fn other_problems(
+        &self,
+        no_links: Option<&str>,
+        listing_failure: Option<String>,
+    ) -> Vec<Finding> {
+        let mut found = Vec::new();
+        if let Some(reason) = no_links.filter(|_| self.nova.config.has_mode(NovaMode::Lazy)) {
+            let remedy = "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\"";
+            found.push(Finding::new("lazy images", reason, remedy));
+        }
+        if let Some(cause) = listing_failure {
+            let remedy =
+                "check the upstream and edge.nova.credentials; until then nothing is withdrawn";
+            found.push(Finding::new("cannot list the images", cause, remedy));
+        }
+        found
+    }
+
+    /// Makes a report the current one, and logs the problems that are new in it.
+    fn publish(&self, report: Report) {
+        report.set_metrics(&self.nova.plane.metrics);
+        let mut current = self.report.lock();
+        for found in report
+            .problems
+            .iter()
+            .filter(|found| !current.problems.contains(found))
+        {
+            tracing::warn!(
+                remedy = found.remedy,
+                "edge.nova: {}: {}",
+                found.subject,
+                found.problem
+            );
+        }
+        *current = report;
+    }
+}
+
+/// Returns the outcome of an update that could not use Nova's directories.
+fn failed(cause: &io::Error) -> Outcome {
+    let mut outcome = Outcome::default();
+    outcome.report.problems.push(Finding::new(
+        "edge.nova.instances_path",
+        cause,
+        GRANT_ACCESS,
+    ));
+    outcome
+}
+
+/// Returns true if the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
+/// its own that a shutdown does not wait for. `pending` keeps a check that has not ended yet.
+async fn is_mounted(nova: &Nova, pending: &mut Option<oneshot::Receiver<bool>>) -> bool {
+    let mut check = pending.take().unwrap_or_else(|| {
+        let ((sender, receiver), layout) = (oneshot::channel(), nova.layout.clone());
+        drop(std::thread::Builder::new().spawn(move || sender.send(layout.is_view_mounted())));
+        receiver
+    });
+    let ended = timeout(MOUNT_TIMEOUT, &mut check).await;
+    *pending = ended.is_err().then_some(check);
+    matches!(ended, Ok(Ok(true)))
+}
+
+/// Gives lazy images their backing files, and returns the failures.
+async fn offer_all(lazy: Arc<LazyImages>, offers: Vec<Offer>) -> HashMap<ImageName, OfferError> {
+    let (mut offers, mut running, mut failures) =
+        (offers.into_iter(), JoinSet::new(), HashMap::new());
+    loop {
+        for offer in offers.by_ref().take(MAX_CONCURRENT_OFFERS - running.len()) {
+            let lazy = Arc::clone(&lazy);
+            running.spawn(async move {
+                (
+                    offer.name,
+                    lazy.offer(offer.name, offer.size, &offer.disk_format).await,
+                )
+            });
+        }
+        match running.join_next().await {
+            Some(Ok((name, Err(cause)))) => failures.extend([(name, cause)]),
+            Some(_) => {}
+            None => return failures,
+        }
+    }
+}
+
+/// Lists the upstream's images every `edge.nova.poll_interval`.
+async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
+    loop {
+        let before = listings.borrow().catalog.clone();
+        let mut listed = catalog::list(&nova).await;
+        // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
+        if let (Some(before), Ok(now)) = (&before, &listed)
+            && nova.config.credentials.is_some()
+            && before.keys().any(|id| !now.contains_key(id))
+        {
+            listed = list_with_new_token(&nova).await;
+        }
+        listings.send_replace(Listing {
+            failure: listed.as_ref().err().cloned(),
+            catalog: listed.ok().map(Arc::new).or(before),
+        });
+        sleep(nova.config.poll_interval).await;
+    }
+}
+
+async fn list_with_new_token(nova: &Nova) -> Result<Catalog, String> {
+    let (account, client) = (&nova.account, Ipv4Addr::LOCALHOST.into());
+    let old = account
+        .session(client, None)
+        .await
+        .map_err(|cause| cause.to_string())?;
+    account
+        .session(client, Some(&old))
+        .await
+        .map_err(|cause| cause.to_string())?;
+    catalog::list(nova).await
+}

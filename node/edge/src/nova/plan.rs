@@ -1,0 +1,172 @@
+//! Decides what happens to each selected image and to each file that the edge has made. The functions are pure, because
+//! a wrong decision can take a disk from a guest.
+
+use super::catalog::Offer;
+
+/// How the entry in Nova's cache relates to one of the edge's files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attachment {
+    /// The image has no entry.
+    Absent,
+    /// The entry is the link to the file in the view.
+    Link,
+    /// The entry is the file itself.
+    File,
+    /// The entry is something else, such as Nova's own download.
+    Other,
+}
+
+/// What is known about one of the edge's files.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FileFacts {
+    /// Whether the file should be offered to Nova. `None` until the edge has listed the images once.
+    pub(super) is_wanted: Option<bool>,
+    pub(super) attachment: Attachment,
+    pub(super) is_complete: bool,
+    /// A guest has the file open through the view.
+    pub(super) is_open: bool,
+    /// An instance's disk names the entry as its backing file, or the disks could not be read.
+    pub(super) has_disks: bool,
+    /// Every such disk expects the format that the file has.
+    pub(super) suits_disks: bool,
+    /// Nova can open a link into the view.
+    pub(super) can_link: bool,
+}
+
+/// What to do with one of the edge's files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FileAction {
+    /// Leave the entry, and keep Nova from removing it as unused.
+    Refresh,
+    /// Change nothing.
+    Keep,
+    InstallFile,
+    InstallLink,
+    /// Remove the entry once Nova has had time to finish a disk that it may be making from it.
+    Withdraw,
+    /// Remove the link at once, because Nova cannot use it.
+    RemoveLink,
+    /// Delete the file, which no entry refers to.
+    Delete,
+}
+
+pub(super) fn decide_file(file: FileFacts) -> FileAction {
+    let is_unwanted = file.is_wanted == Some(false);
+    match file.attachment {
+        Attachment::Link if !file.can_link && !file.has_disks => FileAction::RemoveLink,
+        Attachment::Link | Attachment::File if !is_unwanted => FileAction::Refresh,
+        Attachment::Link | Attachment::File if file.has_disks => FileAction::Keep,
+        Attachment::Link | Attachment::File => FileAction::Withdraw,
+        Attachment::Absent if file.is_wanted.is_none() => FileAction::Keep,
+        Attachment::Absent if !is_unwanted && file.suits_disks => {
+            match (file.is_complete, file.can_link) {
+                (true, _) => FileAction::InstallFile,
+                (false, true) => FileAction::InstallLink,
+                (false, false) => FileAction::Keep,
+            }
+        }
+        Attachment::Absent | Attachment::Other if file.is_open => FileAction::Keep,
+        Attachment::Absent | Attachment::Other => FileAction::Delete,
+    }
+}
+
+/// What is known about a selected image for which the edge has no file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ImageFacts<'a> {
+    pub(super) offer: &'a Offer,
+    pub(super) has_entry: bool,
+    /// Every instance's disk that names the entry expects the format that the file would have.
+    pub(super) suits_disks: bool,
+    /// Why the edge can make no links, if it cannot.
+    pub(super) no_links: Option<&'static str>,
+    /// The disk space in bytes that the image is known to need.
+    pub(super) needed: u64,
+    /// The disk space in bytes that is left if unused lazy images are evicted.
+    pub(super) room: u64,
+}
+
+/// What to do for a selected image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ImageAction {
+    CreateLazy,
+    Seed,
+    /// Leave the entry that Nova or someone else has made.
+    Foreign,
+    Skip(&'static str),
+}
+
+pub(super) const NO_ROOM: &str = "it does not fit into edge.nova.budget or the free disk space";
+
+pub(super) fn decide_image(image: ImageFacts<'_>) -> ImageAction {
+    match image.no_links {
+        _ if image.has_entry => ImageAction::Foreign,
+        _ if !image.suits_disks => {
+            ImageAction::Skip("an instance's disk may need it in another format")
+        }
+        Some(reason) if image.offer.is_lazy => ImageAction::Skip(reason),
+        _ if image.needed > image.room => ImageAction::Skip(NO_ROOM),
+        _ if image.offer.is_lazy => ImageAction::CreateLazy,
+        _ => ImageAction::Seed,
+    }
+}
+
+/// Returns the first of `candidates` that together free `bytes`. Each candidate comes with the bytes that it takes.
+pub(super) fn choose_evictions<T>(
+    candidates: impl IntoIterator<Item = (T, u64)>,
+    mut bytes: u64,
+) -> Vec<T> {
+    let mut chosen = Vec::new();
+    for (candidate, usage) in candidates {
+        if bytes > 0 && usage > 0 {
+            bytes = bytes.saturating_sub(usage);
+            chosen.push(candidate);
+        }
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Attachment::*, FileAction::*, *};
+
+    #[test]
+    fn no_combination_takes_data_from_a_guest_or_changes_a_foreign_entry() {
+        for is_wanted in [None, Some(false), Some(true)] {
+            for (attachment, bits) in [Absent, Link, File, Other]
+                .into_iter()
+                .flat_map(|it| (0..32).map(move |bits| (it, bits)))
+            {
+                let [is_complete, is_open, has_disks, suits_disks, can_link] =
+                    [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
+                let file = FileFacts {
+                    is_wanted,
+                    attachment,
+                    is_complete,
+                    is_open,
+                    has_disks,
+                    suits_disks,
+                    can_link,
+                };
+                let is_ours = matches!(attachment, Link | File);
+                let may_install = attachment == Absent && is_wanted == Some(true) && suits_disks;
+                let is_allowed = match decide_file(file) {
+                    Keep => !(attachment == Link && !can_link && !has_disks),
+                    Refresh => is_ours && is_wanted != Some(false),
+                    InstallFile => may_install && is_complete,
+                    InstallLink => may_install && can_link,
+                    Withdraw => is_ours && !has_disks && is_wanted == Some(false),
+                    RemoveLink => attachment == Link && !has_disks && !can_link,
+                    Delete => !is_ours && !is_open,
+                };
+                assert!(is_allowed, "{file:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn eviction_stops_when_enough_is_free() {
+        let candidates = [('a', 0), ('b', 5), ('c', 5), ('d', 5)];
+        assert_eq!(choose_evictions(candidates, 6), ['b', 'c']);
+        assert!(choose_evictions(candidates, 0).is_empty());
+    }
+}

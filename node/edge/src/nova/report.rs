@@ -1,0 +1,177 @@
+//! The state of Nova's image cache after the latest update, as `/status`, the metrics and `glimpse doctor` show it.
+
+use std::{collections::BTreeMap, path::Path};
+
+use glimpse_host::metrics::{Metrics, StateLabel};
+use glimpse_registry::image::ImageId;
+use rustix::fs::{Access, access};
+use serde_json::{Value, json};
+
+use super::{Nova, settings};
+
+/// The state of one image. `docs/nova.md` explains each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Lazy,
+    Filling,
+    Complete,
+    Seeding,
+    Seeded,
+    Waiting,
+    Withdrawn,
+    Foreign,
+    Skipped,
+    Failed,
+}
+
+const STATES: [(State, &str); 10] = [
+    (State::Lazy, "lazy"),
+    (State::Filling, "filling"),
+    (State::Complete, "complete"),
+    (State::Seeding, "seeding"),
+    (State::Seeded, "seeded"),
+    (State::Waiting, "waiting"),
+    (State::Withdrawn, "withdrawn"),
+    (State::Foreign, "foreign"),
+    (State::Skipped, "skipped"),
+    (State::Failed, "failed"),
+];
+
+impl State {
+    pub(super) fn name(self) -> &'static str {
+        let found = STATES.iter().find(|(state, _)| *state == self);
+        found.map_or("", |(_, name)| *name)
+    }
+}
+
+/// What the edge reports about one image.
+pub(super) struct ImageReport {
+    pub(super) title: String,
+    pub(super) state: State,
+    pub(super) reason: Option<String>,
+    pub(super) disk_bytes: u64,
+}
+
+/// Something that keeps the edge from offering images, and what an operator can do about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Finding {
+    pub(crate) subject: String,
+    pub(crate) problem: String,
+    pub(crate) remedy: &'static str,
+}
+
+impl Finding {
+    pub(super) fn new(
+        subject: impl ToString,
+        problem: impl ToString,
+        remedy: &'static str,
+    ) -> Self {
+        Self {
+            subject: subject.to_string(),
+            problem: problem.to_string(),
+            remedy,
+        }
+    }
+}
+
+pub(super) const GRANT_ACCESS: &str =
+    "run the edge as Nova's user, with write access to edge.nova.instances_path";
+
+/// The result of one update.
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) images: BTreeMap<ImageId, ImageReport>,
+    pub(super) problems: Vec<Finding>,
+    pub(super) disk_bytes: u64,
+    pub(super) is_mounted: bool,
+}
+
+impl Report {
+    pub(super) fn to_json(&self, nova: &Nova) -> Value {
+        let images = self.images.iter().map(|(id, image)| {
+            json!({
+                "id": id.to_string(),
+                "name": image.title,
+                "state": image.state.name(),
+                "reason": image.reason,
+                "disk_bytes": image.disk_bytes,
+            })
+        });
+        let problems = self
+            .problems
+            .iter()
+            .map(|found| format!("{}: {}", found.subject, found.problem));
+        json!({
+            "mounted": self.is_mounted,
+            "disk_bytes": self.disk_bytes,
+            "budget_bytes": nova.config.budget,
+            "problems": Vec::from_iter(problems),
+            "images": Vec::from_iter(images),
+        })
+    }
+
+    pub(super) fn set_metrics(&self, metrics: &Metrics) {
+        for (state, name) in STATES {
+            let count = self
+                .images
+                .values()
+                .filter(|image| image.state == state)
+                .count();
+            metrics
+                .nova_images
+                .get_or_create(&StateLabel { state: name })
+                .set(count as i64);
+        }
+        metrics.nova_disk.set(self.disk_bytes.cast_signed());
+        metrics.nova_mounted.set(self.is_mounted.into());
+        metrics.nova_problems.set(self.problems.len() as i64);
+    }
+
+    /// Returns the problems of the update, and the images that have failed.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let remedy = "fix the cause, or exclude the image with a rule that has mode = \"skip\"";
+        let failed = self
+            .images
+            .iter()
+            .filter(|(_, image)| image.state == State::Failed);
+        let failed = failed.map(|(id, image)| {
+            Finding::new(id, image.reason.as_deref().unwrap_or_default(), remedy)
+        });
+        self.problems.iter().cloned().chain(failed).collect()
+    }
+}
+
+/// Checks the permissions of the directories and Nova's settings. Blocks on disk I/O.
+pub(super) fn check_host(nova: &Nova) -> Vec<Finding> {
+    let (base, mut found) = (&nova.base, Vec::new());
+    for path in [
+        &base.path,
+        &base.locks,
+        &base.seeds(),
+        &nova.layout.images(),
+    ] {
+        if let Err(cause) = access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
+            found.push(Finding::new(
+                path.display(),
+                format!("is not writable: {cause}"),
+                GRANT_ACCESS,
+            ));
+        }
+    }
+    if let Some(path) = &nova.config.nova_config {
+        found.extend(check_settings(nova, path));
+    }
+    found
+}
+
+fn check_settings(nova: &Nova, path: &Path) -> Vec<Finding> {
+    let text = glimpse_text::read(path).map_err(|cause| cause.to_string());
+    let compared =
+        text.and_then(|text| settings::compare(&text, &nova.config, &nova.base.instances));
+    let remedy =
+        "set edge.nova.nova_config to Nova's configuration file, or to \"\" to skip this check";
+    let found = compared.unwrap_or_else(|cause| vec![(format!("cannot be read: {cause}"), remedy)]);
+    let finding =
+        |(problem, remedy): settings::Mismatch| Finding::new(path.display(), problem, remedy);
+    found.into_iter().map(finding).collect()
+}

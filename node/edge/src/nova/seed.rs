@@ -1,0 +1,204 @@
+//! Writes the complete, sparse file for a seeded image, in the format that Nova would have made.
+//!
+//! The data goes to a temporary file, and gets its final name only once it has passed the format check and the image's
+//! hash and is synced. The temporary files of an interrupted attempt are removed before the next one, which finds the
+//! fetched chunks in the chunk cache.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use glimpse_cache::{CHUNK_SIZE, chunk_offset};
+use glimpse_protocol::hashes::Hashers;
+use http::StatusCode;
+
+use super::{
+    Nova, blocking,
+    catalog::Offer,
+    format::{self, FormatCheck, RAW},
+    inventory::{self, free_space},
+};
+use crate::{
+    account::AccountError,
+    clock,
+    data::{ChunkStream, Reader},
+    error::EdgeError,
+    upstream::Priority,
+};
+
+/// Blocks of this many zeros become holes.
+const BLOCK_BYTES: usize = 4096;
+/// How often a paused seed checks whether `edge.link.prefetch_window` has opened.
+const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The reason why an image was not seeded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SeedError {
+    /// Seeding needs this many bytes of disk space, which is more than it was given.
+    #[error("it needs {0} bytes of disk space")]
+    NoRoom(u64),
+    /// The image failed the format check, so another attempt would fail too.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Account(#[from] AccountError),
+    #[error(transparent)]
+    Fetch(#[from] EdgeError),
+    #[error("cannot write the file: {0}")]
+    Disk(#[from] io::Error),
+}
+
+/// Seeds one image, using at most `room` bytes of disk space at any time.
+pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), SeedError> {
+    let reader = nova.reader(offer.name, Priority::Prefetch).await?;
+    let image = &reader.image;
+    let data = (0..image.chunk_count()).filter(|index| !image.is_zero(*index));
+    let needed: u64 = data.map(|index| u64::from(image.chunk_len(index))).sum();
+    if needed > room {
+        return Err(SeedError::NoRoom(needed));
+    }
+    let seeds = nova.base.seeds();
+    let mut path = inventory::partial_path(&nova);
+    let mut file = create(&nova, &path).await?;
+    download(&nova, &offer, reader, &file).await?;
+    if offer.format != offer.source_format {
+        let source = std::mem::replace(&mut path, inventory::partial_path(&nova));
+        let config = &nova.plane.config;
+        let qemu_img = config.import.conversion.qemu_img(&seeds);
+        let vmdk_types = &config.image_format.vmdk_allowed_types;
+        let image = qemu_img
+            .inspect(&source, offer.source_format, vmdk_types)
+            .await;
+        let image = image.map_err(conversion_failed)?;
+        let needed = qemu_img
+            .measure(&image)
+            .await
+            .map_err(conversion_failed)?
+            .saturating_add(needed);
+        if needed > room {
+            return Err(SeedError::NoRoom(needed));
+        }
+        file = create(&nova, &path).await?;
+        qemu_img
+            .convert(&image, offer.format, &path)
+            .await
+            .map_err(conversion_failed)?;
+        check_converted(&nova, path.clone()).await?;
+    }
+    let finish = move || {
+        file.sync_all()?;
+        fs::rename(path, inventory::seed_path(&nova, offer.name, offer.format))?;
+        File::open(seeds)?.sync_all()
+    };
+    Ok(blocking(finish).await?)
+}
+
+fn conversion_failed(cause: String) -> SeedError {
+    SeedError::Failed(format!(
+        "cannot convert it with import.conversion.program: {cause}"
+    ))
+}
+
+async fn create(nova: &Arc<Nova>, path: &Path) -> io::Result<Arc<File>> {
+    let (nova, path) = (Arc::clone(nova), path.to_owned());
+    blocking(move || {
+        let file = File::create_new(path)?;
+        nova.base.give_to_nova(&file)?;
+        Ok(Arc::new(file))
+    })
+    .await
+}
+
+/// Writes the image's data to `file`, and checks the format and the hash of exactly the bytes that it writes.
+async fn download(
+    nova: &Arc<Nova>,
+    offer: &Offer,
+    mut reader: Reader,
+    file: &Arc<File>,
+) -> Result<(), SeedError> {
+    let (image, config) = (Arc::clone(&reader.image), &nova.plane.config);
+    let (algorithm, expected) = image
+        .attributes
+        .hash()
+        .ok_or(EdgeError::Uncacheable("it has no hash"))?;
+    let hashers = Hashers::start(None, Some(algorithm)).or(Err(EdgeError::Busy))?;
+    let mut check = FormatCheck::new(config, &offer.disk_format);
+    let mut chunks = ChunkStream::new(reader.clone(), 0..image.chunk_count());
+    let (mut next, mut resumed_at) = (0, None);
+    loop {
+        while !config.edge.link.prefetch_window.is_open(clock::now()) {
+            tokio::time::sleep(WINDOW_CHECK_INTERVAL).await;
+        }
+        let bytes = match chunks.next().await {
+            Ok(Some(chunk)) => chunk.bytes,
+            Ok(None) => break,
+            // The token has expired. Continue with a new one, unless that has just failed too.
+            Err(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED))
+                if resumed_at != Some(next) =>
+            {
+                resumed_at = Some(next);
+                reader = nova.reader(offer.name, Priority::Prefetch).await?;
+                chunks = ChunkStream::new(reader.clone(), next..image.chunk_count());
+                continue;
+            }
+            Err(failure) => return Err(failure.into()),
+        };
+        check.update(&bytes).map_err(SeedError::Refused)?;
+        hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
+        let (nova, file, offset) = (Arc::clone(nova), Arc::clone(file), chunk_offset(next));
+        blocking(move || write_chunk(&nova, &file, offset, &bytes)).await?;
+        next += 1;
+    }
+    let digests = hashers.finish().await.or(Err(EdgeError::Busy))?;
+    if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
+        // The edge's own verification evicts the chunks, so that the next attempt fetches them again.
+        drop(reader.verify().await);
+        return Err(EdgeError::Mismatch(Duration::ZERO).into());
+    }
+    check.finish().map_err(SeedError::Refused)
+}
+
+/// Appends a chunk, leaving holes for its blocks of zeros.
+fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    // Instances' disks grow too, so the room at the start is no guarantee.
+    if free_space(&nova.base.instances)? < nova.config.min_free_space {
+        return Err(io::Error::other(
+            "less than edge.nova.min_free_space is free",
+        ));
+    }
+    file.set_len(offset + bytes.len() as u64)?;
+    let is_hole: Vec<bool> = bytes
+        .chunks(BLOCK_BYTES)
+        .map(|block| *block == [0; BLOCK_BYTES])
+        .collect();
+    let mut start = 0;
+    for run in is_hole.chunk_by(|a, b| a == b) {
+        let end = bytes.len().min(start + run.len() * BLOCK_BYTES);
+        if !run[0] {
+            file.write_all_at(&bytes[start..end], offset + start as u64)?;
+        }
+        start = end;
+    }
+    Ok(())
+}
+
+/// Checks that a converted file is raw to Nova too. The virtual disk could itself be an image with a backing file.
+async fn check_converted(nova: &Nova, path: PathBuf) -> Result<(), SeedError> {
+    let start = blocking(move || {
+        let mut start = Vec::new();
+        File::open(path)?
+            .take(CHUNK_SIZE.into())
+            .read_to_end(&mut start)?;
+        Ok(start)
+    });
+    let start = start.await?;
+    let checked = format::check_first_chunk(&nova.plane.config, RAW, &start);
+    checked.map_err(|cause| SeedError::Refused(format!("after the conversion to raw: {cause}")))
+}

@@ -1,0 +1,139 @@
+//! Collects the facts on which one update decides: the edge's files, their entries, and what uses them. It changes no
+//! entry. All functions block on disk I/O.
+
+use std::{collections::HashSet, io};
+
+use glimpse_registry::image::ImageId;
+
+use super::{
+    Nova,
+    base::entry_name,
+    catalog::{Catalog, Offer},
+    disks::{self, BackingFiles},
+    inventory::OwnFile,
+    lazy::{LazyImages, LazyStatus},
+    plan::FileFacts,
+};
+
+/// The instances' disks, or the reason why they could not all be read.
+pub(super) struct Disks(pub(super) io::Result<BackingFiles>);
+
+impl Disks {
+    pub(super) fn scan(nova: &Nova) -> Self {
+        Self(disks::scan(&nova.base.instances))
+    }
+
+    /// Returns true if a disk may have the image's entry as its backing file.
+    pub(super) fn need(&self, id: ImageId) -> bool {
+        self.0
+            .as_ref()
+            .ok()
+            .is_none_or(|disks| disks.contains_key(&entry_name(id)))
+    }
+
+    /// Returns true if no disk can expect the image's entry in another format than `offer` has.
+    pub(super) fn accept(&self, offer: &Offer) -> bool {
+        self.0.as_ref().is_ok_and(|disks| {
+            let mut formats = disks.get(&entry_name(offer.name.id)).into_iter().flatten();
+            formats.all(|format| format == offer.format)
+        })
+    }
+}
+
+/// One of the edge's files with all that is known about it.
+pub(super) struct SurveyedFile<'a> {
+    pub(super) file: OwnFile,
+    pub(super) facts: FileFacts,
+    /// The offer that the file satisfies, if there is one.
+    pub(super) offer: Option<&'a Offer>,
+    /// The status of a backing file. It is missing while the file is being created, or if its state file was lost.
+    pub(super) status: Option<LazyStatus>,
+    /// Why the file is not wanted, if it is not.
+    pub(super) reason: String,
+}
+
+impl SurveyedFile<'_> {
+    pub(super) fn reject(&mut self, reason: impl ToString) {
+        (self.facts.is_wanted, self.reason) = (Some(false), reason.to_string());
+    }
+
+    /// Returns true for a completed lazy image that can turn back into a link.
+    pub(super) fn is_evictable(&self) -> bool {
+        let is_lazy = self.status.is_some() && self.offer.is_some_and(|offer| offer.is_lazy);
+        is_lazy && self.facts.is_complete && !self.facts.is_open && !self.facts.has_disks
+    }
+}
+
+/// Describes `files`. `catalog` is `None` until the edge has listed the images once.
+pub(super) fn survey<'a>(
+    nova: &Nova,
+    lazy: &LazyImages,
+    files: Vec<OwnFile>,
+    catalog: Option<&'a Catalog>,
+    disks: &Disks,
+    can_link: bool,
+) -> io::Result<Vec<SurveyedFile<'a>>> {
+    let status = |file: &OwnFile| lazy.status(file.name).filter(|_| file.seeded_as.is_none());
+    let statuses = Vec::from_iter(files.iter().map(status));
+    // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.
+    let offered: HashSet<_> = lazy.names().into_iter().collect();
+    let mut surveyed = Vec::new();
+    for (file, status) in files.into_iter().zip(statuses) {
+        let is_seed = file.seeded_as.is_some();
+        let is_complete = is_seed
+            || status
+                .as_ref()
+                .is_some_and(|status| status.state == "complete");
+        let offer = matching_offer(catalog, &file, is_complete);
+        let refusal = status.as_ref().and_then(|status| {
+            let is_removed = !offered.contains(&file.name);
+            status
+                .reason
+                .clone()
+                .or(is_removed.then(|| "its file is being removed".to_owned()))
+        });
+        let mut found = SurveyedFile {
+            facts: FileFacts {
+                is_wanted: catalog.map(|_| offer.is_ok()),
+                attachment: file.attachment(nova.base.entry(file.name.id)?),
+                is_complete,
+                is_open: !is_seed && lazy.is_in_use(file.name),
+                has_disks: disks.need(file.name.id),
+                suits_disks: offer.is_ok_and(|offer| disks.accept(offer)),
+                can_link: can_link && status.is_some(),
+            },
+            file,
+            offer: offer.ok(),
+            status,
+            reason: offer.err().unwrap_or_default().to_owned(),
+        };
+        if let Some(refusal) = refusal.filter(|_| found.facts.is_wanted != Some(false)) {
+            found.reject(refusal);
+        }
+        surveyed.push(found);
+    }
+    Ok(surveyed)
+}
+
+/// Returns the offer that a file satisfies, or why there is none. A complete file satisfies both modes.
+fn matching_offer<'a>(
+    catalog: Option<&'a Catalog>,
+    file: &OwnFile,
+    is_complete: bool,
+) -> Result<&'a Offer, &'static str> {
+    let selected = catalog.and_then(|catalog| catalog.get(&file.name.id));
+    let offer = selected
+        .ok_or("it was deleted, or no rule selects it")?
+        .offer
+        .as_ref()
+        .map_err(|reason| *reason)?;
+    if offer.name != file.name {
+        Err("the image has other data now")
+    } else if offer.format != file.seeded_as.unwrap_or(offer.source_format) {
+        Err("force_raw_images asks for another format")
+    } else if !offer.is_lazy && !is_complete {
+        Err("a rule now seeds it")
+    } else {
+        Ok(offer)
+    }
+}

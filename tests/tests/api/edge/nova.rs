@@ -1,0 +1,488 @@
+//! Tests for seeding Nova's image cache, which needs neither FUSE nor qemu-img. Stage `nova` covers lazy and converted
+//! images.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::{MetadataExt as _, symlink},
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use glimpse_tests::{Client, Fault, Node, Setup, eventually, random_bytes, samples};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use serde_json::{Value, json};
+use sha1::{Digest as _, Sha1};
+use tempfile::TempDir;
+
+use super::{
+    MIB, UpstreamNode, chunks_fetched, edge_setup,
+    mock_upstream::{MockUpstream, build_response, correct_response, record},
+    status,
+};
+
+const SEED_ALL: &str = "{ mode = 'seed' }";
+
+/// Nova's instances directory.
+struct Instances(TempDir);
+
+impl Instances {
+    fn new() -> Self {
+        Self(TempDir::new().unwrap())
+    }
+
+    /// Returns the configuration of an edge with these comma-separated rules.
+    fn edge(&self, upstream: &str, rules: &str) -> Setup {
+        let mut table: toml::Table = format!("rules = [{rules}]").parse().unwrap();
+        edge_setup(upstream)
+            .set("edge.nova.instances_path", self.0.path().to_str().unwrap())
+            .set("edge.nova.poll_interval", "50ms")
+            .set("edge.nova.min_free_space", 0)
+            .set("edge.nova.nova_config", "")
+            .set("edge.nova.images", table.remove("rules").unwrap())
+    }
+
+    fn path(&self, below: &str) -> PathBuf {
+        let path = self.0.path().join(below);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        path
+    }
+
+    fn entry(&self, id: &str) -> PathBuf {
+        self.path(&format!("_base/{}", entry_name(id)))
+    }
+
+    fn own_files(&self) -> usize {
+        fs::read_dir(self.path(".glimpse/seeds")).unwrap().count()
+    }
+
+    /// Writes the header of an instance's disk that has the image's entry as its backing file.
+    fn add_disk(&self, id: &str, format: &str) -> PathBuf {
+        let (mut disk, name) = (samples::qcow2(1 << 30), self.entry(id));
+        let name = name.to_str().unwrap().as_bytes();
+        for (at, bytes) in [
+            (8, &1024_u64.to_be_bytes()[..]),
+            (16, &(name.len() as u32).to_be_bytes()[..]),
+            (104, &0xe279_2aca_u32.to_be_bytes()[..]),
+            (108, &(format.len() as u32).to_be_bytes()[..]),
+            (112, format.as_bytes()),
+            (1024, name),
+        ] {
+            disk[at..at + bytes.len()].copy_from_slice(bytes);
+        }
+        let path = self.path(&format!("instance-{id}/disk"));
+        fs::write(&path, disk).unwrap();
+        path
+    }
+
+    async fn wait_until_removed(&self, id: &str) {
+        eventually("the entry is removed", async || {
+            (!self.entry(id).exists()).then_some(())
+        })
+        .await;
+    }
+}
+
+fn entry_name(id: &str) -> String {
+    Sha1::digest(id.as_bytes())
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+async fn start_upstream(setup: Setup) -> (UpstreamNode, Client, String) {
+    let upstream = UpstreamNode::from_setup(setup).await;
+    let (client, url) = (upstream.node.client(), upstream.link.url());
+    (upstream, client, url)
+}
+
+fn public() -> Value {
+    json!({"visibility": "public"})
+}
+
+async fn image_status(edge: &Node, id: &str) -> Option<Value> {
+    let nova = status(edge).await["nova"].take();
+    nova["images"]
+        .as_array()?
+        .iter()
+        .find(|image| image["id"] == id)
+        .cloned()
+}
+
+/// Waits until the image has this state, with `reason` in its reason.
+async fn wait_for_state(edge: &Node, id: &str, state: &str, reason: &str) {
+    eventually(&format!("{id} is {state} {reason}"), async || {
+        let image = image_status(edge, id).await?;
+        (image["state"] == state
+            && image["reason"]
+                .as_str()
+                .unwrap_or_default()
+                .contains(reason))
+        .then_some(())
+    })
+    .await;
+}
+
+/// Waits until the edge has updated Nova's cache several more times.
+async fn wait_for_updates(edge: &Node) {
+    let updates = async || edge.metric("edge_nova_updates_total").await;
+    let before = updates().await;
+    eventually("more updates", async || {
+        (updates().await >= before + 5.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_seeded_image_is_a_complete_sparse_file_under_novas_name() {
+    for has_chunk_api in [true, false] {
+        let (_upstream, client, url) =
+            start_upstream(Setup::new().set("api.chunks", has_chunk_api)).await;
+        let data = [&random_bytes(MIB + 5, 1)[..], &vec![0; 8 * MIB][..]].concat();
+        let attributes = json!({"visibility": "public", "name": "red\u{202e}"});
+        let id = client.create_active(attributes, data.clone()).await;
+        let nova = Instances::new();
+        let edge = nova.edge(&url, SEED_ALL).start().await;
+        wait_for_state(&edge, &id, "seeded", "").await;
+        assert!(fs::read(nova.entry(&id)).unwrap() == data);
+        let file = fs::symlink_metadata(nova.entry(&id)).unwrap();
+        assert!(file.is_file() && file.blocks() * 512 < 2 * MIB as u64);
+        assert_eq!(file.mode() & 0o777, 0o644);
+        assert_eq!(
+            edge.metric_with_labels("edge_nova_images", &["seeded"])
+                .await,
+            1.0
+        );
+        let shown = edge.command(&["edge", "status"]).await.stdout;
+        assert!(shown.contains(&id) && shown.contains("seeded"), "{shown}");
+        assert!(!shown.contains('\u{202e}'), "{shown:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_matching_rule_decides_and_other_images_are_left_to_nova() {
+    let (_upstream, client, url) = start_upstream(
+        Setup::new()
+            .set("limits.api_limit_max", 2)
+            .set("limits.limit_param_default", 2),
+    )
+    .await;
+    let mut images = Vec::new();
+    for (attributes, is_seeded) in [
+        (json!({"visibility": "public", "name": "debian-13"}), true),
+        (
+            json!({"visibility": "public", "name": "debian-9", "tags": ["old"]}),
+            false,
+        ),
+        (json!({"visibility": "public", "name": "fedora"}), false),
+        (json!({"visibility": "private", "name": "debian-13"}), false),
+        (json!({"visibility": "private", "tier": "gold"}), true),
+        (json!({"visibility": "public", "name": "debian-12"}), true),
+    ] {
+        images.push((client.create_active(attributes, "data").await, is_seeded));
+    }
+    let signed = client
+        .create_active(json!({"visibility": "public", "name": "debian-11"}), "data")
+        .await;
+    let signature = json!([{"op": "add", "path": "/img_signature", "value": "c2lnbmVk"}]);
+    client.patch(&signed, signature).await.expect(200);
+    images.push((signed, false));
+    let rules = "{ mode = 'skip', tags = ['old'] }, { mode = 'seed', name = 'debian-*' }, \
+                 { mode = 'seed', visibility = ['private'], properties = { tier = 'gold' } }";
+    let nova = Instances::new();
+    let edge = nova.edge(&url, rules).start().await;
+    for (id, _) in images.iter().filter(|(_, is_seeded)| *is_seeded) {
+        wait_for_state(&edge, id, "seeded", "").await;
+    }
+    for (id, is_seeded) in &images {
+        assert_eq!(image_status(&edge, id).await.is_some(), *is_seeded);
+        assert_eq!(nova.entry(id).exists(), *is_seeded);
+    }
+}
+
+#[tokio::test]
+async fn a_withdrawn_image_stays_only_while_a_disk_needs_it() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let mut ids = Vec::new();
+    for _ in 0..4 {
+        let id = client.create_active(public(), "data").await;
+        wait_for_state(&edge, &id, "seeded", "").await;
+        ids.push(id);
+    }
+    let disk = nova.add_disk(&ids[0], "raw");
+    client.remove(&ids[0]).await.expect(204);
+    client.remove(&ids[1]).await.expect(204);
+    client.post_action(&ids[2], "deactivate").await.expect(204);
+    client
+        .replace(&ids[3], "visibility", json!("private"))
+        .await
+        .expect(200);
+    for id in &ids[1..] {
+        nova.wait_until_removed(id).await;
+    }
+    wait_for_state(&edge, &ids[0], "withdrawn", "disk").await;
+    assert_eq!(fs::read(nova.entry(&ids[0])).unwrap(), b"data");
+    fs::remove_file(disk).unwrap();
+    eventually("all files are gone", async || {
+        (nova.own_files() == 0).then_some(())
+    })
+    .await;
+    assert!(!nova.entry(&ids[0]).exists());
+}
+
+#[tokio::test]
+async fn an_outage_withdraws_nothing_even_across_a_restart() {
+    let (upstream, client, url) = start_upstream(Setup::new()).await;
+    let (id, nova) = (
+        client.create_active(public(), "data").await,
+        Instances::new(),
+    );
+    let mut edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    upstream.cut_link(&edge).await;
+    edge.kill();
+    client.remove(&id).await.expect(204);
+    edge.restart().await;
+    wait_for_updates(&edge).await;
+    assert!(nova.entry(&id).exists());
+    upstream.restore_link(&edge).await;
+    nova.wait_until_removed(&id).await;
+}
+
+#[tokio::test]
+async fn wrong_data_is_not_seeded_and_a_partial_listing_withdraws_nothing() {
+    const GOOD: &str = "00000000-0000-4000-8000-000000000001";
+    const BAD: &str = "00000000-0000-4000-8000-000000000002";
+    let (data, is_broken) = (random_bytes(1000, 1), Arc::new(AtomicBool::new(false)));
+    let describe = |id: &str, data: &[u8]| {
+        let mut image = record(data);
+        for (key, value) in [
+            ("id", id),
+            ("visibility", "public"),
+            ("disk_format", "raw"),
+            ("container_format", "bare"),
+        ] {
+            image[key] = value.into();
+        }
+        image
+    };
+    let (good, bad) = (describe(GOOD, &data), describe(BAD, &random_bytes(1000, 2)));
+    let fails = Arc::clone(&is_broken);
+    let upstream = MockUpstream::start(move |head| {
+        let page = |page: Value| build_response(200, "", page.to_string().as_bytes());
+        if !head.starts_with("GET /v2/images?") {
+            correct_response(head, if head.contains(GOOD) { &good } else { &bad }, &data)
+        } else if !head.contains("marker=") {
+            page(json!({"images": [bad], "next": format!("/v2/images?marker={BAD}")}))
+        } else if fails.load(Ordering::Relaxed) {
+            build_response(500, "", b"")
+        } else {
+            page(json!({"images": [good]}))
+        }
+    })
+    .await;
+    let nova = Instances::new();
+    let edge = nova.edge(&upstream.url, SEED_ALL).start().await;
+    wait_for_state(&edge, GOOD, "seeded", "").await;
+    wait_for_state(&edge, BAD, "failed", "hash").await;
+    assert!(!nova.entry(BAD).exists());
+    is_broken.store(true, Ordering::Relaxed);
+    edge.wait_for_log("cannot list").await;
+    wait_for_updates(&edge).await;
+    assert!(nova.entry(GOOD).exists());
+}
+
+#[tokio::test]
+async fn data_that_nova_would_take_for_another_format_is_refused() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let parallels = [&b"WithoutFreeSpace"[..], &[0; 1000][..]].concat();
+    for (data, reason) in [
+        (samples::qcow2(1 << 20), "its data is qcow2"),
+        (parallels, "does not accept"),
+    ] {
+        let id = client.create_active(public(), data).await;
+        wait_for_state(&edge, &id, "failed", reason).await;
+        assert!(!nova.entry(&id).exists());
+    }
+}
+
+#[tokio::test]
+async fn files_of_others_are_never_touched() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let mut ids = Vec::new();
+    for _ in 0..3 {
+        ids.push(client.create_active(public(), "data").await);
+    }
+    fs::write(nova.entry(&ids[0]), "Nova's").unwrap();
+    symlink(nova.entry(&ids[0]), nova.entry(&ids[1])).unwrap();
+    let mut edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &ids[2], "seeded", "").await;
+    edge.kill();
+    fs::remove_file(nova.entry(&ids[2])).unwrap();
+    fs::write(nova.entry(&ids[2]), "Nova's").unwrap();
+    let modified = |id: &String| fs::metadata(nova.entry(id)).unwrap().modified().unwrap();
+    let before = Vec::from_iter(ids.iter().map(modified));
+    edge.restart().await;
+    for id in &ids {
+        wait_for_state(&edge, id, "foreign", "").await;
+        client.remove(id).await.expect(204);
+    }
+    wait_for_updates(&edge).await;
+    for id in &ids {
+        assert_eq!(fs::read(nova.entry(id)).unwrap(), b"Nova's");
+    }
+    assert_eq!(Vec::from_iter(ids.iter().map(modified)), before);
+    assert_eq!(nova.own_files(), 0);
+}
+
+#[tokio::test]
+async fn an_entry_is_not_made_while_nova_holds_its_lock() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let (id, nova) = (
+        client.create_active(public(), "data").await,
+        Instances::new(),
+    );
+    let lock = File::create(nova.path(&format!("locks/nova-{}", entry_name(&id)))).unwrap();
+    fcntl_lock(&lock, FlockOperation::LockExclusive).unwrap();
+    let edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "waiting", "Nova holds its lock").await;
+    assert!(!nova.entry(&id).exists());
+    drop(lock);
+    wait_for_state(&edge, &id, "seeded", "").await;
+}
+
+#[tokio::test]
+async fn an_offered_file_stays_young_and_returns_without_a_download_if_nova_removes_it() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let (id, nova) = (
+        client.create_active(public(), "data").await,
+        Instances::new(),
+    );
+    let edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    let (file, day) = (
+        File::open(nova.entry(&id)).unwrap(),
+        Duration::from_secs(86_400),
+    );
+    file.set_modified(SystemTime::now() - 2 * day).unwrap();
+    eventually("the file is touched", async || {
+        (file.metadata().unwrap().modified().unwrap() > SystemTime::now() - day).then_some(())
+    })
+    .await;
+    fs::remove_file(nova.entry(&id)).unwrap();
+    let again = eventually("the entry is back", async || {
+        fs::metadata(nova.entry(&id)).ok()
+    })
+    .await;
+    assert_eq!(again.ino(), file.metadata().unwrap().ino());
+}
+
+#[tokio::test]
+async fn an_image_is_not_seeded_in_another_format_than_a_disk_expects() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let (id, nova) = (
+        client.create_active(public(), "data").await,
+        Instances::new(),
+    );
+    let disk = nova.add_disk(&id, "qcow2");
+    let edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "skipped", "another format").await;
+    fs::remove_file(disk).unwrap();
+    wait_for_state(&edge, &id, "seeded", "").await;
+}
+
+#[tokio::test]
+async fn an_image_beyond_the_budget_waits_for_room_and_costs_no_data() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let (first, nova) = (
+        client
+            .create_active(public(), random_bytes(2 * MIB, 1))
+            .await,
+        Instances::new(),
+    );
+    let edge = nova
+        .edge(&url, SEED_ALL)
+        .set("edge.nova.budget", "3MiB")
+        .start()
+        .await;
+    wait_for_state(&edge, &first, "seeded", "").await;
+    let second = client
+        .create_active(public(), random_bytes(2 * MIB, 2))
+        .await;
+    wait_for_state(&edge, &second, "skipped", "edge.nova.budget").await;
+    assert_eq!(chunks_fetched(&edge).await, 2);
+    client.remove(&first).await.expect(204);
+    wait_for_state(&edge, &second, "seeded", "").await;
+}
+
+#[tokio::test]
+async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
+    let (upstream, client, url) = start_upstream(Setup::new()).await;
+    let (data, nova) = (random_bytes(8 * MIB, 1), Instances::new());
+    let id = client.create_active(public(), data.clone()).await;
+    upstream.link.fail_after(Fault::Cut, 4 * MIB as u64);
+    let mut edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "seeding", "").await;
+    eventually("there is a partial file", async || {
+        (nova.own_files() == 1).then_some(())
+    })
+    .await;
+    edge.kill();
+    assert!(!nova.entry(&id).exists());
+    upstream.link.end_outage();
+    edge.restart().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    assert!(fs::read(nova.entry(&id)).unwrap() == data);
+    assert_eq!(nova.own_files(), 1);
+}
+
+#[tokio::test]
+async fn without_the_mount_no_link_is_made_and_doctor_names_each_problem() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let (id, nova) = (
+        client.create_active(public(), "data").await,
+        Instances::new(),
+    );
+    let conf = nova.path("nova.conf");
+    let text = "[DEFAULT]\nforce_raw_images = False\ntransport_url = hunter2\n[libvirt]\nimages_type = lvm\n\
+                [glance]\nverify_glance_signatures = true\n[image_cache]\nsubdirectory_name = cache\n";
+    fs::write(&conf, text).unwrap();
+    let edge = nova
+        .edge(&url, "")
+        .set("edge.nova.nova_config", conf.to_str().unwrap());
+    let edge = edge.start().await;
+    wait_for_state(&edge, &id, "skipped", "not mounted").await;
+    assert!(fs::symlink_metadata(nova.entry(&id)).is_err());
+    let output = edge.command(&["doctor", "-o", "json"]).await;
+    assert_eq!(output.code, Some(1), "{output:?}");
+    for expected in [
+        "not mounted",
+        "force_raw_images",
+        "images_type",
+        "verify_glance_signatures",
+        "subdirectory_name",
+    ] {
+        assert!(output.stdout.contains(expected), "{expected}: {output:?}");
+    }
+    assert!(!output.stdout.contains("hunter2"));
+}
+
+#[tokio::test]
+async fn invalid_settings_are_rejected_by_name() {
+    let setup = Instances::new().edge("http://127.0.0.1:1", "{ visibility = ['everyone'] }");
+    let setup = setup
+        .set("edge.nova.base_directory", "../up")
+        .set("edge.nova.cloud", "host");
+    let output = setup.start_expecting_failure().await.output;
+    for key in ["images[0].visibility", "base_directory", "cloud"] {
+        assert!(output.contains(&format!("edge.nova.{key}")), "{output}");
+    }
+}
