@@ -40,8 +40,13 @@ pub(super) fn apply(
             file.refresh(interval)?;
             let locked = nova.base.lock(file.name.id)?;
             let disks = Disks::scan(nova);
-            if !found.offer.is_some_and(|offer| disks.accept(offer)) {
-                return Err(io::ErrorKind::AlreadyExists.into());
+            let is_refused = action == FileAction::InstallLink
+                && lazy
+                    .status(file.name)
+                    .is_none_or(|status| status.reason.is_some());
+            if is_refused || !found.offer.is_some_and(|offer| disks.accept(offer)) {
+                let cause = "its state changed during the update";
+                return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
             }
             match action == FileAction::InstallFile {
                 true => locked.install_file(&file.path)?,
