@@ -115,7 +115,7 @@ pub(crate) fn nova(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
         "lazy::",
         "mount::",
     ];
-    command::run_tests(&mut tests, 17, &modules)?;
+    command::run_tests(&mut tests, 28, &modules)?;
     Ok(Outcome::Passed)
 }
 
