@@ -86,7 +86,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     Ok(Outcome::Passed)
 }
 
-/// Returns a Python interpreter that has Nova. If this stage has not installed its services here, only Nova is installed.
+/// Returns a Python interpreter that has Nova. It reuses this stage's environment, or else installs only Nova.
 pub(crate) fn nova_python(workspace: &Workspace) -> Result<PathBuf, String> {
     let (name, packages) = match workspace.target.join(SERVICES_VENV).exists() {
         true => (SERVICES_VENV, SERVICES),
