@@ -112,8 +112,8 @@ pub fn fingerprint(bytes: &[u8]) -> u64 {
     twox_hash::XxHash3_64::oneshot(bytes)
 }
 
-/// Whether all bytes are zero.
-pub(crate) fn is_zero(data: &[u8]) -> bool {
+/// Returns true if all bytes are zero.
+pub fn is_zero(data: &[u8]) -> bool {
     // Slices are compared by memcmp, which is fast in every build.
     data.chunks(ZEROS.len())
         .all(|part| ZEROS.get(..part.len()) == Some(part))

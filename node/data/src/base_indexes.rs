@@ -2,7 +2,8 @@
 //!
 //! Indexing reads a whole image, so a sample of both images first shows whether they have blocks in common. These reads
 //! have the lowest priority and add nothing to the chunk cache. They are not verified, because a corrupt block can at
-//! worst yield a delta that fails verification at the receiver.
+//! worst yield a delta that fails verification at the receiver. Images with the same data share these results across
+//! projects, so images on a server that a user controls are not read.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use glimpse_protocol::{
     delta_base::MIN_NEW_CHUNKS,
 };
 use glimpse_registry::image::Image;
-use tokio::time::timeout;
+use tokio::{sync::Semaphore, time::timeout};
 
 use crate::{
     download::{locations::Locations, source::ChunkSource},
@@ -38,7 +39,8 @@ const MAX_CONCURRENT_READS: usize = 8;
 /// Maximum number of pairs of images whose comparison is remembered.
 const MAX_REMEMBERED_PAIRS: u64 = 4096;
 
-/// How long a comparison is remembered. A failed read is retried after this time.
+/// How long a comparison is remembered. Only after this time is a failed read retried or an evicted index built again,
+/// so that indexes that do not fit into memory together are not rebuilt all the time.
 const PAIR_TTL: Duration = Duration::from_secs(600);
 
 /// Number of places in the new image from which consecutive chunks are sampled.
@@ -56,10 +58,11 @@ pub struct BaseIndexes {
     pub encoder: Encoder,
     max_bytes: usize,
     indexes: foyer_memory::Cache<Key, Arc<BlockIndex>>,
-    /// Whether deltas are worthwhile, by pair of images.
+    /// For each pair of images, whether deltas are worthwhile and the base image was indexed.
     pairs: moka::sync::Cache<Key, bool>,
     comparisons: SingleFlight<()>,
     builds: SingleFlight<bool>,
+    build_permits: Semaphore,
 }
 
 /// Whether an image can be sent as deltas against a base image.
@@ -68,7 +71,7 @@ pub enum BaseStatus {
     Ready(Arc<BlockIndex>),
     /// The images are still being compared, or the base image is being indexed.
     Pending,
-    /// Deltas are disabled or not worthwhile, or the base image cannot be read.
+    /// Deltas are disabled or not worthwhile, the base image cannot be read, or its index was evicted.
     Unused,
 }
 
@@ -87,15 +90,16 @@ impl BaseIndexes {
             indexes,
             pairs: pairs.time_to_live(PAIR_TTL).build(),
             comparisons: SingleFlight::new(MAX_CONCURRENT_PAIRS),
-            builds: SingleFlight::new(MAX_CONCURRENT_BUILDS),
+            builds: SingleFlight::new(MAX_CONCURRENT_PAIRS),
+            build_permits: Semaphore::new(MAX_CONCURRENT_BUILDS),
         }
     }
 
     fn status(&self, pair: &Key, base: &Key) -> BaseStatus {
         match (self.pairs.get(pair), self.indexes.get(base)) {
-            (Some(false), _) => BaseStatus::Unused,
+            (None, _) => BaseStatus::Pending,
             (Some(true), Some(entry)) => BaseStatus::Ready(Arc::clone(entry.value())),
-            (Some(true), None) | (None, _) => BaseStatus::Pending,
+            (Some(true), None) | (Some(false), _) => BaseStatus::Unused,
         }
     }
 }
@@ -110,42 +114,39 @@ impl DataPlane {
         wait: Duration,
     ) -> BaseStatus {
         let bases = &self.data.bases;
+        let is_enabled = bases.max_bytes > 0
+            && self.stores.are_all_writable(&image.locations)
+            && self.stores.are_all_writable(&base.locations);
         let manifests = image.manifest.as_ref().zip(base.manifest.as_ref());
-        let Some((new, old)) = manifests.filter(|_| bases.max_bytes > 0) else {
+        let Some((new, old)) = manifests.filter(|_| is_enabled) else {
             return BaseStatus::Unused;
         };
         let (pair, key): (Key, Key) = (blake3::keyed_hash(&old.name, &new.name).into(), old.name);
-        if matches!(bases.status(&pair, &key), BaseStatus::Pending) {
+        if !bases.pairs.contains_key(&pair) {
+            let finished = || bases.pairs.contains_key(&pair).then_some(());
             let start = || {
-                prepare(
-                    Arc::clone(self),
-                    Arc::clone(image),
-                    Arc::clone(base),
-                    pair,
-                    key,
-                )
+                let (plane, image, base) = (Arc::clone(self), Arc::clone(image), Arc::clone(base));
+                async move {
+                    let is_related = compare(&plane, &image, &base).await == Some(true);
+                    let is_usable = is_related && ensure_index(&plane, &base, key).await;
+                    plane.data.bases.pairs.insert(pair, is_usable);
+                }
             };
-            drop(timeout(wait, bases.comparisons.run(pair, || None, start)).await);
+            // If too many pairs are in progress, this one stays pending, and a later request starts it.
+            drop(timeout(wait, bases.comparisons.run(pair, finished, start)).await);
         }
         bases.status(&pair, &key)
     }
 }
 
-/// Compares two images unless that has been done, and indexes the base image if they are related.
-async fn prepare(plane: Arc<DataPlane>, image: Arc<Image>, base: Arc<Image>, pair: Key, key: Key) {
+/// Indexes `base` unless its index is cached under `key`. Returns false if the image cannot be read.
+async fn ensure_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bool {
     let bases = &plane.data.bases;
-    let is_related = match bases.pairs.get(&pair) {
-        Some(is_related) => is_related,
-        None => compare(&plane, &image, &base).await == Some(true),
-    };
-    bases.pairs.insert(pair, is_related);
-    if !is_related {
-        return;
-    }
     let cached = || bases.indexes.get(&key).map(|_| true);
     let start = || {
-        let (plane, base) = (Arc::clone(&plane), Arc::clone(&base));
+        let (plane, base) = (Arc::clone(plane), Arc::clone(base));
         async move {
+            let _permit = plane.data.bases.build_permits.acquire().await;
             let Some(index) = build(&plane, &base).await else {
                 tracing::warn!(image.id = %base.id, "cannot index a base image; sending whole chunks");
                 return false;
@@ -154,11 +155,7 @@ async fn prepare(plane: Arc<DataPlane>, image: Arc<Image>, base: Arc<Image>, pai
             true
         }
     };
-    // If too many builds are running, the pair stays pending, and a later request starts its build.
-    let built = bases.builds.run(key, cached, start).await;
-    if matches!(built, Ok(false)) {
-        bases.pairs.insert(pair, false);
-    }
+    matches!(bases.builds.run(key, cached, start).await, Ok(true))
 }
 
 /// A chunk of an image that is not all zeros.
@@ -230,13 +227,13 @@ async fn index_chunks(
         ..Reader::default()
     };
     let locations = Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader));
+    let mut blocks = Vec::with_capacity(chunks.len() * BLOCKS_PER_CHUNK as usize);
     let reads = chunks
         .into_iter()
         .map(|chunk| read_blocks(Arc::clone(plane), Arc::clone(&locations), chunk));
     let mut reads = stream::iter(reads)
         .buffer_unordered(MAX_CONCURRENT_READS)
         .boxed();
-    let mut blocks = Vec::new();
     while let Some(read) = reads.next().await {
         blocks.extend(read?);
     }

@@ -14,7 +14,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
 
 use bytes::{BufMut as _, Bytes};
-use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, fingerprint};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, fingerprint, is_zero};
 
 /// Size of a block in bytes.
 pub const BLOCK_BYTES: usize = 4 << 10;
@@ -46,10 +46,6 @@ pub struct Block {
 fn block_fingerprint(block: &[u8]) -> (u32, u32) {
     let hash = fingerprint(block);
     ((hash >> 32) as u32, hash as u32)
-}
-
-fn is_zero(block: &[u8]) -> bool {
-    *block == *Cache::zeros(block.len())
 }
 
 /// Returns the full, nonzero blocks of the chunk at `index`. Blocks beyond 16 TiB have no number and are left out.
@@ -232,6 +228,7 @@ impl PartialChunk {
 mod tests {
     use std::sync::LazyLock;
 
+    use glimpse_cache::Cache;
     use glimpse_tests::random_bytes;
     use proptest::{collection::vec, prelude::*};
 

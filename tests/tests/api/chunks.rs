@@ -1,7 +1,7 @@
 //! Tests for `/v2/images/{id}/glimpse/v1/`: manifests, and delta uploads that refer to chunks of other images.
 
 use glimpse_tests::{
-    Client, Persona, Setup, TestResponse, md5_hex, random_bytes, sha512_hex,
+    Client, Persona, Setup, TestResponse, md5_hex, random_bytes, rebuilt_image, sha512_hex,
     sites::begin_resumable_upload,
 };
 use serde_json::json;
@@ -62,6 +62,36 @@ async fn send_final_delta(
         .body(entries)
         .send()
         .await
+}
+
+#[tokio::test]
+async fn a_block_delta_is_rebuilt_only_from_a_base_that_the_caller_may_download() {
+    let node = Setup::trusted().start().await;
+    let owner = node.client_of(&Persona::member("owner"));
+    let stranger = node.client_of(&Persona::member("stranger"));
+    let old = random_bytes(5 * MIB, 1);
+    let new = rebuilt_image(&old, 2);
+    let base = owner.create_active(json!({}), old).await;
+    let source = owner.create_active(json!({}), new.clone()).await;
+    let path = format!("/v2/images/{source}/glimpse/v1/chunks?base={base}");
+    owner.get(&path).await.expect(204);
+    let frame = owner.get(&format!("{path}&at=0")).await.expect(200).body;
+    assert!(frame.len() < MIB / 2);
+    let (digest, missing) = (blake3::hash(&new[..MIB]), Uuid::new_v4().to_string());
+    for (client, base, status) in [
+        (&owner, &base, 204),
+        (&stranger, &base, 409),
+        (&stranger, &missing, 409),
+    ] {
+        let image = Uuid::parse_str(base).unwrap();
+        let entry = [&[4_u8][..], digest.as_bytes(), image.as_bytes(), &frame].concat();
+        let id = client.create_queued(json!({})).await;
+        let response = delta(client, &id, MIB, entry).await.expect(status);
+        match status {
+            204 => assert!(client.download(&id).await.body == new[..MIB]),
+            _ => assert!(response.text().contains("has no such chunk 0")),
+        }
+    }
 }
 
 #[tokio::test]

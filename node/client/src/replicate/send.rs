@@ -6,10 +6,7 @@
 use std::{io, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{
-    StreamExt as _,
-    stream::{self, FuturesOrdered},
-};
+use futures_util::{future::join_all, stream};
 use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset};
 use glimpse_protocol::{
     delta::{self, DeltaEntry},
@@ -211,23 +208,25 @@ impl Transfer<'_> {
         base: ImageId,
     ) -> Result<(), TransferError> {
         let size = self.image.size().unwrap_or_default();
-        let (mut to_request, mut frames) = (first..first + run.len() as u32, FuturesOrdered::new());
-        for (entry, index) in run.iter().zip(first..) {
-            while frames.len() < MAX_CONCURRENT_FRAMES
-                && let Some(next) = to_request.next()
-            {
-                frames.push_back(self.source.frame(self.image, base, next));
-            }
-            let frame = frames.next().await.flatten();
-            if let (DeltaEntry::Inline(name), Some(frame)) = (*entry, frame) {
-                self.put(out, Some(DeltaEntry::Frame(name, base).encode()))
-                    .await?;
-                self.send_throttled(out, frame).await?;
-            } else {
-                let (start, length) = (chunk_offset(index), u64::from(chunk_len(size, index)));
-                self.put(out, Some(entry.encode())).await?;
-                let mut pieces = self.range_reader(start, Some(start + length));
-                self.copy(&mut pieces, out, length).await?;
+        let mut index = first;
+        for group in run.chunks(MAX_CONCURRENT_FRAMES) {
+            // Finish all requests before writing. A request that is not polled while the target is slow would time
+            // out, or hold permits of the source that other transfers need.
+            let indexes = index..index + group.len() as u32;
+            let frames =
+                join_all(indexes.map(|index| self.source.frame(self.image, base, index))).await;
+            for (entry, frame) in group.iter().zip(frames) {
+                if let (DeltaEntry::Inline(name), Some(frame)) = (*entry, frame) {
+                    self.put(out, Some(DeltaEntry::Frame(name, base).encode()))
+                        .await?;
+                    self.send_throttled(out, frame).await?;
+                } else {
+                    let (start, length) = (chunk_offset(index), u64::from(chunk_len(size, index)));
+                    self.put(out, Some(entry.encode())).await?;
+                    let mut pieces = self.range_reader(start, Some(start + length));
+                    self.copy(&mut pieces, out, length).await?;
+                }
+                index += 1;
             }
         }
         Ok(())

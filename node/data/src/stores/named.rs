@@ -150,4 +150,12 @@ impl Stores {
     pub fn get(&self, name: &str) -> Option<&NamedStore> {
         self.by_name.get(name)
     }
+
+    /// Returns true if every location is in a writable store, and so none is on a server that a user may control.
+    pub fn are_all_writable(&self, locations: &[Location]) -> bool {
+        locations.iter().all(|location| {
+            self.get(&location.store)
+                .is_some_and(|named| named.store.capabilities().writable)
+        })
+    }
 }

@@ -25,17 +25,28 @@ const MIN_RUNNING_REQUESTS: usize = 2;
 /// How long a chunk waits at most for others to join its batch.
 const MAX_COLLECT_TIME: Duration = Duration::from_millis(50);
 
+/// The error for a frame that is malformed or holds another chunk.
+pub(super) const MISSING_CHUNK: EdgeError =
+    EdgeError::InvalidResponse("it does not contain the requested chunk");
+
+/// The frame of one chunk, as the upstream sent it.
+pub(super) struct ChunkFrame {
+    pub(super) bytes: Bytes,
+    /// The base image that the request offered. A block delta refers to it, even if the edge has chosen another since.
+    pub(super) offer: Option<Arc<BaseOffer>>,
+}
+
 /// A chunk's frame, and the link permit that the chunk came with unless it has been released.
-type Reply = (Result<Bytes, EdgeError>, Option<LinkPermit>);
+type Reply = (Result<ChunkFrame, EdgeError>, Option<LinkPermit>);
 
 /// One chunk of a request.
-struct Member {
+struct RequestedChunk {
     index: u32,
     permit: Option<LinkPermit>,
     reply: oneshot::Sender<Reply>,
 }
 
-impl Member {
+impl RequestedChunk {
     fn new(index: u32, permit: Option<LinkPermit>) -> (Self, oneshot::Receiver<Reply>) {
         let (reply, receiver) = oneshot::channel();
         (
@@ -48,7 +59,7 @@ impl Member {
         )
     }
 
-    fn finish(self, frame: Result<Bytes, EdgeError>) {
+    fn finish(self, frame: Result<ChunkFrame, EdgeError>) {
         drop(self.reply.send((frame, self.permit)));
     }
 }
@@ -59,15 +70,15 @@ pub(super) struct Batcher(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
-    collected: VecDeque<Member>,
+    collected: VecDeque<RequestedChunk>,
     running: usize,
 }
 
 impl Batcher {
-    fn add(self: &Arc<Self>, reader: &Reader, member: Member) {
+    fn add(self: &Arc<Self>, reader: &Reader, chunk: RequestedChunk) {
         let size = reader.plane.upstream.link.batch_size();
         let mut queue = self.0.lock();
-        queue.collected.push_back(member);
+        queue.collected.push_back(chunk);
         if queue.running < MIN_RUNNING_REQUESTS || queue.collected.len() >= size {
             self.flush(reader, &mut queue);
         } else if queue.collected.len() == 1 {
@@ -81,15 +92,15 @@ impl Batcher {
 
     /// Sends the collected chunks, if there are any, as one request.
     fn flush(self: &Arc<Self>, reader: &Reader, queue: &mut Queue) {
-        let mut members = std::mem::take(&mut queue.collected);
-        members.retain(|member| !member.reply.is_closed());
-        if members.is_empty() {
+        let mut chunks = std::mem::take(&mut queue.collected);
+        chunks.retain(|chunk| !chunk.reply.is_closed());
+        if chunks.is_empty() {
             return;
         }
         queue.running += 1;
         let (batcher, reader) = (Arc::clone(self), reader.clone());
         tokio::spawn(async move {
-            request(&reader, members, reader.image.delta.offer()).await;
+            request(&reader, chunks, reader.image.delta.offer()).await;
             batcher.end_request(&reader);
         });
     }
@@ -120,7 +131,7 @@ pub(super) async fn fetch_frame(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
-) -> Result<Bytes, EdgeError> {
+) -> Result<ChunkFrame, EdgeError> {
     let image = &reader.image;
     let Some(batcher) = &reader.batcher else {
         return fetch_alone(reader, index, permit, image.delta.offer()).await;
@@ -132,8 +143,8 @@ pub(super) async fn fetch_frame(
             .lock()
             .insert(index, overtaken.clone());
     }
-    let (member, reply) = Member::new(index, permit.take());
-    batcher.add(reader, member);
+    let (chunk, reply) = RequestedChunk::new(index, permit.take());
+    batcher.add(reader, chunk);
     let frame = tokio::select! {
         biased;
         frame = receive_reply(reply, permit) => Some(frame),
@@ -154,47 +165,51 @@ pub(super) async fn fetch_alone(
     index: u32,
     permit: &mut Option<LinkPermit>,
     offer: Option<Arc<BaseOffer>>,
-) -> Result<Bytes, EdgeError> {
-    let (member, reply) = Member::new(index, permit.take());
-    request(reader, VecDeque::from([member]), offer).await;
+) -> Result<ChunkFrame, EdgeError> {
+    let (chunk, reply) = RequestedChunk::new(index, permit.take());
+    request(reader, VecDeque::from([chunk]), offer).await;
     receive_reply(reply, permit).await
 }
 
 async fn receive_reply(
     reply: oneshot::Receiver<Reply>,
     permit: &mut Option<LinkPermit>,
-) -> Result<Bytes, EdgeError> {
+) -> Result<ChunkFrame, EdgeError> {
     let (frame, returned) = reply.await.or(Err(EdgeError::Busy))?;
     *permit = returned;
     frame
 }
 
-/// Makes one request for the chunks of `members`, and gives each its frame or the error.
-async fn request(reader: &Reader, mut members: VecDeque<Member>, offer: Option<Arc<BaseOffer>>) {
-    if let Err(failure) = try_request(reader, &mut members, offer).await {
-        for member in members {
-            member.finish(Err(failure.clone()));
+/// Makes one request for `chunks`, and gives each its frame or the error.
+async fn request(
+    reader: &Reader,
+    mut chunks: VecDeque<RequestedChunk>,
+    offer: Option<Arc<BaseOffer>>,
+) {
+    if let Err(failure) = try_request(reader, &mut chunks, offer).await {
+        for chunk in chunks {
+            chunk.finish(Err(failure.clone()));
         }
     }
 }
 
 async fn try_request(
     reader: &Reader,
-    members: &mut VecDeque<Member>,
+    chunks: &mut VecDeque<RequestedChunk>,
     offer: Option<Arc<BaseOffer>>,
 ) -> Result<(), EdgeError> {
-    let indexes = Vec::from_iter(members.iter().map(|member| member.index));
+    let indexes = Vec::from_iter(chunks.iter().map(|chunk| chunk.index));
     let list = Vec::from_iter(indexes.iter().map(u32::to_string)).join(",");
-    let query = match offer {
+    let query = match &offer {
         Some(offer) => format!("at={list}&{offer}"),
         None => format!("at={list}"),
     };
     // A boot gains nothing by overtaking the chunk that arrives next.
-    let mark_next = |index: u32| drop(reader.image.queued_in_batches.lock().remove(&index));
+    let unmark_queued = |index: u32| drop(reader.image.queued_in_batches.lock().remove(&index));
     if let Some(first) = indexes.first() {
-        mark_next(*first);
+        unmark_queued(*first);
     }
-    let release_permits = || members.iter_mut().for_each(|member| member.permit = None);
+    let release_permits = || chunks.iter_mut().for_each(|chunk| chunk.permit = None);
     let response = reader.send_upstream(|| reader.chunk_request(&query), release_permits);
     let (head, mut body) = response.await?.into_parts();
     if head.status != StatusCode::OK {
@@ -202,21 +217,18 @@ async fn try_request(
     }
     reader.store_renewed_continuation(&head.headers);
     for index in indexes {
-        mark_next(index);
+        unmark_queued(index);
         let header = body.read_more(Bytes::new(), batch::HEADER_BYTES).await?;
         let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
-        let frame = body.read_more(header, len.or(Err(MISSING_CHUNK))?).await?;
+        let bytes = body.read_more(header, len.or(Err(MISSING_CHUNK))?).await?;
         // Read to the end, so that the connection can be reused and the rate limit applies to the last bytes too.
-        if members.len() == 1 && body.next_piece().await?.is_some() {
+        if chunks.len() == 1 && body.next_piece().await?.is_some() {
             return Err(EdgeError::InvalidResponse("the body is too long"));
         }
-        if let Some(member) = members.pop_front() {
-            member.finish(Ok(frame));
+        if let Some(chunk) = chunks.pop_front() {
+            let offer = offer.clone();
+            chunk.finish(Ok(ChunkFrame { bytes, offer }));
         }
     }
     Ok(())
 }
-
-/// The error for a frame that is malformed or holds another chunk.
-pub(super) const MISSING_CHUNK: EdgeError =
-    EdgeError::InvalidResponse("it does not contain the requested chunk");

@@ -14,11 +14,11 @@ use glimpse_protocol::{
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, timeout},
+    time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{DataPlane, FetchMethod, Image, Reader};
+use super::{DataPlane, FetchMethod, Image, Reader, batches::ChunkFrame};
 use crate::upstream::Priority;
 
 /// How long the choice of a base image, or the decision to use none, applies.
@@ -30,7 +30,7 @@ const MAX_CANDIDATES: usize = 8;
 /// How long the edge waits for the upstream's answer about a base image.
 const ANSWER_TIMEOUT: Duration = MAX_INDEX_WAIT.saturating_add(Duration::from_secs(5));
 
-/// How long a rebuild waits for one cached chunk of the base image.
+/// How long a rebuild waits in total for the cached chunks of the base image.
 const BASE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The base image against which one image is fetched.
@@ -45,6 +45,14 @@ impl DeltaState {
     /// Returns the offer to send with chunk requests, if the upstream has accepted a base image.
     pub(super) fn offer(&self) -> Option<Arc<BaseOffer>> {
         self.offer.lock().clone()
+    }
+
+    /// Stops sending `offer`. Returns false if it has already been withdrawn or replaced.
+    fn withdraw(&self, offer: &Arc<BaseOffer>) -> bool {
+        let mut current = self.offer.lock();
+        current
+            .take_if(|current| Arc::ptr_eq(current, offer))
+            .is_some()
     }
 }
 
@@ -114,28 +122,28 @@ impl Reader {
 
     /// Rebuilds and verifies the chunk at `index` from a frame with a block delta. Returns `None` if the chunk has to
     /// be fetched whole.
-    pub(super) async fn rebuild(&self, index: u32, frame: Bytes) -> Option<Bytes> {
-        let (plane, state) = (&self.plane, &self.image.delta);
-        let base = state
-            .offer()
-            .and_then(|offer| plane.images.get_by_id(offer.image));
-        let next_offer = match base {
-            None => None,
-            Some(base) => match self.rebuild_from(&base, index, frame).await {
+    pub(super) async fn rebuild(&self, index: u32, frame: ChunkFrame) -> Option<Bytes> {
+        let offer = frame.offer?;
+        let mut to_offer_again = None;
+        if let Some(base) = self.plane.images.get_by_id(offer.image) {
+            match self.rebuild_from(&base, index, frame.bytes).await {
                 Ok(chunk) => return Some(chunk),
-                Err(RebuildError::Invalid) => None,
-                Err(RebuildError::Evicted) => {
-                    let plane = Arc::clone(plane);
-                    spawn_blocking(move || offer_of(&plane, &base))
-                        .await
-                        .ok()
-                        .flatten()
-                }
-            },
-        };
+                Err(RebuildError::Evicted) => to_offer_again = Some(base),
+                Err(RebuildError::Invalid) => {}
+            }
+        }
         tracing::debug!(image.id = %self.image.id, chunk = index, "cannot rebuild a chunk from its delta");
-        plane.metrics.delta_fallbacks.inc();
-        *state.offer.lock() = next_offer;
+        self.plane.metrics.delta_fallbacks.inc();
+        if self.image.delta.withdraw(&offer)
+            && let Some(base) = to_offer_again
+        {
+            // Look up the remaining chunks in the background, because a boot may be waiting for this one.
+            let (plane, image) = (Arc::clone(&self.plane), Arc::clone(&self.image));
+            spawn_blocking(move || {
+                let remaining = offer_of(&plane, &base);
+                *image.delta.offer.lock() = remaining;
+            });
+        }
         None
     }
 
@@ -152,11 +160,11 @@ impl Reader {
         let len = self.image.chunk_len(index);
         let decoded = spawn_blocking(move || batch::decode_delta(&frame, index, len).ok()).await;
         let mut partial = decoded.ok().flatten().ok_or(RebuildError::Invalid)?;
-        let mut reused = 0;
+        let (mut reused, deadline) = (0, Instant::now() + BASE_READ_TIMEOUT);
         for source in partial.sources() {
             let name = base.chunk_digest(source).ok_or(RebuildError::Invalid)?;
             let read = self.plane.cached_chunk(name, base.chunk_len(source));
-            let chunk = timeout(BASE_READ_TIMEOUT, read).await.ok().flatten();
+            let chunk = timeout_at(deadline, read).await.ok().flatten();
             reused += partial.copy_from(source, &chunk.ok_or(RebuildError::Evicted)?);
         }
         let verified = spawn_blocking(move || partial.finish(digest)).await;

@@ -50,14 +50,14 @@ async fn fetch_by_index(
     permit: &mut Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
     let mut frame = batches::fetch_frame(reader, index, permit).await?;
-    if batch::is_delta(&frame) {
+    if batch::is_delta(&frame.bytes) {
         if let Some(chunk) = reader.rebuild(index, frame).await {
             return Ok(chunk);
         }
         frame = batches::fetch_alone(reader, index, permit, None).await?;
     }
     let len = reader.image.chunk_len(index);
-    let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
+    let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
     decoded
         .await
         .or(Err(EdgeError::Busy))?

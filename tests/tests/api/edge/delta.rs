@@ -1,10 +1,15 @@
 //! Tests what an edge saves on its link: block deltas against a cached image, and chunk requests in batches.
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Persona, Setup, random_bytes, rebuilt_image};
+use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes, rebuilt_image};
 use serde_json::{Value, json};
 
-use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner, url};
+use super::{
+    MIB, UpstreamNode, chunks_fetched, edge_setup, owner,
+    token_expiry::{LARGE, start_download},
+    url,
+};
+use crate::integrity::flip;
 
 const CHUNKS_ROUTE: &str = "/v2/images/{id}/glimpse/v1/chunks";
 
@@ -143,6 +148,74 @@ async fn a_chunk_that_cannot_be_rebuilt_is_fetched_whole_and_the_image_is_not_bl
     assert!(edge.metric("delta_fallbacks_total").await > 0.0);
     assert_eq!(edge.metric("edge_mismatches_total").await, 0.0);
     assert!(!edge.log().contains("digest mismatch"));
+}
+
+/// An edge that has begun to rebuild an image, and has stopped because the client is not reading.
+struct PausedTransfer {
+    centre: UpstreamNode,
+    edge: Node,
+    base_id: String,
+    base: Bytes,
+    data: Bytes,
+    download: reqwest::Response,
+}
+
+impl PausedTransfer {
+    async fn start() -> Self {
+        let centre = UpstreamNode::start().await;
+        // The edge reads only two chunks ahead, and verifies a cached chunk on disk at every read.
+        let setup = centre.edge().set("edge.link.max_parallel", 2);
+        let edge = setup
+            .set("cache.memory", 0)
+            .set("cache.audit_interval", "0s")
+            .start()
+            .await;
+        let (base_id, base) = centre.image(LARGE, 1).await;
+        owner(&edge).download(&base_id).await.expect(200);
+        let data = rebuilt_image(&base, 2);
+        let id = owner(&centre.node)
+            .create_active(json!({}), data.clone())
+            .await;
+        let download = start_download(&owner(&edge), &id).await;
+        eventually("a chunk has been rebuilt", async || {
+            (edge.metric("delta_reused_bytes_total").await > 0.0).then_some(())
+        })
+        .await;
+        Self {
+            centre,
+            edge,
+            base_id,
+            base,
+            data,
+            download,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_download_continues_with_whole_chunks_when_its_base_is_deleted() {
+    let paused = PausedTransfer::start().await;
+    owner(&paused.centre.node)
+        .remove(&paused.base_id)
+        .await
+        .expect(204);
+    assert!(paused.download.bytes().await.unwrap() == paused.data);
+    let reused = paused.edge.metric("delta_reused_bytes_total").await;
+    assert!(reused < (LARGE / 4 * 3) as f64, "{reused}");
+}
+
+#[tokio::test]
+async fn a_download_continues_when_an_offered_chunk_of_its_base_leaves_the_cache() {
+    let paused = PausedTransfer::start().await;
+    // The successor keeps these bytes. Corrupting them makes the cache drop their chunk at the next read.
+    let needle = &paused.base[LARGE - MIB / 4 * 3..][..64];
+    eventually("the chunk is on disk", async || {
+        (flip(&paused.edge.data().join("cache"), needle) > 0).then_some(())
+    })
+    .await;
+    assert!(paused.download.bytes().await.unwrap() == paused.data);
+    assert!(paused.edge.metric("delta_fallbacks_total").await > 0.0);
+    assert_eq!(paused.edge.metric("edge_mismatches_total").await, 0.0);
 }
 
 #[tokio::test]

@@ -1,7 +1,13 @@
 //! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. [`glimpse_protocol::batch`]
 //! defines the format. If the request offers a base image ([`delta_base`]), frames may hold block deltas.
 
-use std::{collections::VecDeque, io, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    io,
+    ops::Range,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -94,7 +100,7 @@ pub(crate) async fn batch(
         && let BaseStatus::Ready(index) =
             base_status(app, context, &image, &offer, Duration::ZERO).await
     {
-        base = Some((index, Arc::new(offer)));
+        base = Some((Arc::downgrade(&index), Arc::new(offer)));
     }
     let frames = Frames {
         base,
@@ -145,8 +151,9 @@ fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
 }
 
 struct Frames {
-    /// The index and the offered chunks of the base image, if deltas can be sent.
-    base: Option<(Arc<BlockIndex>, Arc<BaseOffer>)>,
+    /// The index and the offered chunks of the base image, if deltas can be sent. The reference is weak, so that slow
+    /// clients cannot keep evicted indexes in memory.
+    base: Option<(Weak<BlockIndex>, Arc<BaseOffer>)>,
     edges: Arc<EdgeApiState>,
     loaded: Arc<LoadedManifest>,
     data: ChunkBody,
@@ -173,6 +180,7 @@ impl Frames {
         }
         let encoder = &self.edges.encoder;
         if let Some((base, offer)) = self.base.clone()
+            && let Some(base) = base.upgrade()
             && let Some(frame) = encoder.delta_frame(index, chunk.clone(), base, offer).await
         {
             return Ok(Some(frame));

@@ -22,7 +22,7 @@ use glimpse_protocol::{
     batch,
     delta::{ChunkAddress, DeltaEntry},
 };
-use glimpse_registry::image::{ImageId, Location};
+use glimpse_registry::image::ImageId;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use tokio::{sync::oneshot, task::spawn_blocking};
@@ -188,10 +188,13 @@ impl Expansion {
         }
         let decoded = spawn_blocking(move || batch::decode_delta(&frame, index, len).ok()).await;
         let (mut partial, mut reused) = (decoded.ok().flatten().ok_or_else(invalid)?, 0);
-        for index in partial.sources() {
-            let address = ChunkAddress { image: base, index };
-            let source = self.read_referenced(address, None).await?;
-            reused += partial.copy_from(index, &source);
+        for source in partial.sources() {
+            let address = ChunkAddress {
+                image: base,
+                index: source,
+            };
+            let bytes = self.read_referenced(address, None).await?;
+            reused += partial.copy_from(source, &bytes);
         }
         let verified = spawn_blocking(move || partial.finish(name))
             .await
@@ -199,7 +202,7 @@ impl Expansion {
             .flatten();
         let chunk = verified.ok_or_else(|| {
             ApiError::conflict(format!(
-                "the blocks of image {base} do not give chunk {index}"
+                "chunk {index} cannot be rebuilt from the blocks of image {base}"
             ))
         })?;
         self.app.metrics.delta_reused.inc_by(reused);
@@ -293,12 +296,7 @@ async fn open_source(
     };
     // Do not copy chunks from an image with a location in a read-only store, such as a web server. That server's
     // operator could learn what others upload, and could stall their uploads.
-    let is_writable = |at: &Location| {
-        app.stores
-            .get(&at.store)
-            .is_some_and(|named| named.store.capabilities().writable)
-    };
-    if !image.locations.iter().all(is_writable) {
+    if !app.stores.are_all_writable(&image.locations) {
         return Ok(None);
     }
     if app.stores.has_multi_tenant() {
