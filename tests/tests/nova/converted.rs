@@ -56,6 +56,7 @@ impl Host {
                 "edge.nova.instances_path",
                 instances.path().to_str().unwrap(),
             )
+            .set("cache.size", "128MiB")
             .set("edge.nova.poll_interval", "50ms")
             .set("edge.nova.min_free_space", 0)
             .set("edge.nova.budget", "8MiB")

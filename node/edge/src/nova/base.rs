@@ -8,9 +8,7 @@
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
     io,
-    os::unix::fs::{
-        MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown, symlink,
-    },
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -80,14 +78,7 @@ impl BaseDirectory {
 
     /// Creates the directories that are missing in the instances directory, which itself must exist.
     pub(super) fn prepare(&self) -> io::Result<()> {
-        // Nova could not open the lock files of a third user, and its boots would fail.
-        let (user, owner) = (geteuid(), fs::metadata(&self.instances)?.uid());
-        if !user.is_root() && user.as_raw() != owner {
-            let problem = format!(
-                "it belongs to user {owner}, and the edge runs neither as that user nor as root"
-            );
-            return Err(io::Error::other(problem));
-        }
+        self.check_user()?;
         let (root, images, seeds) = (
             self.layout.root().to_owned(),
             self.layout.images(),
@@ -96,7 +87,9 @@ impl BaseDirectory {
         for path in [&self.path, &self.locks, &root, &images, &seeds] {
             let created = match fs::create_dir(path) {
                 Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-                created => created.and_then(|()| self.adopt(&File::open(path)?, DIRECTORY_MODE)),
+                created => created.and_then(|()| {
+                    fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE))
+                }),
             };
             created.map_err(|cause| {
                 io::Error::new(cause.kind(), format!("{}: {cause}", path.display()))
@@ -113,24 +106,44 @@ impl BaseDirectory {
         Ok(())
     }
 
-    /// Gives a file that the edge has created the mode and the owner that Nova would have given it.
+    /// Fails unless the edge runs as Nova's user. Nova could not open the lock files of another user. Root would also
+    /// follow any link that Nova's user puts into these directories, and so write to files that this user cannot.
+    fn check_user(&self) -> io::Result<()> {
+        let (user, instances) = (geteuid(), fs::metadata(&self.instances)?);
+        let owner = instances.uid();
+        if user.as_raw() != owner {
+            let problem = format!("it belongs to user {owner}, and the edge runs as another user");
+            return Err(io::Error::other(problem));
+        }
+        if user.is_root() && instances.mode() & 0o022 != 0 {
+            return Err(io::Error::other(
+                "other users may write to it, and the edge runs as root",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Gives a file that the edge has created the mode that Nova would have given it, whatever the umask.
     pub(super) fn give_to_nova(&self, file: &File) -> io::Result<()> {
-        self.adopt(file, FILE_MODE)
+        file.set_permissions(Permissions::from_mode(FILE_MODE))
     }
 
-    fn adopt(&self, file: &File, mode: u32) -> io::Result<()> {
-        file.set_permissions(Permissions::from_mode(mode))?;
-        self.new_owner()?.map_or(Ok(()), |(user, group)| {
-            fchown(file, Some(user), Some(group))
-        })
-    }
-
-    /// Returns the user and group of the instances directory if the edge runs as root, and so can hand files to them.
-    fn new_owner(&self) -> io::Result<Option<(u32, u32)>> {
-        let instances = fs::metadata(&self.instances)?;
-        Ok(geteuid()
-            .is_root()
-            .then(|| (instances.uid(), instances.gid())))
+    /// Removes the links into the view whose backing file is lost. They would keep their images from being offered.
+    pub(super) fn remove_dangling_links(&self) -> io::Result<()> {
+        for found in fs::read_dir(&self.path)? {
+            let target = fs::read_link(found?.path()).ok();
+            let Some(name) = target.as_deref().and_then(linked_image) else {
+                continue;
+            };
+            // If Nova holds the lock, its download is about to replace the link.
+            if !self.layout.backing_file(name).try_exists()?
+                && let Ok(locked) = self.lock(name.id)
+                && locked.entry()? == Entry::Link(name)
+            {
+                locked.remove()?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the entry of an image. Nova may change it at any time unless its lock is held.
@@ -198,7 +211,11 @@ impl BaseDirectory {
         if locked.entry()? != Entry::Link(name) {
             return Ok(false);
         }
-        locked.replace_with(|new| fs::hard_link(self.layout.backing_file(name), new))?;
+        let new = self.layout.root().join("entry.new");
+        if_exists(fs::remove_file(&new))?;
+        fs::hard_link(self.layout.backing_file(name), &new)?;
+        fs::rename(&new, &locked.path)?;
+        locked.sync()?;
         Ok(true)
     }
 }
@@ -227,21 +244,6 @@ impl LockedEntry<'_> {
     /// Makes the entry a link into the view. Fails if the entry exists.
     pub(super) fn install_link(&self, name: ImageName) -> io::Result<()> {
         symlink(link_target(name), &self.path)?;
-        if let Some((user, group)) = self.base.new_owner()? {
-            lchown(&self.path, Some(user), Some(group))?;
-        }
-        self.sync()
-    }
-
-    /// Atomically replaces the entry with what `create` makes at the path that it is given.
-    pub(super) fn replace_with(
-        &self,
-        create: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let new = self.base.layout.root().join("entry.new");
-        if_exists(fs::remove_file(&new))?;
-        create(&new)?;
-        fs::rename(&new, &self.path)?;
         self.sync()
     }
 

@@ -11,7 +11,10 @@ use std::{
 };
 
 use glimpse_mount::layout::ImageName;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
+use rustix::{
+    fs::{Access, AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, access, utimensat},
+    io::Errno,
+};
 
 use super::{
     Nova,
@@ -42,7 +45,7 @@ pub(super) struct OwnFile {
     /// QEMU's name for the format of a seeded file. `None` for a backing file, which has the format of the image.
     pub(super) seeded_as: Option<&'static str>,
     pub(super) path: PathBuf,
-    pub(super) len: u64,
+    /// The disk space in bytes.
     pub(super) usage: u64,
     pub(super) modified: SystemTime,
     inode: u64,
@@ -58,10 +61,16 @@ impl OwnFile {
         }
     }
 
+    /// Returns true if the edge may no longer write to the file, because libvirt has given it to QEMU's user. The edge
+    /// can then neither touch it nor make a hard link to it.
+    pub(super) fn is_read_only(&self) -> bool {
+        access(&self.path, Access::WRITE_OK) == Err(Errno::ACCESS)
+    }
+
     /// Sets the modification time to now if it is older than `max_age`. The view shows the time of the backing file, so
     /// this never passes through the mount.
     pub(super) fn refresh(&self, max_age: Duration) -> io::Result<()> {
-        if self.modified.elapsed().is_ok_and(|age| age >= max_age) {
+        if self.modified.elapsed().is_ok_and(|age| age >= max_age) && !self.is_read_only() {
             // Setting both times to now needs only write access, where any other change needs ownership.
             let now = Timespec {
                 tv_sec: 0,
@@ -89,7 +98,8 @@ pub(super) fn partial_path(nova: &Nova) -> PathBuf {
         .join(format!("{:016x}.{PARTIAL}", rand::random::<u64>()))
 }
 
-/// Returns the edge's files, and the disk space of those that are being seeded. Removes the latter unless `is_seeding`.
+/// Returns the edge's files and their total disk space. The files of an unfinished seed count only towards the total,
+/// and are removed unless `is_seeding`.
 pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
     let (mut files, mut partial_usage) = (Vec::new(), 0);
     for (folder, is_seed) in [(nova.base.seeds(), true), (nova.layout.images(), false)] {
@@ -118,7 +128,6 @@ pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u
                     name,
                     seeded_as,
                     path,
-                    len: metadata.len(),
                     usage: disk_usage(&metadata),
                     modified: metadata.modified()?,
                     inode: metadata.ino(),
@@ -126,7 +135,8 @@ pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u
             }
         }
     }
-    Ok((files, partial_usage))
+    let used = partial_usage + files.iter().map(|file| file.usage).sum::<u64>();
+    Ok((files, used))
 }
 
 /// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
@@ -143,13 +153,9 @@ pub(super) fn at_least_zero(bytes: i128) -> u64 {
 /// Returns the bytes that a lazy image may take. A boot cannot wait for an eviction, so the image may exceed the budget
 /// by what the next updates can evict. It cannot borrow disk space that way.
 pub(super) fn room(nova: &Nova) -> io::Result<u64> {
-    let (files, partial_usage) = list(nova, true)?;
-    let used = partial_usage + files.iter().map(|file| file.usage).sum::<u64>();
-    signed_room(
-        nova,
-        used.saturating_sub(nova.evictable.load(Ordering::Relaxed)),
-    )
-    .map(at_least_zero)
+    let (_, used) = list(nova, true)?;
+    let evictable = nova.evictable.load(Ordering::Relaxed);
+    signed_room(nova, used.saturating_sub(evictable)).map(at_least_zero)
 }
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.
@@ -157,7 +163,7 @@ pub(super) fn lock(nova: &Nova) -> io::Result<File> {
     let path = nova.layout.root().join("edge.lock");
     let file = File::options().append(true).create(true).open(path)?;
     match file.try_lock() {
-        Ok(()) => nova.base.give_to_nova(&file).map(|()| file),
+        Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use by another edge")),
         Err(TryLockError::Error(cause)) => Err(cause),
     }

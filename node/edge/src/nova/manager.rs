@@ -2,7 +2,6 @@
 //! the updates, so that a slow upstream cannot delay the removal of a dead link.
 
 use std::{
-    collections::HashMap,
     fs::File,
     io,
     net::Ipv4Addr,
@@ -33,7 +32,6 @@ use crate::{authorization::Authorizer, data::DataPlane};
 
 /// How long the mount may take to show that it is running.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_CONCURRENT_OFFERS: usize = 4;
 /// The longest wait before the edge tries again to open Nova's directories. Guests may be waiting for it.
 const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -71,12 +69,7 @@ impl NovaCache {
     pub(crate) fn status(&self) -> Value {
         let mut status = self.report.lock().to_json(&self.nova);
         let boots = self.lazy.get().map(|lazy| lazy.boots()).unwrap_or_default();
-        let boots = boots.iter().map(|boot| {
-            let mut described = json!(boot);
-            described["image"] = boot.image.to_string().into();
-            described
-        });
-        status["boots"] = boots.collect();
+        status["boots"] = json!(boots);
         status
     }
 
@@ -133,15 +126,11 @@ impl NovaCache {
         mut listing: watch::Receiver<Listing>,
         never_links: Option<&'static str>,
     ) {
-        let (nova, updater) = (
-            &self.nova,
-            Arc::new(Mutex::new(Updater::new(&self.nova, lazy))),
-        );
-        let (mut seeding, mut offering) = (
-            JoinSet::<Result<(), SeedError>>::new(),
-            JoinSet::<HashMap<ImageName, OfferError>>::new(),
-        );
-        // Offers are made once for each poll, or a refused one would be repeated without a pause.
+        let nova = &self.nova;
+        let updater = Arc::new(Mutex::new(Updater::new(nova, lazy)));
+        let mut seeding = JoinSet::<Result<(), SeedError>>::new();
+        let mut offering = JoinSet::<Vec<(ImageName, Result<(), OfferError>)>>::new();
+        // There is one round of offers for each poll, or the checks for room would be repeated without a pause.
         let (mut may_offer, mut mount_check) = (true, None);
         loop {
             let Listing { catalog, failure } = listing.borrow_and_update().clone();
@@ -156,6 +145,7 @@ impl NovaCache {
                 .report
                 .problems
                 .extend(self.other_problems(no_links, failure));
+            // Stop a seed that is no longer needed, as when Nova has downloaded the image itself.
             let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
             let state = running
                 .and_then(|id| outcome.report.images.get(&id))
@@ -170,9 +160,7 @@ impl NovaCache {
                 updater.lock().seeding = Some(offer.clone());
                 seeding.spawn(seed::run(Arc::clone(nova), offer, room));
             }
-            if offering.is_empty() && outcome.offers.is_empty() {
-                updater.lock().failed_offers.clear();
-            } else if offering.is_empty() && std::mem::take(&mut may_offer) {
+            if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
                 offering.spawn(offer_all(Arc::clone(lazy), outcome.offers));
             }
             if outcome.has_removed {
@@ -180,10 +168,10 @@ impl NovaCache {
             }
             tokio::select! {
                 Some(ended) = seeding.join_next() => {
-                    let result = ended.unwrap_or_else(|cause| Err(SeedError::Failed(cause.to_string())));
+                    let result = ended.unwrap_or_else(|cause| Err(SeedError::Refused(cause.to_string())));
                     updater.lock().end_seed(result);
                 }
-                Some(ended) = offering.join_next() => updater.lock().failed_offers = ended.unwrap_or_default(),
+                Some(ended) = offering.join_next() => updater.lock().end_offers(ended.unwrap_or_default()),
                 Ok(()) = listing.changed() => may_offer = true,
                 () = sleep(nova.config.poll_interval) => may_offer = true,
             }
@@ -252,26 +240,24 @@ async fn is_mounted(nova: &Nova, pending: &mut Option<oneshot::Receiver<bool>>) 
     matches!(ended, Ok(Ok(true)))
 }
 
-/// Gives lazy images their backing files, and returns the failures.
-async fn offer_all(lazy: Arc<LazyImages>, offers: Vec<Offer>) -> HashMap<ImageName, OfferError> {
-    let (mut offers, mut running, mut failures) =
-        (offers.into_iter(), JoinSet::new(), HashMap::new());
-    loop {
-        for offer in offers.by_ref().take(MAX_CONCURRENT_OFFERS - running.len()) {
-            let lazy = Arc::clone(&lazy);
-            running.spawn(async move {
-                (
-                    offer.name,
-                    lazy.offer(offer.name, offer.size, &offer.disk_format).await,
-                )
-            });
-        }
-        match running.join_next().await {
-            Some(Ok((name, Err(cause)))) => failures.extend([(name, cause)]),
-            Some(_) => {}
-            None => return failures,
+/// Gives lazy images their backing files, and returns the results.
+///
+/// An image's first offer fetches its manifest, and a node that lacks the manifest reads the whole image to compute it.
+/// Images are therefore offered one at a time, and the round ends when the upstream is too slow or fails.
+async fn offer_all(
+    lazy: Arc<LazyImages>,
+    offers: Vec<Offer>,
+) -> Vec<(ImageName, Result<(), OfferError>)> {
+    let mut results = Vec::new();
+    for offer in offers {
+        let result = lazy.offer(offer.name, offer.size, &offer.disk_format).await;
+        let is_unavailable = matches!(result, Err(OfferError::Unavailable(_)));
+        results.push((offer.name, result));
+        if is_unavailable {
+            break;
         }
     }
+    results
 }
 
 /// Lists the upstream's images every `edge.nova.poll_interval`.

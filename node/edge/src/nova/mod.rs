@@ -5,7 +5,7 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `manager` | The task that runs the listings, updates, offers and seeds. |
+//! | `manager`, `retries` | The task that runs the listings, updates, offers and seeds; the delays after failures. |
 //! | `update`, `survey`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
 //! | `report`, `settings` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
@@ -23,6 +23,7 @@ mod lazy;
 mod manager;
 mod plan;
 mod report;
+mod retries;
 mod seed;
 mod settings;
 mod survey;
@@ -64,19 +65,16 @@ struct Nova {
 impl Nova {
     /// Returns `None` if `[edge.nova]` is off.
     fn new(plane: &Arc<DataPlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
-        let (config, login) = (
-            plane.config.edge.nova.clone(),
-            plane.config.edge.nova.clone(),
-        );
-        let instances = config.instances_path.as_deref()?;
+        let config = &plane.config.edge.nova;
+        let (instances, login) = (config.instances_path.as_deref()?, config.clone());
         Some(Arc::new(Self {
             plane: Arc::clone(plane),
             authorizer: Arc::clone(authorizer),
             account: Account::new(plane, "edge.nova", move || login.cloud()),
             layout: Layout::new(instances),
-            base: BaseDirectory::new(instances, &config),
+            base: BaseDirectory::new(instances, config),
             evictable: AtomicU64::new(0),
-            config,
+            config: config.clone(),
         }))
     }
 

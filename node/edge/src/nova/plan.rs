@@ -65,6 +65,8 @@ pub(super) fn decide_file(file: FileFacts) -> FileAction {
                 (false, false) => FileAction::Keep,
             }
         }
+        // The file may be the only copy of what a disk needs.
+        Attachment::Absent if file.has_disks => FileAction::Keep,
         Attachment::Absent | Attachment::Other if file.is_open => FileAction::Keep,
         Attachment::Absent | Attachment::Other => FileAction::Delete,
     }
@@ -156,7 +158,9 @@ mod tests {
                     InstallLink => may_install && can_link,
                     Withdraw => is_ours && !has_disks && is_wanted == Some(false),
                     RemoveLink => attachment == Link && !has_disks && !can_link,
-                    Delete => !is_ours && !is_open,
+                    Delete => {
+                        !is_open && (attachment == Other || (attachment == Absent && !has_disks))
+                    }
                 };
                 assert!(is_allowed, "{file:?}");
             }

@@ -74,8 +74,7 @@ impl Finding {
     }
 }
 
-pub(super) const GRANT_ACCESS: &str =
-    "run the edge as Nova's user, with write access to edge.nova.instances_path";
+pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own edge.nova.instances_path and be able to read all disks in it";
 
 /// The result of one update.
 #[derive(Default)]
@@ -87,6 +86,17 @@ pub(super) struct Report {
 }
 
 impl Report {
+    /// Sets the state of an image, and adds the image if it is new.
+    pub(super) fn set_state(&mut self, id: ImageId, state: State, reason: Option<String>) {
+        let image = self.images.entry(id).or_insert(ImageReport {
+            title: String::new(),
+            state,
+            reason: None,
+            disk_bytes: 0,
+        });
+        (image.state, image.reason) = (state, reason);
+    }
+
     pub(super) fn to_json(&self, nova: &Nova) -> Value {
         let images = self.images.iter().map(|(id, image)| {
             json!({

@@ -42,11 +42,9 @@ pub(super) enum SeedError {
     /// Seeding needs this many bytes of disk space, which is more than it was given.
     #[error("it needs {0} bytes of disk space")]
     NoRoom(u64),
-    /// The image failed the format check, so another attempt would fail too.
+    /// The image failed the format check, the hash check or the conversion. Another attempt would download it in vain.
     #[error("{0}")]
     Refused(String),
-    #[error("{0}")]
-    Failed(String),
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]
@@ -90,6 +88,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
             .convert(&image, offer.format, &path)
             .await
             .map_err(conversion_failed)?;
+        blocking(move || fs::remove_file(source)).await?;
         check_converted(&nova, path.clone()).await?;
     }
     let finish = move || {
@@ -101,7 +100,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
 }
 
 fn conversion_failed(cause: String) -> SeedError {
-    SeedError::Failed(format!(
+    SeedError::Refused(format!(
         "cannot convert it with import.conversion.program: {cause}"
     ))
 }
@@ -148,6 +147,9 @@ async fn download(
                 chunks = ChunkStream::new(reader.clone(), next..image.chunk_count());
                 continue;
             }
+            Err(cause @ EdgeError::Mismatch(_)) => {
+                return Err(SeedError::Refused(cause.to_string()));
+            }
             Err(failure) => return Err(failure.into()),
         };
         check.update(&bytes).map_err(SeedError::Refused)?;
@@ -158,9 +160,11 @@ async fn download(
     }
     let digests = hashers.finish().await.or(Err(EdgeError::Busy))?;
     if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
-        // The edge's own verification evicts the chunks, so that the next attempt fetches them again.
+        // The edge's own verification evicts the chunks, so that no other client gets them.
         drop(reader.verify().await);
-        return Err(EdgeError::Mismatch(Duration::ZERO).into());
+        return Err(SeedError::Refused(
+            EdgeError::Mismatch(Duration::ZERO).to_string(),
+        ));
     }
     check.finish().map_err(SeedError::Refused)
 }

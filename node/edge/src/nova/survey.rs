@@ -12,7 +12,7 @@ use super::{
     disks::{self, BackingFiles},
     inventory::OwnFile,
     lazy::{LazyImages, LazyStatus},
-    plan::FileFacts,
+    plan::{Attachment, FileFacts},
 };
 
 /// The instances' disks, or the reason why they could not all be read.
@@ -53,6 +53,7 @@ pub(super) struct SurveyedFile<'a> {
 }
 
 impl SurveyedFile<'_> {
+    /// Marks the file as not wanted.
     pub(super) fn reject(&mut self, reason: impl ToString) {
         (self.facts.is_wanted, self.reason) = (Some(false), reason.to_string());
     }
@@ -109,6 +110,12 @@ pub(super) fn survey<'a>(
         };
         if let Some(refusal) = refusal.filter(|_| found.facts.is_wanted != Some(false)) {
             found.reject(refusal);
+        }
+        if found.facts.is_wanted == Some(true)
+            && found.facts.attachment == Attachment::Absent
+            && found.file.is_read_only()
+        {
+            found.reject("its file has another owner now, and is made again");
         }
         surveyed.push(found);
     }

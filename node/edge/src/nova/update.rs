@@ -5,33 +5,24 @@ use std::{
     collections::{HashMap, HashSet},
     io,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use glimpse_mount::layout::ImageName;
-use glimpse_registry::image::ImageId;
 
 use super::{
     Nova,
     apply::{self, Withdrawals},
     base::Entry,
     catalog::{Catalog, Offer},
-    inventory,
+    inventory::{self, at_least_zero},
     lazy::{LazyImages, OfferError},
     plan::{self, Attachment, ImageAction, ImageFacts, NO_ROOM},
-    report::{Finding, GRANT_ACCESS, ImageReport, Report, State},
+    report::{Finding, GRANT_ACCESS, Report, State},
+    retries::Retries,
     seed::SeedError,
     survey::{Disks, SurveyedFile, survey},
 };
-
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
-
-/// The failed attempts to seed one image.
-struct SeedFailure {
-    cause: SeedError,
-    count: u32,
-    at: Instant,
-}
 
 /// What an update remembers for the next one.
 pub(super) struct Updater {
@@ -39,9 +30,8 @@ pub(super) struct Updater {
     lazy: Arc<LazyImages>,
     /// The image that is being seeded.
     pub(super) seeding: Option<Offer>,
-    /// The lazy images that the latest round of offers has failed for.
-    pub(super) failed_offers: HashMap<ImageName, OfferError>,
-    failed_seeds: HashMap<ImageName, SeedFailure>,
+    failed_offers: Retries<OfferError>,
+    failed_seeds: Retries<SeedError>,
     withdrawals: Withdrawals,
     last_used: HashMap<ImageName, Instant>,
     /// The disk space that the next seed waits for.
@@ -60,14 +50,24 @@ pub(super) struct Outcome {
     pub(super) has_removed: bool,
 }
 
+/// The state of the host at the start of an update.
+struct HostFacts {
+    disks: Disks,
+    /// Why the edge can make no links, if it cannot.
+    no_links: Option<&'static str>,
+    /// The disk space in bytes that the edge may add.
+    room: u64,
+    room_after_eviction: u64,
+}
+
 impl Updater {
     pub(super) fn new(nova: &Arc<Nova>, lazy: &Arc<LazyImages>) -> Self {
         Self {
             nova: Arc::clone(nova),
             lazy: Arc::clone(lazy),
             seeding: None,
-            failed_offers: HashMap::new(),
-            failed_seeds: HashMap::new(),
+            failed_offers: Retries::new(nova.config.poll_interval),
+            failed_seeds: Retries::new(nova.config.poll_interval),
             withdrawals: Withdrawals::new(),
             last_used: HashMap::new(),
             wanted_room: 0,
@@ -79,23 +79,19 @@ impl Updater {
         let Some(Offer { name, .. }) = self.seeding.take() else {
             return;
         };
-        let count = self
-            .failed_seeds
-            .remove(&name)
-            .map_or(0, |earlier| earlier.count.saturating_add(1));
-        match result {
+        match &result {
             Ok(()) => tracing::info!(image.id = %name.id, "seeded an image for Nova"),
             Err(cause) => {
-                tracing::warn!(image.id = %name.id, %cause, "cannot seed an image for Nova");
-                self.failed_seeds.insert(
-                    name,
-                    SeedFailure {
-                        cause,
-                        count,
-                        at: Instant::now(),
-                    },
-                );
+                tracing::warn!(image.id = %name.id, %cause, "cannot seed an image for Nova")
             }
+        }
+        self.failed_seeds.record(name, result);
+    }
+
+    /// Records the results of a round of offers.
+    pub(super) fn end_offers(&mut self, results: Vec<(ImageName, Result<(), OfferError>)>) {
+        for (name, result) in results {
+            self.failed_offers.record(name, result);
         }
     }
 
@@ -107,53 +103,50 @@ impl Updater {
     ) -> io::Result<Outcome> {
         let (nova, mut outcome) = (Arc::clone(&self.nova), Outcome::default());
         nova.base.prepare()?;
-        let (files, partial_usage) = inventory::list(&nova, self.seeding.is_some())?;
-        outcome.report.disk_bytes =
-            partial_usage + files.iter().map(|file| file.usage).sum::<u64>();
-        let room = inventory::signed_room(&nova, outcome.report.disk_bytes)?;
+        nova.base.remove_dangling_links()?;
+        let (files, used) = inventory::list(&nova, self.seeding.is_some())?;
+        outcome.report.disk_bytes = used;
+        let room = inventory::signed_room(&nova, used)?;
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
-            outcome
-                .report
-                .problems
-                .push(Finding::new("the instances' disks", cause, GRANT_ACCESS));
+            let problem = Finding::new("the instances' disks", cause, GRANT_ACCESS);
+            outcome.report.problems.push(problem);
         }
-        let mut files = survey(
-            &nova,
-            &self.lazy,
-            files,
-            catalog,
-            &disks,
-            no_links.is_none(),
-        )?;
+        let can_link = no_links.is_none();
+        let mut files = survey(&nova, &self.lazy, files, catalog, &disks, can_link)?;
         self.forget_others(&files, catalog);
         let evictable = self.evict(&mut files, room);
         nova.evictable.store(evictable, Ordering::Relaxed);
+        let host = HostFacts {
+            disks,
+            no_links,
+            room: at_least_zero(room),
+            room_after_eviction: at_least_zero(room + i128::from(evictable)),
+        };
         let mut settled = HashSet::new();
         for found in &mut files {
-            if self.update_file(
-                found,
-                inventory::at_least_zero(room),
-                no_links,
-                &mut outcome,
-            ) {
+            self.recheck_offer(found, &host, &mut outcome);
+            if self.update_file(found, &host, &mut outcome) {
                 settled.insert(found.file.name.id);
             }
         }
-        let rooms = [room, room + i128::from(evictable)].map(inventory::at_least_zero);
         self.wanted_room = 0;
         for (id, selected) in catalog.into_iter().flatten() {
             if !settled.contains(id) {
                 let (state, reason) = match &selected.offer {
-                    Ok(offer) => self.update_image(offer, &disks, rooms, no_links, &mut outcome)?,
+                    Ok(offer) => self.update_image(offer, &host, &mut outcome)?,
                     Err(reason) => (State::Skipped, Some((*reason).to_owned())),
                 };
-                set_state(&mut outcome.report, *id, state, reason);
+                outcome.report.set_state(*id, state, reason);
             }
             if let Some(image) = outcome.report.images.get_mut(id) {
                 image.title.clone_from(&selected.title);
             }
         }
+        // A round of offers ends when the upstream fails, so images that keep failing go last.
+        let (offers, failed) = (&mut outcome.offers, &self.failed_offers);
+        offers.retain(|offer| failed.is_due(offer.name));
+        offers.sort_by_key(|offer| failed.count(offer.name));
         Ok(outcome)
     }
 
@@ -162,188 +155,160 @@ impl Updater {
         let names: HashSet<_> = files.iter().map(|found| found.file.name).collect();
         self.last_used.retain(|name, _| names.contains(name));
         self.withdrawals.retain(|path, _| path.exists());
-        self.failed_seeds
-            .retain(|name, _| catalog.is_some_and(|catalog| catalog.contains_key(&name.id)));
+        if let Some(catalog) = catalog {
+            self.failed_offers.retain(catalog);
+            self.failed_seeds.retain(catalog);
+        }
     }
 
     /// Rejects as many unused lazy images as the missing room demands. Returns the disk space of all that are unused.
     fn evict(&mut self, files: &mut [SurveyedFile<'_>], room: i128) -> u64 {
-        for found in files
-            .iter()
-            .filter(|found| found.facts.is_open || found.facts.has_disks)
-        {
-            self.last_used.insert(found.file.name, Instant::now());
+        let mut unused = Vec::new();
+        for found in files {
+            let (name, usage) = (found.file.name, found.file.usage);
+            if found.facts.is_open || found.facts.has_disks {
+                self.last_used.insert(name, Instant::now());
+            } else if found.is_evictable() {
+                unused.push((found, usage));
+            }
         }
-        let mut unused = Vec::from_iter(files.iter_mut().filter(|found| found.is_evictable()));
-        unused.sort_by_key(|found| {
-            (
-                self.last_used.get(&found.file.name).copied(),
-                found.file.name,
-            )
-        });
-        let evictable = unused.iter().map(|found| found.file.usage).sum();
-        let candidates = unused.into_iter().map(|found| {
-            let usage = found.file.usage;
-            (found, usage)
-        });
-        let missing = inventory::at_least_zero(i128::from(self.wanted_room) - room);
-        for found in plan::choose_evictions(candidates, missing) {
+        let last_used = |name: ImageName| (self.last_used.get(&name).copied(), name);
+        unused.sort_by_key(|(found, _)| last_used(found.file.name));
+        let evictable = unused.iter().map(|(_, usage)| usage).sum();
+        let missing = at_least_zero(i128::from(self.wanted_room) - room);
+        for found in plan::choose_evictions(unused, missing) {
             found.reject("its disk space is needed");
         }
         evictable
     }
 
+    /// Offers a lazy image again if its state was lost, or if it is unused and may no longer fit. Rejects it if it does
+    /// not fit.
+    fn recheck_offer(&self, found: &mut SurveyedFile<'_>, host: &HostFacts, outcome: &mut Outcome) {
+        let is_wanted = found.file.seeded_as.is_none() && found.facts.is_wanted == Some(true);
+        let Some(offer) = found.offer.filter(|_| is_wanted) else {
+            return;
+        };
+        let status = found.status.as_ref();
+        let may_not_fit = status.is_some_and(|status| status.state == "offered")
+            && offer.size > host.room_after_eviction;
+        if status.is_none() || may_not_fit {
+            outcome.offers.push(offer.clone());
+        }
+        if may_not_fit
+            && let Some(OfferError::Refused(reason)) = self.failed_offers.cause(offer.name)
+        {
+            found.reject(reason);
+        }
+    }
+
     /// Decides on one file and acts. Returns true if its image must not get another file now.
     fn update_file(
         &mut self,
-        found: &mut SurveyedFile<'_>,
-        room: u64,
-        no_links: Option<&str>,
+        found: &SurveyedFile<'_>,
+        host: &HostFacts,
         outcome: &mut Outcome,
     ) -> bool {
-        let (name, is_backing_file) = (found.file.name, found.file.seeded_as.is_none());
-        let is_unused = found
-            .status
-            .as_ref()
-            .is_some_and(|status| status.state == "offered");
-        if let Some(offer) = found
-            .offer
-            .filter(|_| is_backing_file && found.facts.is_wanted == Some(true))
-        {
-            if found.status.is_none() || (is_unused && found.file.len > room) {
-                outcome.offers.push(offer.clone());
+        let (id, action) = (found.file.name.id, plan::decide_file(found.facts));
+        let applied = apply::apply(&self.nova, &self.lazy, found, action, &mut self.withdrawals);
+        let (state, reason) = match applied {
+            Ok(has_removed) => {
+                outcome.has_removed |= has_removed;
+                apply::describe(found, action, host.no_links)
             }
-            if let (true, Some(OfferError::Refused(reason))) =
-                (is_unused, self.failed_offers.get(&name))
+            Err(cause)
+                if matches!(
+                    cause.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::AlreadyExists
+                ) =>
             {
-                found.reject(reason);
+                (State::Waiting, Some(cause.to_string()))
             }
-        }
-        let action = plan::decide_file(found.facts);
-        let (state, reason) =
-            match apply::apply(&self.nova, &self.lazy, found, action, &mut self.withdrawals) {
-                Ok(has_removed) => {
-                    outcome.has_removed |= has_removed;
-                    apply::describe(found, action, no_links)
-                }
-                Err(cause)
-                    if matches!(
-                        cause.kind(),
-                        io::ErrorKind::WouldBlock | io::ErrorKind::AlreadyExists
-                    ) =>
-                {
-                    (State::Waiting, Some(cause.to_string()))
-                }
-                Err(cause) => (
-                    State::Failed,
-                    Some(format!("cannot update its file or entry: {cause}")),
-                ),
-            };
+            Err(cause) => (
+                State::Failed,
+                Some(format!("cannot update its file or entry: {cause}")),
+            ),
+        };
         let is_settled = found.facts.is_wanted != Some(false)
             || matches!(found.facts.attachment, Attachment::Link | Attachment::File)
-            || (is_backing_file && found.offer.is_some());
-        if is_settled || !outcome.report.images.contains_key(&name.id) {
-            set_state(&mut outcome.report, name.id, state, reason);
+            || (found.file.seeded_as.is_none() && found.offer.is_some());
+        if is_settled || !outcome.report.images.contains_key(&id) {
+            outcome.report.set_state(id, state, reason);
         }
-        if let Some(image) = outcome.report.images.get_mut(&name.id) {
+        if let Some(image) = outcome.report.images.get_mut(&id) {
             image.disk_bytes += found.file.usage;
         }
         is_settled
     }
 
-    /// Decides on an image that has no file. `rooms` is the free room now, and after evicting all that is unused.
+    /// Decides on an image that has no file, and returns its state with the reason.
     fn update_image(
         &mut self,
         offer: &Offer,
-        disks: &Disks,
-        rooms: [u64; 2],
-        no_links: Option<&'static str>,
+        host: &HostFacts,
         outcome: &mut Outcome,
     ) -> io::Result<(State, Option<String>)> {
-        let [room_now, room] = rooms;
-        let failure = self.failed_seeds.get(&offer.name);
-        let needed = match failure.map(|failure| &failure.cause) {
-            Some(SeedError::NoRoom(needed)) => Some(*needed),
-            Some(_) | None => None,
-        };
         let is_seeding = self.seeding.as_ref() == Some(offer);
-        let entry = self.nova.base.entry(offer.name.id)?;
+        let needed = match self.failed_seeds.cause(offer.name) {
+            Some(SeedError::NoRoom(needed)) if !is_seeding => *needed,
+            Some(_) | None => 0,
+        };
         let facts = ImageFacts {
             offer,
-            has_entry: entry != Entry::Absent && entry != Entry::Link(offer.name),
-            suits_disks: disks.accept(offer),
-            no_links,
-            needed: needed.filter(|_| !is_seeding).unwrap_or(0),
-            room,
+            has_entry: self.nova.base.entry(offer.name.id)? != Entry::Absent,
+            suits_disks: host.disks.accept(offer),
+            no_links: host.no_links,
+            needed,
+            room: host.room_after_eviction,
         };
         Ok(match plan::decide_image(facts) {
             ImageAction::Foreign => (State::Foreign, None),
             ImageAction::Skip(reason) => (State::Skipped, Some(reason.to_owned())),
             ImageAction::CreateLazy => {
                 outcome.offers.push(offer.clone());
-                match self.failed_offers.get(&offer.name) {
-                    Some(OfferError::Refused(reason)) if reason == NO_ROOM => {
-                        (State::Skipped, Some(reason.clone()))
-                    }
-                    Some(OfferError::Refused(reason)) => (State::Failed, Some(reason.clone())),
-                    Some(OfferError::Unavailable(reason)) => (State::Waiting, Some(reason.clone())),
-                    None => (State::Waiting, None),
-                }
+                let failure = self.failed_offers.cause(offer.name);
+                let state = match failure {
+                    Some(OfferError::Refused(reason)) if reason == NO_ROOM => State::Skipped,
+                    Some(OfferError::Refused(_)) => State::Failed,
+                    Some(OfferError::Unavailable(_)) | None => State::Waiting,
+                };
+                (state, failure.map(ToString::to_string))
             }
             ImageAction::Seed if is_seeding => (State::Seeding, None),
-            ImageAction::Seed => match failure.filter(|failure| !self.may_retry(failure)) {
-                Some(failure) => (State::Failed, Some(failure.cause.to_string())),
-                None if self.seeding.is_some()
-                    || outcome.seed.is_some()
-                    || self.wanted_room > 0 =>
-                {
-                    (
-                        State::Waiting,
-                        Some("another image is seeded first".to_owned()),
-                    )
-                }
-                None if facts.needed > room_now => {
-                    self.wanted_room = facts.needed;
-                    (
-                        State::Waiting,
-                        Some("unused lazy images are evicted first".to_owned()),
-                    )
-                }
-                None => {
-                    outcome.seed = Some((offer.clone(), room_now));
-                    (State::Seeding, None)
-                }
-            },
+            ImageAction::Seed => self.schedule_seed(offer, needed, host.room, outcome),
         })
     }
 
-    fn may_retry(&self, failure: &SeedFailure) -> bool {
-        let delay = self
-            .nova
-            .config
-            .poll_interval
-            .saturating_mul(1 << failure.count.min(16));
-        match failure.cause {
-            SeedError::NoRoom(_) => true,
-            SeedError::Refused(_) => false,
-            SeedError::Failed(_)
-            | SeedError::Account(_)
-            | SeedError::Fetch(_)
-            | SeedError::Disk(_) => failure.at.elapsed() >= delay.min(MAX_RETRY_DELAY),
+    /// Chooses the image as the next to seed if nothing is in its way, and returns its state with the reason.
+    fn schedule_seed(
+        &mut self,
+        offer: &Offer,
+        needed: u64,
+        room: u64,
+        outcome: &mut Outcome,
+    ) -> (State, Option<String>) {
+        let failure = self
+            .failed_seeds
+            .cause(offer.name)
+            .filter(|cause| match cause {
+                SeedError::NoRoom(_) => false,
+                SeedError::Refused(_) => true,
+                SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
+                    !self.failed_seeds.is_due(offer.name)
+                }
+            });
+        if let Some(cause) = failure {
+            return (State::Failed, Some(cause.to_string()));
         }
+        let reason = if self.seeding.is_some() || outcome.seed.is_some() || self.wanted_room > 0 {
+            "another image is seeded first"
+        } else if needed > room {
+            self.wanted_room = needed;
+            "unused lazy images are evicted first"
+        } else {
+            outcome.seed = Some((offer.clone(), room));
+            return (State::Seeding, None);
+        };
+        (State::Waiting, Some(reason.to_owned()))
     }
-}
-
-fn set_state(report: &mut Report, id: ImageId, state: State, reason: Option<String>) {
-    let disk_bytes = report.images.get(&id).map_or(0, |image| image.disk_bytes);
-    let title = String::new();
-    report.images.insert(
-        id,
-        ImageReport {
-            title,
-            state,
-            reason,
-            disk_bytes,
-        },
-    );
 }

@@ -3,7 +3,7 @@
 
 use std::{
     fs::{self, File},
-    os::unix::fs::{MetadataExt as _, symlink},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink},
     path::PathBuf,
     sync::{
         Arc,
@@ -12,8 +12,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_tests::{Client, Fault, Node, Setup, eventually, random_bytes, samples};
-use rustix::fs::{FlockOperation, fcntl_lock};
+use glimpse_tests::{Client, Node, Setup, eventually, random_bytes, samples};
+use rustix::{
+    fs::{FlockOperation, fcntl_lock},
+    process::geteuid,
+};
 use serde_json::{Value, json};
 use sha1::{Digest as _, Sha1};
 use tempfile::TempDir;
@@ -295,6 +298,7 @@ async fn wrong_data_is_not_seeded_and_a_partial_listing_withdraws_nothing() {
     edge.wait_for_log("cannot list").await;
     wait_for_updates(&edge).await;
     assert!(nova.entry(GOOD).exists());
+    assert_eq!(edge.log().matches("cannot seed").count(), 1);
 }
 
 #[tokio::test]
@@ -341,6 +345,42 @@ async fn files_of_others_are_never_touched() {
     }
     assert_eq!(Vec::from_iter(ids.iter().map(modified)), before);
     assert_eq!(nova.own_files(), 0);
+}
+
+#[tokio::test]
+async fn a_link_whose_backing_file_is_lost_gives_way_to_a_seeded_file() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let (id, nova) = (
+        client.create_active(public(), "data").await,
+        Instances::new(),
+    );
+    symlink(
+        format!("../.glimpse/view/{id}.0011223344556677"),
+        nova.entry(&id),
+    )
+    .unwrap();
+    let edge = nova.edge(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    assert_eq!(fs::read(nova.entry(&id)).unwrap(), b"data");
+}
+
+#[tokio::test]
+async fn root_writes_nothing_into_a_directory_that_another_user_can_change() {
+    if !geteuid().is_root() {
+        return;
+    }
+    let (_upstream, _client, url) = start_upstream(Setup::new()).await;
+    for (owner, mode, problem) in [
+        (65_534, 0o755, "belongs to user 65534"),
+        (0, 0o775, "runs as root"),
+    ] {
+        let nova = Instances::new();
+        chown(nova.0.path(), Some(owner), None).unwrap();
+        fs::set_permissions(nova.0.path(), fs::Permissions::from_mode(mode)).unwrap();
+        let edge = nova.edge(&url, SEED_ALL).start().await;
+        edge.wait_for_log(problem).await;
+        assert_eq!(fs::read_dir(nova.0.path()).unwrap().count(), 0);
+    }
 }
 
 #[tokio::test]
@@ -428,7 +468,7 @@ async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
     let (upstream, client, url) = start_upstream(Setup::new()).await;
     let (data, nova) = (random_bytes(8 * MIB, 1), Instances::new());
     let id = client.create_active(public(), data.clone()).await;
-    upstream.link.fail_after(Fault::Cut, 4 * MIB as u64);
+    upstream.link.pause_after(4 * MIB as u64);
     let mut edge = nova.edge(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeding", "").await;
     eventually("there is a partial file", async || {
@@ -437,7 +477,7 @@ async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
     .await;
     edge.kill();
     assert!(!nova.entry(&id).exists());
-    upstream.link.end_outage();
+    upstream.link.pause_after(u64::MAX);
     edge.restart().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     assert!(fs::read(nova.entry(&id)).unwrap() == data);
