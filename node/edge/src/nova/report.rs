@@ -74,7 +74,7 @@ impl Finding {
     }
 }
 
-pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own edge.nova.instances_path and be able to read all disks in it";
+pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own edge.nova.instances_path and be able to read its disks";
 
 /// The result of one update.
 #[derive(Default)]
