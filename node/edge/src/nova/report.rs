@@ -74,7 +74,8 @@ impl Finding {
     }
 }
 
-pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own edge.nova.instances_path and be able to read its disks";
+pub(super) const GRANT_ACCESS: &str =
+    "run the edge as the owner of edge.nova.instances_path, with read access to its disks";
 
 /// The result of one update.
 #[derive(Default)]
