@@ -5,16 +5,19 @@
 //! true as long as the kernel's page cache lives. The header therefore holds the kernel's boot ID, and a map from
 //! another boot counts as empty.
 //!
-//! The mount holds a shared `flock` on the map while the image is open. All functions here block.
+//! The mount holds a shared `flock` on the map while the image is open. Only the edge's user and root can open a
+//! map, because anyone who can lock it can hold up the mount. All functions here block.
 
 use std::{
     fs::{self, File, TryLockError},
     io,
     os::unix::fs::{FileExt, MetadataExt},
-    path::Path,
 };
 
 use glimpse_cache::CHUNK_SIZE;
+use rustix::fs::OFlags;
+
+use crate::layout::{ImageName, Layout};
 
 /// The header is this text, the image's size (little-endian), the boot ID, and a byte that is 1 if the image failed.
 const MAGIC: &[u8; 8] = b"GLMPMAP1";
@@ -67,27 +70,25 @@ pub struct ChunkMap {
 
 impl ChunkMap {
     /// Creates an empty map for an image of `size` bytes. Fails if the file exists.
-    pub fn create(path: &Path, size: u64) -> io::Result<Self> {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(path)?;
-        let map = Self::new(file, size)?;
+    pub fn create(layout: &Layout, name: ImageName, size: u64) -> io::Result<Self> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+        let map = Self::new(layout.open(&layout.chunk_map(name), flags)?, size)?;
         map.file
             .write_all_at(&[*MAGIC, size.to_le_bytes()].concat(), 0)?;
         map.reset()?;
+        // After a power cut, a guest may open the image before the edge has started and could repair the map.
+        map.file.sync_all()?;
         Ok(map)
     }
 
     /// Opens an existing map for the edge. Fails with `InvalidData` if the file is not a whole map, as after a crash.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Self::load(File::options().read(true).write(true).open(path)?)
+    pub fn open(layout: &Layout, name: ImageName) -> io::Result<Self> {
+        Self::load(layout.open(&layout.chunk_map(name), OFlags::RDWR)?)
     }
 
     /// Opens an existing map for the mount. [`is_open`] is true until the result is dropped.
-    pub fn open_shared(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
+    pub(crate) fn open_shared(layout: &Layout, name: ImageName) -> io::Result<Self> {
+        let file = layout.open(&layout.chunk_map(name), OFlags::RDONLY)?;
         file.lock_shared()?;
         // The edge may have removed the map while it held an `UnusedGuard`.
         match file.metadata()?.nlink() {
@@ -198,9 +199,9 @@ pub struct UnusedGuard {
     _lock: Option<File>,
 }
 
-/// Locks the map at `path`, or returns `None` if a mount has the image open. A map that does not exist is unused.
-pub fn lock_if_unused(path: &Path) -> io::Result<Option<UnusedGuard>> {
-    let file = match File::open(path) {
+/// Locks an image's map, or returns `None` if a mount has the image open. An image without a map is unused.
+pub fn lock_if_unused(layout: &Layout, name: ImageName) -> io::Result<Option<UnusedGuard>> {
+    let file = match layout.open(&layout.chunk_map(name), OFlags::RDONLY) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Ok(Some(UnusedGuard { _lock: None }));
         }
@@ -213,10 +214,10 @@ pub fn lock_if_unused(path: &Path) -> io::Result<Option<UnusedGuard>> {
     }
 }
 
-/// Returns true if a mount has the image of the map at `path` open, whether or not it is connected to the edge. It is
-/// also true while an [`UnusedGuard`] for the map exists, which includes a concurrent call of this function.
-pub fn is_open(path: &Path) -> io::Result<bool> {
-    Ok(lock_if_unused(path)?.is_none())
+/// Returns true if a mount has the image open, whether or not it is connected to the edge. It is also true while an
+/// [`UnusedGuard`] for the image exists, which includes a concurrent call of this function.
+pub fn is_open(layout: &Layout, name: ImageName) -> io::Result<bool> {
+    Ok(lock_if_unused(layout, name)?.is_none())
 }
 
 fn entry_offset(index: u32) -> u64 {
@@ -231,17 +232,24 @@ fn invalid(message: &str) -> io::Error {
 mod tests {
     use super::{ChunkState::*, *};
 
-    fn three_chunks() -> (tempfile::TempDir, std::path::PathBuf, ChunkMap) {
+    fn name() -> ImageName {
+        "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff"
+            .parse()
+            .unwrap()
+    }
+
+    fn three_chunks() -> (tempfile::TempDir, Layout, ChunkMap) {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("map");
-        let map = ChunkMap::create(&path, (2 << 20) + 1).unwrap();
-        (directory, path, map)
+        let layout = Layout::new(directory.path());
+        fs::create_dir_all(layout.images()).unwrap();
+        let map = ChunkMap::create(&layout, name(), (2 << 20) + 1).unwrap();
+        (directory, layout, map)
     }
 
     #[test]
     fn a_reader_sees_entries_and_failure_at_once() {
-        let (_directory, path, map) = three_chunks();
-        let reader = ChunkMap::open_shared(&path).unwrap();
+        let (_directory, layout, map) = three_chunks();
+        let reader = ChunkMap::open_shared(&layout, name()).unwrap();
         map.set(0, Data).unwrap();
         map.set(2, Zero).unwrap();
         assert!(map.set(3, Data).is_err());
@@ -269,21 +277,21 @@ mod tests {
 
     #[test]
     fn an_image_is_open_while_a_mount_holds_its_map() {
-        let (_directory, path, _map) = three_chunks();
-        assert!(!is_open(&path).unwrap());
-        let reader = ChunkMap::open_shared(&path).unwrap();
-        assert!(is_open(&path).unwrap());
+        let (_directory, layout, _map) = three_chunks();
+        assert!(!is_open(&layout, name()).unwrap());
+        let reader = ChunkMap::open_shared(&layout, name()).unwrap();
+        assert!(is_open(&layout, name()).unwrap());
         drop(reader);
-        assert!(!is_open(&path).unwrap());
+        assert!(!is_open(&layout, name()).unwrap());
     }
 
     #[test]
     fn a_truncated_map_is_invalid() {
-        let (_directory, path, map) = three_chunks();
+        let (_directory, layout, map) = three_chunks();
         for length in [HEADER_LEN + 2, 10, 0] {
             map.file.set_len(length).unwrap();
             assert_eq!(
-                ChunkMap::open(&path).unwrap_err().kind(),
+                ChunkMap::open(&layout, name()).unwrap_err().kind(),
                 io::ErrorKind::InvalidData
             );
         }

@@ -1,17 +1,23 @@
 //! The paths that the edge and the mount share, all below `.glimpse` in Nova's instances directory. There they are on
 //! the same file system as Nova's image cache, and visible inside Nova's containers.
+//!
+//! Nova's user can put anything there, and both processes may run as root. They therefore open these paths with
+//! [`Layout::open`], which follows no symbolic link.
 
 use std::{
-    fmt, fs, io,
+    fmt,
+    fs::{self, File},
+    io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     str::FromStr,
 };
 
 use glimpse_registry::image::ImageId;
+use rustix::fs::{Mode, OFlags};
 
-const ROOT: &str = ".glimpse";
-const VIEW: &str = "view";
+pub(crate) const ROOT: &str = ".glimpse";
+pub(crate) const VIEW: &str = "view";
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// The file name of a lazy image: `<image id>.<16 hex digits of the data tag>`. One name always means the same data.
@@ -99,6 +105,22 @@ impl Layout {
     /// Returns the path of the Unix socket on which the edge answers the mount.
     pub fn socket(&self) -> PathBuf {
         self.root.join("edge.sock")
+    }
+
+    /// Opens one of the layout's paths. Fails if it leads through a symbolic link, also if `.glimpse` itself is one. A
+    /// new file is private. With `OFlags::PATH`, a link at the end of the path is opened itself.
+    pub fn open(&self, path: &Path, flags: OFlags) -> io::Result<File> {
+        let below_root = path.strip_prefix(&self.root).map_err(io::Error::other)?;
+        // Without `NONBLOCK`, opening a named pipe would wait for a writer.
+        let always = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let directory = always | OFlags::PATH | OFlags::DIRECTORY;
+        let mut opened = rustix::fs::open(&self.root, directory, Mode::empty())?;
+        let mut names = below_root.iter().peekable();
+        while let Some(name) = names.next() {
+            let flags = names.peek().map_or(always | flags, |_| directory);
+            opened = rustix::fs::openat(&opened, name, flags, Mode::RUSR | Mode::WUSR)?;
+        }
+        Ok(opened.into())
     }
 
     /// Returns true if a running process serves the view. This call blocks until that process answers.

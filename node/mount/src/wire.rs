@@ -4,6 +4,7 @@
 //! or [`Answer::Refused`] and closes the connection. The mount then sends [`Request`]s, and may do so before that
 //! answer has arrived. The edge answers each needed chunk, in any order. While it only cannot reach its upstream, it
 //! does not answer. If the connection ends, the mount connects again and repeats the requests that have no answer.
+//! An edge that does not know the image yet therefore closes the connection without an answer.
 
 use crate::layout::ImageName;
 

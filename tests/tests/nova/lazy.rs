@@ -242,6 +242,7 @@ async fn after_a_reboot_intact_chunks_are_kept_and_wrong_bytes_are_replaced() {
     let map = format!("{}.map", backing.display());
     overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
 
+    host.link.pause_after(u64::MAX);
     host.edge.restart().await;
     host.complete(&id, &data).await;
     assert!(chunks_fetched(&host).await <= 2);
@@ -267,5 +268,19 @@ async fn a_file_that_does_not_match_the_hash_fails_its_reads_and_is_withdrawn() 
     overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
     host.link.pause_after(u64::MAX);
     assert_not_offered(&host, &id).await;
+    assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_guest_gets_no_wrong_bytes_from_a_backing_file_that_was_deleted() {
+    let (mut host, data) = (Host::start(true).await, disk());
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = begin_boot(&host, &id, &data).await;
+    host.edge.kill();
+    fs::remove_file(backing_file(&host, &id)).unwrap();
+    host.link.pause_after(u64::MAX);
+    host.edge.restart().await;
+    host.complete(&id, &data).await;
     assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());
 }

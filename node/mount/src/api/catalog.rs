@@ -62,7 +62,13 @@ impl Catalog {
     pub(super) async fn fetch(client: &Client) -> Result<Self, String> {
         let mut catalog = Self::with_names(&list(client, "", MAX_IMAGES).await?);
         for filter in UNNAMED_FILTERS {
-            for record in list(client, filter, MAX_IMAGES - catalog.by_id.len()).await? {
+            for record in list(
+                client,
+                filter,
+                MAX_IMAGES.saturating_sub(catalog.by_id.len()),
+            )
+            .await?
+            {
                 catalog.add(&record);
             }
         }

@@ -3,8 +3,9 @@
 //! While the edge is unreachable, the task drops the questions that it has. Their readers then look at the chunk map
 //! and ask again, because the edge may have written a chunk just before it stopped.
 
-use std::{collections::HashMap, io, path::PathBuf, time::Duration};
+use std::{collections::HashMap, io, os::fd::AsRawFd as _, time::Duration};
 
+use rustix::fs::OFlags;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -13,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    layout::ImageName,
+    layout::{ImageName, Layout},
     wire::{self, Answer, MESSAGE_LEN, Request},
 };
 
@@ -38,11 +39,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn start(runtime: &Handle, socket: PathBuf, name: ImageName) -> Self {
+    pub(super) fn start(runtime: &Handle, layout: Layout, name: ImageName) -> Self {
         let (questions, question_queue) = mpsc::unbounded_channel();
         let (reports, report_queue) = mpsc::channel(MAX_QUEUED_REPORTS);
         let task = ConnectionTask {
-            socket,
+            layout,
             name,
             questions: question_queue,
             reports: report_queue,
@@ -68,7 +69,7 @@ impl Connection {
 }
 
 struct ConnectionTask {
-    socket: PathBuf,
+    layout: Layout,
     name: ImageName,
     questions: mpsc::UnboundedReceiver<Question>,
     reports: mpsc::Receiver<u32>,
@@ -90,7 +91,7 @@ impl ConnectionTask {
                 Err(cause) => {
                     if !std::mem::replace(&mut self.is_unreachable, true) {
                         tracing::warn!(
-                            image = %self.name.id, socket = %self.socket.display(), %cause,
+                            image = %self.name.id, socket = %self.layout.socket().display(), %cause,
                             "the edge is unreachable; reads of missing chunks wait for it"
                         );
                     }
@@ -106,7 +107,7 @@ impl ConnectionTask {
 
     /// Uses one connection until it fails, the edge refuses the image, or the image is closed.
     async fn converse(&mut self) -> io::Result<()> {
-        let (mut reader, mut writer) = UnixStream::connect(&self.socket).await?.into_split();
+        let (mut reader, mut writer) = connect(&self.layout).await?.into_split();
         let mut output = wire::encode_open(self.name).to_vec();
         output.extend(
             self.waiting
@@ -170,6 +171,12 @@ impl ConnectionTask {
             let _ = sender.send(has_succeeded);
         }
     }
+}
+
+/// Connects through a descriptor of the socket's file, because `connect` itself would follow a symbolic link.
+async fn connect(layout: &Layout) -> io::Result<UnixStream> {
+    let socket = layout.open(&layout.socket(), OFlags::PATH)?;
+    UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
 fn encode(subject: Subject) -> Option<[u8; MESSAGE_LEN]> {

@@ -1,4 +1,7 @@
 //! Nova's view: one directory that shows each backing file in `images` under its own name.
+//!
+//! The mount runs as root in a directory of Nova's user. It must not show or change a file that this user has linked
+//! there, so it follows no symbolic link, and shows only regular files that everyone may read anyway.
 
 mod connection;
 mod image;
@@ -7,9 +10,9 @@ mod tests;
 
 use std::{
     collections::HashMap,
-    fs::{self, File, Metadata},
+    fs::{self, File, Metadata, Permissions},
     io,
-    os::unix::fs::{MetadataExt, lchown},
+    os::unix::fs::{MetadataExt, PermissionsExt as _, fchown},
     path::Path,
     sync::{Arc, Weak},
     time::SystemTime,
@@ -18,7 +21,7 @@ use std::{
 use fuser::FileType;
 use parking_lot::Mutex;
 use rustix::{
-    fs::{Mode, OFlags},
+    fs::{Mode, OFlags, mkdirat, openat},
     io::Errno,
 };
 use tokio::runtime::Handle;
@@ -26,40 +29,54 @@ use tokio::runtime::Handle;
 use self::{connection::Connection, image::LazyImage};
 use crate::{
     chunk_map::ChunkMap,
-    layout::{ImageName, Layout},
+    layout::{self, ImageName, Layout},
     session::{Mount, MountOptions},
     source::{Attributes, Listing, Source},
 };
 
+const DIRECTORY_MODE: u32 = 0o755;
+const READABLE_BY_ALL: u32 = 0o004;
+
 /// Mounts the view below Nova's instances directory. The edge need not be running. Call it within a runtime.
 pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
-    let owner = fs::metadata(instances_path)?;
-    let layout = Layout::new(instances_path);
+    let instances = File::open(instances_path)?;
+    let (owner, layout) = (instances.metadata()?, Layout::new(instances_path));
     let view = layout.view();
-    for directory in [layout.root(), view.as_path()] {
-        match fs::create_dir(directory) {
-            // The edge must be able to write here, although root made the directory. Other users cannot give it away.
-            Ok(()) => drop(lchown(directory, Some(owner.uid()), Some(owner.gid()))),
-            // Nova's user could otherwise direct the mount to any directory.
-            Err(_) if directory.is_symlink() => {
-                return Err(io::Error::other(format!(
-                    "{} is a symbolic link",
-                    directory.display()
-                )));
-            }
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::AlreadyExists | io::ErrorKind::NotConnected
-                ) => {}
-            Err(error) => return Err(error),
-        }
+    if let Some(link) = [layout.root(), view.as_path()]
+        .into_iter()
+        .find(|path| path.is_symlink())
+    {
+        return Err(io::Error::other(format!(
+            "{} is a symbolic link",
+            link.display()
+        )));
     }
+    create_directory(&instances, layout::ROOT, &owner)?;
+    create_directory(
+        &layout.open(layout.root(), OFlags::PATH)?,
+        layout::VIEW,
+        &owner,
+    )?;
     let options = MountOptions {
         allow_other: true,
         read_only: false,
     };
     Mount::new(NovaView::new(layout, &owner), &view, options)
+}
+
+/// Creates a directory for the user and group of `owner`, unless it exists. The edge must be able to write there.
+fn create_directory(parent: &File, name: &str, owner: &Metadata) -> io::Result<()> {
+    match mkdirat(parent, name, Mode::RWXU) {
+        // A dead mount exists too.
+        Err(Errno::EXIST | Errno::NOTCONN) => return Ok(()),
+        created => created?,
+    }
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let directory = File::from(openat(parent, name, flags, Mode::empty())?);
+    directory.set_permissions(Permissions::from_mode(DIRECTORY_MODE))?;
+    // Only root can give a directory away.
+    let _ = fchown(&directory, Some(owner.uid()), Some(owner.gid()));
+    Ok(())
 }
 
 struct NovaView {
@@ -82,7 +99,8 @@ struct BackingFile {
 
 impl BackingFile {
     fn new(name: ImageName, metadata: &Metadata) -> Option<Self> {
-        metadata.is_file().then(|| Self {
+        let is_shown = metadata.is_file() && metadata.mode() & READABLE_BY_ALL != 0;
+        is_shown.then(|| Self {
             name,
             size: metadata.len(),
             inode: metadata.ino(),
@@ -105,29 +123,39 @@ impl NovaView {
         }
     }
 
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        self.layout.open(path, OFlags::PATH)?.metadata()
+    }
+
     fn open_backing(&self, backing: &BackingFile) -> io::Result<File> {
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let file = File::from(rustix::fs::open(
-            self.layout.backing_file(backing.name),
-            flags,
-            Mode::empty(),
-        )?);
+        let file = self
+            .layout
+            .open(&self.layout.backing_file(backing.name), OFlags::RDONLY)?;
         match backing.matches(&file.metadata()?) {
             true => Ok(file),
             false => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
+    fn touch(&self, backing: &BackingFile, time: SystemTime) -> io::Result<()> {
+        let file = self.open_backing(backing)?;
+        // A file with a second name is either complete, and then touched under that name, or not the edge's.
+        match file.metadata()?.nlink() {
+            1 => file.set_modified(time),
+            _ => Ok(()),
+        }
+    }
+
     fn open_image(&self, backing: &BackingFile) -> io::Result<LazyImage> {
         // The map comes first, because its lock keeps the edge from removing the files.
-        let map = ChunkMap::open_shared(&self.layout.chunk_map(backing.name))?;
+        let map = ChunkMap::open_shared(&self.layout, backing.name)?;
         let file = self.open_backing(backing)?;
         if map.size() != backing.size {
             return Err(io::Error::other(
                 "the backing file and its chunk map differ in size",
             ));
         }
-        let connection = Connection::start(&self.runtime, self.layout.socket(), backing.name);
+        let connection = Connection::start(&self.runtime, self.layout.clone(), backing.name);
         Ok(LazyImage::new(backing.name.id, file, map, connection))
     }
 }
@@ -141,7 +169,7 @@ impl Source for NovaView {
 
     fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<Self::Node> {
         let name = name.parse().map_err(|_| Errno::NOENT)?;
-        let metadata = fs::symlink_metadata(self.layout.backing_file(name))?;
+        let metadata = self.metadata(&self.layout.backing_file(name))?;
         Ok(Some(BackingFile::new(name, &metadata).ok_or(Errno::NOENT)?))
     }
 
@@ -150,10 +178,10 @@ impl Source for NovaView {
             None => (
                 FileType::Directory,
                 0,
-                fs::metadata(self.layout.images()).ok(),
+                self.metadata(&self.layout.images()).ok(),
             ),
             Some(backing) => {
-                let metadata = fs::symlink_metadata(self.layout.backing_file(backing.name)).ok();
+                let metadata = self.metadata(&self.layout.backing_file(backing.name)).ok();
                 (
                     FileType::RegularFile,
                     backing.size,
@@ -176,9 +204,7 @@ impl Source for NovaView {
 
     fn set_modified(&self, node: &Self::Node, time: SystemTime) {
         if let Some(backing) = node
-            && let Err(cause) = self
-                .open_backing(backing)
-                .and_then(|file| file.set_modified(time))
+            && let Err(cause) = self.touch(backing, time)
         {
             tracing::debug!(image = %backing.name.id, %cause, "cannot set the time of the backing file");
         }
@@ -190,7 +216,7 @@ impl Source for NovaView {
             entries => entries?,
         };
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let images = names.filter(|name| name.parse::<ImageName>().is_ok());
+        let images = names.filter(|name| self.lookup(&None, name).is_ok());
         Ok(images.map(|name| (name, FileType::RegularFile)).collect())
     }
 

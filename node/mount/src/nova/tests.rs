@@ -1,11 +1,13 @@
 //! Tests of Nova's view without FUSE. The tests play the edge.
 
 use std::{
-    fs::{self, File},
-    os::unix::fs::{FileExt, symlink},
+    fs::{self, File, Permissions},
+    os::unix::fs::{FileExt, PermissionsExt as _, symlink},
     sync::Arc,
+    time::SystemTime,
 };
 
+use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},
@@ -38,7 +40,8 @@ impl Host {
         fs::create_dir_all(layout.images()).unwrap();
         let file = File::create(layout.backing_file(name)).unwrap();
         file.set_len(3 * MIB).unwrap();
-        let map = ChunkMap::create(&layout.chunk_map(name), 3 * MIB).unwrap();
+        file.set_permissions(Permissions::from_mode(0o644)).unwrap();
+        let map = ChunkMap::create(&layout, name, 3 * MIB).unwrap();
         let view = NovaView::new(layout, &file.metadata().unwrap());
         Self {
             _directory: directory,
@@ -87,7 +90,7 @@ async fn listed_chunks_are_served_without_the_edge_and_after_their_files_are_rem
     host.fill(0);
     let (node, image) = (host.view.lookup(&None, NAME).unwrap(), host.open());
     Arc::clone(&image).confirm().await.unwrap();
-    assert!(chunk_map::is_open(&host.view.layout.chunk_map(host.name)).unwrap());
+    assert!(chunk_map::is_open(&host.view.layout, host.name).unwrap());
     fs::remove_dir_all(host.view.layout.images()).unwrap();
     let mut buffer = [0; 4];
     assert!(image.try_read(&(0..4), &mut buffer).unwrap());
@@ -160,4 +163,74 @@ async fn maps_and_symbolic_links_are_not_shown() {
     fs::remove_file(&path).unwrap();
     symlink(host.view.layout.chunk_map(host.name), path).unwrap();
     assert!(host.view.lookup(&None, NAME).is_err());
+}
+
+#[tokio::test]
+async fn a_linked_directory_is_not_followed() {
+    let host = Host::new();
+    let (node, images) = (
+        host.view.lookup(&None, NAME).unwrap(),
+        host.view.layout.images(),
+    );
+    fs::rename(&images, images.with_file_name("other")).unwrap();
+    symlink("other", images).unwrap();
+    assert!(host.view.list(&None).unwrap().is_empty());
+    assert!(host.view.open(&node).is_err());
+}
+
+#[tokio::test]
+async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
+    let host = Host::new();
+    let (node, map) = (
+        host.view.lookup(&None, NAME).unwrap(),
+        host.view.layout.chunk_map(host.name),
+    );
+    fs::rename(&map, map.with_file_name("other")).unwrap();
+    symlink("other", &map).unwrap();
+    assert!(host.view.open(&node).is_err());
+    fs::remove_file(&map).unwrap();
+    mknodat(CWD, &map, FileType::Fifo, Mode::RUSR, 0).unwrap();
+    assert!(host.view.open(&node).is_err());
+}
+
+#[tokio::test]
+async fn a_hard_link_is_not_touched_and_a_private_file_is_not_shown() {
+    let host = Host::new();
+    let (node, path) = (
+        host.view.lookup(&None, NAME).unwrap(),
+        host.view.layout.backing_file(host.name),
+    );
+    let is_touched = || {
+        host.view.set_modified(&node, SystemTime::UNIX_EPOCH);
+        host.file.metadata().unwrap().modified().unwrap() == SystemTime::UNIX_EPOCH
+    };
+    fs::hard_link(&path, path.with_file_name("other")).unwrap();
+    assert!(!is_touched());
+    fs::remove_file(path.with_file_name("other")).unwrap();
+    assert!(is_touched());
+    host.file
+        .set_permissions(Permissions::from_mode(0o640))
+        .unwrap();
+    assert!(host.view.lookup(&None, NAME).is_err());
+    assert!(host.view.open(&node).is_err());
+}
+
+#[tokio::test]
+async fn a_read_is_answered_although_the_reader_that_asked_first_has_gone() {
+    let host = Host::new();
+    let [first, second] = [host.open(), host.open()];
+    let first = tokio::spawn(first.read(MIB..MIB + 4));
+    let mut edge = host.accept(Answer::Opened).await;
+    assert_eq!(next_request(&mut edge).await, Request::Need(1));
+    let second = tokio::spawn(second.read(MIB..2 * MIB + 4));
+    assert_eq!(next_request(&mut edge).await, Request::Need(2));
+    first.abort();
+    for index in [2, 1] {
+        host.fill(index);
+        edge.write_all(&Answer::Ready(index).encode())
+            .await
+            .unwrap();
+    }
+    let data = second.await.unwrap().unwrap();
+    assert!(data.starts_with(b"data") && data.ends_with(b"data"));
 }

@@ -1,7 +1,7 @@
 //! The backing file of a lazy image and its chunk map. A chunk enters the map only after the file holds it.
 //!
-//! Nothing is synced until the image is complete. After a crash of the host, the place of a missing chunk may therefore
-//! hold anything. All functions that return an `io::Result` block.
+//! No chunk is synced until the image is complete. After a crash of the host, the file may therefore hold anything
+//! where a chunk is missing. All functions that return an `io::Result` block.
 
 use std::{
     fs::{self, File},
@@ -18,7 +18,7 @@ use glimpse_mount::{
     layout::{ImageName, Layout},
 };
 use rustix::{
-    fs::{Advice, FallocateFlags, fadvise, fallocate},
+    fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
     io::Errno,
 };
 
@@ -30,40 +30,45 @@ use crate::{
     },
 };
 
-/// Creates the backing file and the map of an image, or repairs them after a crash. Empties a map from another boot.
+/// Creates the backing file and the map of an image, or repairs them after a crash or a reboot.
 pub(super) fn prepare(nova: &Nova, name: ImageName, size: u64) -> io::Result<ChunkMap> {
-    let path = nova.layout.chunk_map(name);
-    let map = match ChunkMap::open(&path) {
-        Ok(map) if map.size() == size => map,
-        Err(cause)
-            if !matches!(
-                cause.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::InvalidData
-            ) =>
-        {
-            return Err(cause);
-        }
-        Ok(_) | Err(_) => {
-            if_exists(fs::remove_file(&path))?;
-            ChunkMap::create(&path, size)?
-        }
-    };
-    let exists = exists(&nova.layout, name, size)?;
-    if !exists || map.state()? == MapState::Stale {
-        map.reset()?;
+    let layout = &nova.layout;
+    let has_file = exists(layout, name, size)?;
+    if has_file && let Some(map) = open_map(layout, name, size)? {
+        return Ok(map);
     }
-    if !exists {
-        let file = File::create(nova.layout.backing_file(name))?;
+    // A new file needs a new map. A guest may still have the old file open, and would take its holes for data.
+    if_exists(fs::remove_file(layout.chunk_map(name)))?;
+    let map = ChunkMap::create(layout, name, size)?;
+    if !has_file {
+        let path = layout.backing_file(name);
+        if_exists(fs::remove_file(&path))?;
+        let file = layout.open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         nova.base.give_to_nova(&file)?;
         file.set_len(size)?;
+        file.sync_all()?;
+    }
+    Ok(map)
+}
+
+/// Returns an image's map, or `None` if it is missing or damaged. Empties a map from another boot.
+fn open_map(layout: &Layout, name: ImageName, size: u64) -> io::Result<Option<ChunkMap>> {
+    let map = match if_exists(ChunkMap::open(layout, name)) {
+        Err(cause) if cause.kind() == io::ErrorKind::InvalidData => None,
+        opened => opened?.filter(|map| map.size() == size),
+    };
+    if let Some(map) = &map
+        && map.state()? == MapState::Stale
+    {
+        map.reset()?;
     }
     Ok(map)
 }
 
 /// Returns true if the image has a backing file of the right size.
 pub(super) fn exists(layout: &Layout, name: ImageName, size: u64) -> io::Result<bool> {
-    let metadata = if_exists(fs::metadata(layout.backing_file(name)))?;
-    Ok(metadata.is_some_and(|metadata| metadata.len() == size))
+    let metadata = if_exists(fs::symlink_metadata(layout.backing_file(name)))?;
+    Ok(metadata.is_some_and(|metadata| metadata.is_file() && metadata.len() == size))
 }
 
 /// Returns the disk space that the complete image needs, which is its size without the chunks known to be zeros.
@@ -83,11 +88,8 @@ pub(super) struct BackingFile {
 impl BackingFile {
     /// Opens the files that [`prepare`] has made.
     pub(super) fn open(layout: &Layout, name: ImageName) -> io::Result<Self> {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .open(layout.backing_file(name))?;
-        let map = ChunkMap::open(&layout.chunk_map(name))?;
+        let file = layout.open(&layout.backing_file(name), OFlags::RDWR)?;
+        let map = ChunkMap::open(layout, name)?;
         let entries = map.entries()?.into_iter();
         let present = entries
             .map(|state| AtomicBool::new(state != ChunkState::Missing))
@@ -157,7 +159,7 @@ impl BackingFile {
         Ok(())
     }
 
-    /// Returns what the file holds at the place of a chunk, whether or not the chunk is in the map.
+    /// Returns what the file holds at a chunk's offset, whether or not the chunk is in the map.
     pub(super) fn read(&self, index: u32) -> io::Result<Bytes> {
         let mut bytes = vec![0; chunk_len(self.map.size(), index) as usize];
         self.file.read_exact_at(&mut bytes, chunk_offset(index))?;

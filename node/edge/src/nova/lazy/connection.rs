@@ -70,18 +70,32 @@ pub(super) async fn serve(
     let mut message = [0; OPEN_LEN];
     timeout(OPEN_TIMEOUT, stream.read_exact(&mut message)).await??;
     let Some(image) = find(wire::decode_open(&message).map_err(invalid)?) else {
-        return stream.write_all(&Answer::Refused.encode()).await;
+        // The mount has the image's files, so the next offer may add the image. A refusal would fail guests' reads.
+        return Ok(());
     };
     let (boot, began) = (
         boots.record_open(image.name.id, &image.shared.nova.plane.metrics),
         Instant::now(),
     );
-    let Ok(filler) = image.open().await else {
+    let opened = tokio::select! {
+        opened = image.open() => opened,
+        // During an outage, abandoned opens would otherwise use up the connections.
+        () = closed_without_request(&stream) => return Ok(()),
+    };
+    let Ok(filler) = opened else {
         return stream.write_all(&Answer::Refused.encode()).await;
     };
     boot.add_wait(began.elapsed(), 0);
     stream.write_all(&Answer::Opened.encode()).await?;
     answer_requests(stream, image.size(), filler, &boot).await
+}
+
+/// Returns when the mount closes the connection, unless it has sent a request before that.
+async fn closed_without_request(stream: &TcpStream) {
+    let mut byte = [0];
+    if matches!(stream.peek(&mut byte).await, Ok(1)) {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// Answers requests for the chunks of an image of `size` bytes. `filler` is `None` if the image is complete.

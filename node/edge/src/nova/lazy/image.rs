@@ -47,9 +47,11 @@ impl Shared {
     }
 }
 
+/// What the image's task is doing in this run of the edge. `Stage` is the part of it that survives a restart.
 #[derive(Clone)]
 enum Phase {
     Idle,
+    /// The image is being authorized, checked and given its disk space. Opens wait.
     Starting,
     Filling(Arc<Filler>),
     Complete,
@@ -74,7 +76,7 @@ pub(super) struct LazyImage {
     pub(super) shared: Arc<Shared>,
     saved: Mutex<SavedState>,
     phase: watch::Sender<Phase>,
-    is_withdrawn: AtomicBool,
+    is_offered: AtomicBool,
     /// Held while the image's files are changed, so that a task that was just stopped cannot bring one back.
     is_removed: Mutex<bool>,
     has_logged_cleanup_failure: AtomicBool,
@@ -88,7 +90,7 @@ impl LazyImage {
             shared: Arc::clone(shared),
             saved: Mutex::new(saved),
             phase: watch::Sender::new(Phase::Idle),
-            is_withdrawn: false.into(),
+            is_offered: true.into(),
             is_removed: Mutex::new(false),
             has_logged_cleanup_failure: false.into(),
             stopping: shared.stopping.child_token(),
@@ -112,8 +114,15 @@ impl LazyImage {
         self.stage() != Stage::Offered
     }
 
+    /// Returns true if the image's link and files are to be removed, because it is no longer offered or was refused.
     pub(super) fn is_withdrawn(&self) -> bool {
-        self.is_withdrawn.load(Ordering::Relaxed)
+        let is_useless = match self.phase() {
+            // After a denial, a file that guests have used may still hold all that they need.
+            Phase::Refused(LazyError::Denied(_)) => !self.is_reserved(),
+            Phase::Refused(_) => true,
+            Phase::Idle | Phase::Starting | Phase::Filling(_) | Phase::Complete => false,
+        };
+        is_useless || !self.is_offered.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_bad_data(&self) -> bool {
@@ -121,18 +130,16 @@ impl LazyImage {
     }
 
     pub(super) fn withdraw(&self) {
-        self.is_withdrawn.store(true, Ordering::Relaxed);
+        self.is_offered.store(false, Ordering::Relaxed);
     }
 
     /// Undoes a withdrawal, unless the edge cannot complete the image.
     pub(super) fn offer_again(&self) -> Result<(), String> {
-        // `refuse` sets the phase first, so this order cannot undo the withdrawal that goes with a refusal.
-        let was_withdrawn = self.is_withdrawn.swap(false, Ordering::SeqCst);
-        let Some(reason) = self.refusal() else {
-            return Ok(());
-        };
-        self.is_withdrawn.fetch_or(was_withdrawn, Ordering::SeqCst);
-        Err(reason)
+        if let Some(reason) = self.refusal() {
+            return Err(reason);
+        }
+        self.is_offered.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns why the edge cannot complete the image, if it cannot.
@@ -215,8 +222,8 @@ impl LazyImage {
 
     async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
         let Shared { nova, pacer, .. } = &*self.shared;
-        let (is_resumed, disk_format) = (self.is_reserved(), self.saved.lock().disk_format.clone());
         let backing = self.on_disk(Self::open_backing_file).await?;
+        let (is_resumed, disk_format) = (self.is_reserved(), self.saved.lock().disk_format.clone());
         let filler = Filler::open(nova, pacer, self.name, backing, is_resumed).await?;
         let first_chunk = filler.check_format(&disk_format).await?;
         if !is_resumed {
@@ -242,9 +249,6 @@ impl LazyImage {
 
     fn refuse(&self, cause: LazyError) {
         tracing::warn!(image.id = %self.name.id, %cause, "cannot supply a lazy image");
-        // After a denial, a file that guests have used may still hold all that they need.
-        let keeps_files = self.is_reserved() && matches!(cause, LazyError::Denied(_));
         self.phase.send_replace(Phase::Refused(cause));
-        self.is_withdrawn.fetch_or(!keeps_files, Ordering::SeqCst);
     }
 }

@@ -187,7 +187,7 @@ impl LazyImages {
     /// Returns true if the mount has the image open, or if that cannot be determined. Blocks on disk I/O.
     pub(super) fn is_in_use(&self, name: ImageName) -> bool {
         let _changing = self.changing.lock();
-        chunk_map::is_open(&self.shared.nova.layout.chunk_map(name)).unwrap_or(true)
+        chunk_map::is_open(&self.shared.nova.layout, name).unwrap_or(true)
     }
 
     pub(super) fn status(&self, name: ImageName) -> Option<LazyStatus> {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use glimpse_mount::{
-    chunk_map::{self, ChunkState, MapState},
+    chunk_map::{self, ChunkMap, ChunkState, MapState},
     layout::ImageName,
 };
 use serde::{Deserialize, Serialize};
@@ -63,8 +63,8 @@ impl LazyImage {
                 stage,
             },
         );
-        image.save(stage)?;
-        backing::prepare(&shared.nova, name, size)?;
+        image.write_state(stage)?;
+        image.prepare_files()?;
         Ok(image)
     }
 
@@ -82,12 +82,18 @@ impl LazyImage {
         Some(image)
     }
 
-    fn repair(&self) -> io::Result<()> {
+    /// Creates the backing file and the map if they are missing.
+    fn prepare_files(&self) -> io::Result<ChunkMap> {
         let (nova, size) = (&self.shared.nova, self.size());
-        if !backing::exists(&nova.layout, self.name, size)? {
-            self.save(Stage::Offered)?;
+        // The state goes back first, or the next run would take the new, empty file for a complete one.
+        if self.is_reserved() && !backing::exists(&nova.layout, self.name, size)? {
+            self.write_state(Stage::Offered)?;
         }
-        let map = backing::prepare(nova, self.name, size)?;
+        backing::prepare(nova, self.name, size)
+    }
+
+    fn repair(&self) -> io::Result<()> {
+        let map = self.prepare_files()?;
         if map.state()? == MapState::Failed {
             self.refuse(LazyError::BadData(
                 "its data failed verification".to_owned(),
@@ -102,16 +108,21 @@ impl LazyImage {
         Ok(())
     }
 
+    /// Records the image's stage, unless its files have been removed.
     pub(super) fn save(&self, stage: Stage) -> io::Result<()> {
         let is_removed = self.is_removed.lock();
-        if !*is_removed {
-            let mut saved = self.saved.lock().clone();
-            saved.stage = stage;
-            let folder = self.shared.nova.layout.images();
-            state_file::write(&folder, &self.state_file_name(), &saved)
-                .map_err(io::Error::other)?;
-            *self.saved.lock() = saved;
+        match *is_removed {
+            true => Ok(()),
+            false => self.write_state(stage),
         }
+    }
+
+    fn write_state(&self, stage: Stage) -> io::Result<()> {
+        let mut saved = self.saved.lock().clone();
+        saved.stage = stage;
+        let folder = self.shared.nova.layout.images();
+        state_file::write(&folder, &self.state_file_name(), &saved).map_err(io::Error::other)?;
+        *self.saved.lock() = saved;
         Ok(())
     }
 
@@ -124,7 +135,7 @@ impl LazyImage {
         if *is_removed {
             return Ok(Err(LazyError::Withdrawn));
         }
-        backing::prepare(nova, self.name, self.size())?;
+        self.prepare_files()?;
         BackingFile::open(&nova.layout, self.name).map(Ok)
     }
 
@@ -186,8 +197,7 @@ impl LazyImage {
                 locked.remove()?;
             }
         }
-        let map = nova.layout.chunk_map(name);
-        let Some(_unused) = chunk_map::lock_if_unused(&map)? else {
+        let Some(_unused) = chunk_map::lock_if_unused(&nova.layout, name)? else {
             return Ok(false);
         };
         self.stopping.cancel();
@@ -197,7 +207,11 @@ impl LazyImage {
         }
         // The state file goes last, so that the next run finds what a crash has left.
         let state = nova.layout.images().join(self.state_file_name());
-        for path in [nova.layout.backing_file(name), map, state] {
+        for path in [
+            nova.layout.backing_file(name),
+            nova.layout.chunk_map(name),
+            state,
+        ] {
             if_exists(fs::remove_file(path))?;
         }
         *is_removed = true;
