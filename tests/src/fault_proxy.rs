@@ -110,6 +110,11 @@ impl FaultProxy {
         *self.state.outage.lock() = None;
     }
 
+    /// Cancels the faults that have yet to be injected.
+    pub fn cancel_remaining_faults(&self) {
+        self.state.faults_remaining.store(0, Ordering::SeqCst);
+    }
+
     /// Returns the number of faults that have yet to be injected.
     pub fn faults_remaining(&self) -> usize {
         self.state.faults_remaining.load(Ordering::SeqCst)

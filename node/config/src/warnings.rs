@@ -27,6 +27,7 @@ const LOG_TARGETS: &[&str] = &[
     "glimpse_format",
     "glimpse_host",
     "glimpse_http",
+    "glimpse_mount",
     "glimpse_protocol",
     "glimpse_workers",
     "glimpse_registry",

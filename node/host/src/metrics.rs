@@ -339,6 +339,11 @@ metrics! {
     cache_memory_slots: Gauge = "cache_memory_slots",
         "Total slots in the memory tier";
 
+    delta_reused: Counter = "delta_reused_bytes_total",
+        "Bytes of received chunks that were copied from a base image instead of being transferred, before compression";
+    delta_fallbacks: Counter = "delta_fallbacks_total",
+        "Received chunks that could not be rebuilt from their block delta, and are transferred whole instead";
+
     edge_offline: Gauge = "edge_offline",
         "1 while no upstream address is reachable";
     edge_link: Counter = "edge_link_bytes_total",

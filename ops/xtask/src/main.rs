@@ -86,7 +86,7 @@ enum Task {
 
 #[derive(Args)]
 struct Bench {
-    /// The table: node, api, cluster, cache, stores, workers, edge or database
+    /// The table: node, api, cluster, cache, stores, workers, edge, boot or database
     name: String,
     /// A shorter run, whose figures only tell that the bench works
     #[arg(long)]

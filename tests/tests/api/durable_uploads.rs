@@ -204,6 +204,7 @@ async fn with_min_copies_3_an_upload_needs_all_three_nodes() {
         "needs 3 copies on different nodes, but node node-2 is unreachable",
     );
     wait_until_nothing_is_left(&nodes, &id).await;
+    assert_eq!(nodes.iter().flat_map(manifests).next(), None);
     nodes[2].restart().await;
     client.upload(&id, data.clone()).await.expect(204);
     assert_eq!(holders(&nodes, &id, &data), [0, 1, 2]);
@@ -316,6 +317,25 @@ async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
     nodes[1].restart().await;
     client.upload(&id, data.clone()).await.expect(204);
     assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reaper_removes_the_manifest_of_an_upload_that_lost_its_only_peer() {
+    // The sender saves the manifest before its peer replies. Other images may share it, so only the reaper removes it.
+    let mut nodes = start_two(|_| setup().set("workers.reaper.orphan_grace", "1ms")).await;
+    let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));
+    let id = client.create_queued(json!({})).await;
+    let (connection, _) = begin_upload(&nodes, &id, &data).await;
+    nodes[1].kill();
+    let head = finish_upload(connection, &data).await;
+    assert!(head.starts_with("http/1.1 503"), "{head}");
+    nodes[1].restart().await;
+    eventually("no node has a manifest", async || {
+        nodes[0].command(&["worker", "run", "reaper"]).await;
+        let left = nodes.iter().flat_map(manifests).count();
+        (left == 0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

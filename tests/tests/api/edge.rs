@@ -7,6 +7,7 @@ mod data;
 mod delta;
 mod link;
 mod mock_upstream;
+mod nova;
 mod offline;
 mod operating;
 mod projects;

@@ -97,6 +97,8 @@ pub struct LinkConfig {
     pub prefetch_window: Window,
     /// Maximum number of chunks in flight from the upstream.
     pub max_parallel: usize,
+    /// Fetch a rebuilt image as block deltas against an older image in the cache.
+    pub delta: bool,
     /// Target time for fetching one chunk from the upstream. While chunks take longer, fewer are fetched in parallel.
     #[serde(with = "values::duration")]
     pub target_delay: Duration,
@@ -178,6 +180,7 @@ impl Default for LinkConfig {
             rate_window: Window::default(),
             prefetch_window: Window::default(),
             max_parallel: 16,
+            delta: true,
             target_delay: Duration::from_millis(400),
             patience: Duration::from_secs(30),
         }

@@ -42,8 +42,14 @@ pub(crate) struct DataAttributes {
 }
 
 impl DataAttributes {
+    /// Returns the tag of an image from its record alone. Without a hash, the tag depends on a download's `ETag`.
+    pub(crate) fn tag_by_hash(mut self, id: ImageId) -> Option<DataTag> {
+        self.etag = None;
+        self.hash().is_some().then(|| self.tag(id))
+    }
+
     /// Returns the record's best hash: `os_hash_value` if usable, otherwise the MD5 checksum.
-    pub(super) fn hash(&self) -> Option<(Algorithm, &str)> {
+    pub(crate) fn hash(&self) -> Option<(Algorithm, &str)> {
         let algorithm = self.os_hash_algo.as_deref().and_then(Algorithm::parse);
         let md5 = Some(Algorithm::Md5).zip(self.checksum.as_deref());
         algorithm.zip(self.os_hash_value.as_deref()).or(md5)

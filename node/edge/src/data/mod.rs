@@ -22,7 +22,7 @@ mod tee;
 mod verification;
 
 pub(crate) use self::{
-    image::{FetchMethod, Image, VerifiedBy},
+    image::{DataAttributes, FetchMethod, Image, VerifiedBy},
     images::{DownloadHeaders, ImageTable, get_or_add_image},
     plane::DataPlane,
     read_ahead::ChunkStream,

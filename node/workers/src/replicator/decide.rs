@@ -195,9 +195,9 @@ mod tests {
         location.with_defect(word.contains('*').then_some("corrupt"))
     }
 
-    fn describe_job(errand: &ReplicationJob) -> String {
+    fn describe_job(job: &ReplicationJob) -> String {
         let name = |copy: &Location| copy.holder().unwrap_or("-").to_owned();
-        match errand {
+        match job {
             ReplicationJob::MakeCopy(None) => "makes".to_owned(),
             ReplicationJob::MakeCopy(Some(copy)) => format!("mends {}", name(copy)),
             ReplicationJob::Claim(_) => "claims".to_owned(),
@@ -263,8 +263,8 @@ mod tests {
                 unrecorded_copy: (has == NodeContents::Stray).then(|| copy(me)),
                 is_spooled: matches!(has, NodeContents::Spooled | NodeContents::SpooledLong),
             };
-            let (_, errand) = decide_jobs(&[facts], has == NodeContents::SpooledLong).pop()?;
-            Some(format!("{me} {}", describe_job(&errand)))
+            let (_, job) = decide_jobs(&[facts], has == NodeContents::SpooledLong).pop()?;
+            Some(format!("{me} {}", describe_job(&job)))
         };
         let present = nodes.split(' ').filter(|word| !word.contains('?'));
         Vec::from_iter(present.filter_map(|word| does(&word[..1]))).join(", ")

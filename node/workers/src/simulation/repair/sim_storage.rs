@@ -160,8 +160,8 @@ impl SimStorage {
     pub(super) fn confirm_orphans(&self) {
         let mut state = self.lock();
         state.foreign_objects.clear();
-        for tidings in state.worker_states.iter().filter_map(Weak::upgrade) {
-            tidings.confirm_orphans();
+        for worker_state in state.worker_states.iter().filter_map(Weak::upgrade) {
+            worker_state.confirm_orphans();
         }
     }
 }
