@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{eventually, random_bytes, samples};
+use glimpse_tests::{Fault, FaultProxy, eventually, random_bytes, samples};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::host::{Host, MIB};
@@ -224,6 +224,86 @@ async fn an_image_is_offered_only_if_its_data_fits_into_the_budget() {
     host.offer("lazy", "raw", &disk().slice(..16 * MIB)).await;
     assert_not_offered(&host, &too_large).await;
     assert_eq!(chunks_fetched(&host).await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn an_unused_complete_image_turns_back_into_a_link_when_another_needs_the_budget() {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.budget", "20MiB").await;
+    let (old_data, new_data) = (disk(), random_bytes(16 * MIB, 4));
+    let old = host.offer("lazy", "raw", &old_data).await;
+    let file = begin_boot(&host, &old, &old_data).await;
+    host.complete(&old, &old_data).await;
+    drop(file);
+
+    let new = host.offer("lazy", "raw", &new_data).await;
+    let entry = host.nova.entry(&old);
+    let is_file = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_file());
+    assert!(is_file(&entry), "an offer alone evicts nothing");
+    let file = begin_boot(&host, &new, &new_data).await;
+    host.complete(&new, &new_data).await;
+    eventually("the old image is evicted", async || {
+        (!is_file(&entry)).then_some(())
+    })
+    .await;
+
+    // The edge offers the old image again only when it could make room for it.
+    drop(file);
+    eventually("the old image is a link", async || {
+        entry.is_symlink().then_some(())
+    })
+    .await;
+    assert!(fs::metadata(backing_file(&host, &old)).unwrap().blocks() < 64);
+    assert!(is_file(&host.nova.entry(&new)));
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_second_host_prefetches_the_boot_set_that_the_first_learned_through_the_view() {
+    const BOOT_CHUNKS: [usize; 3] = [46, 40, 43];
+    let (first, data) = (Host::start(true).await, random_bytes(48 * MIB, 5));
+    let id = first.offer("lazy", "raw", &data).await;
+    let file = begin_boot(&first, &id, &data).await;
+    // The link moves in small steps, so these chunks are still missing, and the edge records each before it answers.
+    for chunk in BOOT_CHUNKS {
+        let reading = read(&file, chunk * MIB, 4096);
+        eventually("the read ends", async || {
+            first.link.pause_after(MIB as u64 / 2);
+            reading.is_finished().then_some(())
+        })
+        .await;
+        reading.await.unwrap().unwrap();
+    }
+    first.link.pause_after(u64::MAX);
+    first
+        .edge
+        .admin()
+        .call("POST", "/boot-sets/learn")
+        .send()
+        .await
+        .expect(200);
+
+    let mut second = Host::start(true).await;
+    let link = FaultProxy::start(first.upstream.address(), Fault::Cut, 0, 0).await;
+    reconfigure_edge(&mut second, "edge.upstream", &link.url()).await;
+    let entry = second.nova.entry(&id);
+    eventually("the image is offered", async || {
+        entry.exists().then_some(())
+    })
+    .await;
+    let image = second.lazy_image(&id, &data);
+    // Only the first chunk and the three others fit through the link.
+    link.pause_after(9 * MIB as u64 / 2);
+    let file = open(entry).await.unwrap();
+    assert_block(&file, &data, 0).await;
+    eventually("the boot set is in the backing file", async || {
+        BOOT_CHUNKS
+            .iter()
+            .all(|chunk| image.has_chunk(*chunk))
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -16,9 +16,6 @@ pub struct NovaConfig {
     pub instances_path: Option<PathBuf>,
     /// The name of Nova's image cache in `instances_path`.
     pub base_directory: String,
-    /// The directory of Nova's locks for its image cache. `None` means `locks` in `instances_path`.
-    #[serde(with = "values::optional_path")]
-    pub lock_path: Option<PathBuf>,
     /// Nova's `force_raw_images`.
     pub force_raw_images: bool,
     /// Nova's configuration file, which `glimpse doctor` compares with this section. `None` skips the comparison.
@@ -92,7 +89,6 @@ impl Default for NovaConfig {
         Self {
             instances_path: None,
             base_directory: "_base".to_owned(),
-            lock_path: None,
             force_raw_images: true,
             nova_config: Some("/etc/nova/nova.conf".into()),
             credentials: None,

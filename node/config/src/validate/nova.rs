@@ -27,13 +27,6 @@ impl Config {
                 "must be an absolute path, such as \"/var/lib/nova/instances\"",
             );
         }
-        if nova
-            .lock_path
-            .as_ref()
-            .is_some_and(|path| !path.is_absolute())
-        {
-            refuse("lock_path", "must be an absolute path, or empty");
-        }
         let base = &nova.base_directory;
         if base.is_empty() || base.starts_with('.') || base.contains(['/', '\0']) {
             refuse(

@@ -19,10 +19,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{DataPlane, FetchMethod, Image, Reader, batches::ChunkFrame};
-use crate::upstream::Priority;
+use crate::{caller::CallerKey, upstream::Priority};
 
 /// How long the choice of a base image, or the decision to use none, applies.
 const CHOICE_TTL: Duration = Duration::from_secs(300);
+
+/// Maximum number of callers for which a base image is chosen within [`CHOICE_TTL`].
+const MAX_CHOOSERS: usize = 16;
 
 /// Maximum number of related images that are checked for cached chunks.
 const MAX_CANDIDATES: usize = 8;
@@ -36,9 +39,17 @@ const BASE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The base image against which one image is fetched.
 #[derive(Default)]
 pub(super) struct DeltaState {
-    /// When the last choice began, and a token that is cancelled when it has ended.
-    choice: Mutex<Option<(Instant, CancellationToken)>>,
+    /// The choices of the last [`CHOICE_TTL`], oldest first.
+    choices: Mutex<Vec<Choice>>,
     offer: Mutex<Option<Arc<BaseOffer>>>,
+}
+
+/// One attempt to find a base image, made with the credentials of one caller.
+struct Choice {
+    caller: CallerKey,
+    began: Instant,
+    /// Cancelled when the attempt has ended.
+    ended: CancellationToken,
 }
 
 impl DeltaState {
@@ -73,14 +84,24 @@ impl Reader {
     }
 
     fn start_choice(&self) -> CancellationToken {
-        let mut choice = self.image.delta.choice.lock();
-        if let Some((began, ended)) = &*choice
-            && began.elapsed() < CHOICE_TTL
+        let (delta, caller) = (&self.image.delta, self.caller.key);
+        let mut choices = delta.choices.lock();
+        choices.retain(|choice| choice.began.elapsed() < CHOICE_TTL);
+        // A refusal may only mean that its caller may not download the base, so another caller asks again.
+        if let Some(last) = choices.last()
+            && (!last.ended.is_cancelled()
+                || delta.offer.lock().is_some()
+                || choices.len() >= MAX_CHOOSERS
+                || choices.iter().any(|choice| choice.caller == caller))
         {
-            return ended.clone();
+            return last.ended.clone();
         }
         let ended = CancellationToken::new();
-        *choice = Some((Instant::now(), ended.clone()));
+        choices.push(Choice {
+            caller,
+            began: Instant::now(),
+            ended: ended.clone(),
+        });
         let (candidates, guard) = (self.candidates(), ended.clone().drop_guard());
         if !candidates.is_empty() {
             let reader = self.clone();

@@ -203,6 +203,12 @@ impl Image {
         self.chunk(index) == Some(ChunkRef::Zero)
     }
 
+    /// Returns the disk space that a sparse copy needs, which is the size without the chunks known to be zeros.
+    pub(crate) fn needed_bytes(&self) -> u64 {
+        let data = (0..self.chunk_count()).filter(|index| !self.is_zero(*index));
+        data.map(|index| u64::from(self.chunk_len(index))).sum()
+    }
+
     pub(crate) fn fetch_method(&self) -> FetchMethod {
         *self.fetch_method.lock()
     }

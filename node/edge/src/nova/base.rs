@@ -62,10 +62,7 @@ impl BaseDirectory {
         Self {
             instances: instances.to_owned(),
             path: instances.join(&config.base_directory),
-            locks: config
-                .lock_path
-                .clone()
-                .unwrap_or_else(|| instances.join("locks")),
+            locks: instances.join("locks"),
             layout: Layout::new(instances),
             locking: Mutex::new(()),
         }

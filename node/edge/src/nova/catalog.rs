@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
     sync::Arc,
 };
 
@@ -12,6 +13,7 @@ use glimpse_registry::image::ImageId;
 use http::Method;
 use serde::Deserialize as _;
 use serde_json::Value;
+use tokio::{sync::watch, time::sleep};
 
 use super::{
     Nova,
@@ -48,8 +50,48 @@ pub(super) struct Offer {
     pub(super) is_lazy: bool,
 }
 
+/// The latest complete listing, and why the latest attempt failed if it did.
+#[derive(Clone, Default)]
+pub(super) struct Listing {
+    pub(super) catalog: Option<Arc<Catalog>>,
+    pub(super) failure: Option<String>,
+}
+
+/// Lists the upstream's images every `edge.nova.poll_interval`.
+pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
+    loop {
+        let before = listings.borrow().catalog.clone();
+        let mut listed = list(&nova).await;
+        // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
+        if let (Some(before), Ok(now)) = (&before, &listed)
+            && nova.config.credentials.is_some()
+            && before.keys().any(|id| !now.contains_key(id))
+        {
+            listed = list_with_new_token(&nova).await;
+        }
+        listings.send_replace(Listing {
+            failure: listed.as_ref().err().cloned(),
+            catalog: listed.ok().map(Arc::new).or(before),
+        });
+        sleep(nova.config.poll_interval).await;
+    }
+}
+
+async fn list_with_new_token(nova: &Nova) -> Result<Catalog, String> {
+    let (account, client) = (&nova.account, Ipv4Addr::LOCALHOST.into());
+    let old = account
+        .session(client, None)
+        .await
+        .map_err(|cause| cause.to_string())?;
+    account
+        .session(client, Some(&old))
+        .await
+        .map_err(|cause| cause.to_string())?;
+    list(nova).await
+}
+
 /// Lists the images of every visibility that the rules select.
-pub(super) async fn list(nova: &Nova) -> Result<Catalog, String> {
+async fn list(nova: &Nova) -> Result<Catalog, String> {
     let default = [NovaRule::default()];
     let rules = match nova.config.images.as_slice() {
         [] => default.as_slice(),

@@ -4,7 +4,6 @@
 use std::{
     fs::File,
     io,
-    net::Ipv4Addr,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -21,7 +20,7 @@ use tokio::{
 
 use super::{
     Nova, blocking,
-    catalog::{self, Catalog, Offer},
+    catalog::{self, Listing, Offer},
     inventory,
     lazy::{LazyImages, OfferError},
     report::{self, Finding, GRANT_ACCESS, Report},
@@ -38,13 +37,6 @@ const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const NOT_MOUNTED: &str = "the view is not mounted";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
-
-/// The latest complete listing, and why the latest attempt failed if it did.
-#[derive(Clone, Default)]
-struct Listing {
-    catalog: Option<Arc<Catalog>>,
-    failure: Option<String>,
-}
 
 /// Nova's image cache, as the rest of the edge sees it.
 pub(crate) struct NovaCache {
@@ -85,19 +77,8 @@ impl NovaCache {
         let (_lock, lazy, is_on_network) = self.open().await;
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let (mut tasks, (listings, listing)) = (JoinSet::new(), watch::channel(Listing::default()));
-        tasks.spawn(follow(Arc::clone(&self.nova), listings));
-        let never_links = match lazy.bind() {
-            _ if is_on_network => Some(ON_NETWORK),
-            Ok(serve) => {
-                tasks.spawn(serve);
-                None
-            }
-            Err(cause) => {
-                tracing::error!(path = %self.nova.layout.socket().display(), %cause, "cannot listen for the mount");
-                Some(NO_SOCKET)
-            }
-        };
-        self.update_loop(&lazy, listing, never_links).await;
+        tasks.spawn(catalog::follow(Arc::clone(&self.nova), listings));
+        self.update_loop(&lazy, listing, is_on_network).await;
     }
 
     /// Waits until the edge has its directories to itself. They may appear only after the edge has started.
@@ -124,18 +105,23 @@ impl NovaCache {
         &self,
         lazy: &Arc<LazyImages>,
         mut listing: watch::Receiver<Listing>,
-        never_links: Option<&'static str>,
+        is_on_network: bool,
     ) {
         let nova = &self.nova;
         let updater = Arc::new(Mutex::new(Updater::new(nova, lazy)));
+        let mut serving = JoinSet::<()>::new();
         let mut seeding = JoinSet::<Result<(), SeedError>>::new();
         let mut offering = JoinSet::<Vec<(ImageName, Result<(), OfferError>)>>::new();
         // There is one round of offers for each poll, or the checks for room would be repeated without a pause.
         let (mut may_offer, mut mount_check) = (true, None);
         loop {
+            let unusable = match is_on_network {
+                true => Some(ON_NETWORK),
+                false => (!self.listen(lazy, &mut serving)).then_some(NO_SOCKET),
+            };
             let Listing { catalog, failure } = listing.borrow_and_update().clone();
             let is_mounted = is_mounted(nova, &mut mount_check).await;
-            let no_links = never_links.or((!is_mounted).then_some(NOT_MOUNTED));
+            let no_links = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
             let shared = Arc::clone(&updater);
             let updated =
                 blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
@@ -176,6 +162,20 @@ impl NovaCache {
                 () = sleep(nova.config.poll_interval) => may_offer = true,
             }
         }
+    }
+
+    /// Starts serving the mount's socket in `serving`, unless that has been done. Returns true if it is served.
+    fn listen(&self, lazy: &Arc<LazyImages>, serving: &mut JoinSet<()>) -> bool {
+        if serving.is_empty() {
+            match lazy.bind() {
+                Ok(serve) => drop(serving.spawn(serve)),
+                Err(cause) => {
+                    let path = self.nova.layout.socket();
+                    tracing::error!(path = %path.display(), %cause, "cannot listen for the mount; retrying");
+                }
+            }
+        }
+        !serving.is_empty()
     }
 
     fn other_problems(
@@ -258,37 +258,4 @@ async fn offer_all(
         }
     }
     results
-}
-
-/// Lists the upstream's images every `edge.nova.poll_interval`.
-async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
-    loop {
-        let before = listings.borrow().catalog.clone();
-        let mut listed = catalog::list(&nova).await;
-        // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
-        if let (Some(before), Ok(now)) = (&before, &listed)
-            && nova.config.credentials.is_some()
-            && before.keys().any(|id| !now.contains_key(id))
-        {
-            listed = list_with_new_token(&nova).await;
-        }
-        listings.send_replace(Listing {
-            failure: listed.as_ref().err().cloned(),
-            catalog: listed.ok().map(Arc::new).or(before),
-        });
-        sleep(nova.config.poll_interval).await;
-    }
-}
-
-async fn list_with_new_token(nova: &Nova) -> Result<Catalog, String> {
-    let (account, client) = (&nova.account, Ipv4Addr::LOCALHOST.into());
-    let old = account
-        .session(client, None)
-        .await
-        .map_err(|cause| cause.to_string())?;
-    account
-        .session(client, Some(&old))
-        .await
-        .map_err(|cause| cause.to_string())?;
-    catalog::list(nova).await
 }

@@ -56,9 +56,7 @@ pub(super) enum SeedError {
 /// Seeds one image, using at most `room` bytes of disk space at any time.
 pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), SeedError> {
     let reader = nova.reader(offer.name, Priority::Prefetch).await?;
-    let image = &reader.image;
-    let data = (0..image.chunk_count()).filter(|index| !image.is_zero(*index));
-    let needed: u64 = data.map(|index| u64::from(image.chunk_len(index))).sum();
+    let needed = reader.image.needed_bytes();
     if needed > room {
         return Err(SeedError::NoRoom(needed));
     }

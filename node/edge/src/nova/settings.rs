@@ -73,13 +73,6 @@ pub(super) fn compare(
     if force_raw != config.force_raw_images {
         found.push((format!("has force_raw_images = {force_raw}"), SAME_VALUE));
     }
-    // `[oslo_concurrency] lock_path` does not apply to the image cache, but is easily mistaken for its lock directory.
-    if config.lock_path.as_ref().is_some_and(|locks| {
-        locks.canonicalize().ok() != instances.join("locks").canonicalize().ok()
-    }) {
-        let problem = "locks its image cache in instances_path/locks, whatever [oslo_concurrency] lock_path says";
-        found.push((problem.to_owned(), "leave edge.nova.lock_path empty"));
-    }
     let images_type = match options.get("libvirt", "images_type").unwrap_or("default") {
         "default" if options.boolean(DEFAULT, "use_cow_images") == Some(false) => "flat",
         "default" => "qcow2",

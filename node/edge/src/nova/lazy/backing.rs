@@ -71,12 +71,6 @@ pub(super) fn exists(layout: &Layout, name: ImageName, size: u64) -> io::Result<
     Ok(metadata.is_some_and(|metadata| metadata.is_file() && metadata.len() == size))
 }
 
-/// Returns the disk space that the complete image needs, which is its size without the chunks known to be zeros.
-pub(super) fn needed_bytes(image: &Image) -> u64 {
-    let data = (0..image.chunk_count()).filter(|index| !image.is_zero(*index));
-    data.map(|index| u64::from(image.chunk_len(index))).sum()
-}
-
 /// An open backing file with its map.
 pub(super) struct BackingFile {
     file: File,

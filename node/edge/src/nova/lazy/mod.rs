@@ -162,7 +162,7 @@ impl LazyImages {
             }
             Err(cause) => return Err(OfferError::Unavailable(cause.to_string())),
         };
-        let needed = blocking(move || Ok(backing::needed_bytes(&image))).await?;
+        let needed = blocking(move || Ok(image.needed_bytes())).await?;
         let mut all = self.needed_bytes.lock();
         if all.len() >= nova.plane.config.edge.max_images {
             all.clear();

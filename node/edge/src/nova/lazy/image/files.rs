@@ -145,7 +145,7 @@ impl LazyImage {
         image: &Image,
     ) -> io::Result<Result<(), LazyError>> {
         let _reserving = self.shared.reserving.lock();
-        let needed = backing::needed_bytes(image).saturating_sub(backing.disk_usage()?);
+        let needed = image.needed_bytes().saturating_sub(backing.disk_usage()?);
         if let Err(no_room) = self.shared.check_room(needed)? {
             return Ok(Err(no_room));
         }
