@@ -135,7 +135,8 @@ async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
 #[tokio::test]
 async fn a_chunk_that_cannot_be_rebuilt_is_fetched_whole_and_the_image_is_not_blamed() {
     // Two upstreams have different data under one ID. The edge caches the first and then fails over to the second.
-    let (first, second) = (UpstreamNode::start().await, UpstreamNode::start().await);
+    let first = UpstreamNode::start().await;
+    let second = UpstreamNode::from_setup(Setup::trusted().set("api.events.max_streams", 1)).await;
     let setup = first.edge().set("edge.fallbacks", vec![second.link.url()]);
     let edge = setup.start().await;
     let (old, _) = cached_base(&first, &edge, "image", 1).await;
@@ -143,6 +144,13 @@ async fn a_chunk_that_cannot_be_rebuilt_is_fetched_whole_and_the_image_is_not_bl
     owner(&second.node)
         .create_active(json!({"id": old}), base.clone())
         .await;
+    // Take the second upstream's only event stream, through which the edge would learn that the base differs.
+    let client = owner(&second.node).with_header("glimpse-ticket", "?1");
+    let answer = client.range(&old, "bytes=0-0").await.expect(206);
+    let tickets = json!({"tickets": {&old: answer.header("glimpse-ticket").unwrap()}});
+    let call = second.node.client().call("POST", "/v2/glimpse/v1/events");
+    let stream = call.json(&tickets).open().await;
+    assert_eq!(stream.status(), 200);
     first.link.fail_after(glimpse_tests::Fault::Cut, 0);
     link_share(&second, &edge, json!({}), rebuilt_image(&base, 3)).await;
     assert!(edge.metric("delta_fallbacks_total").await > 0.0);
