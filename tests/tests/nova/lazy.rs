@@ -127,6 +127,8 @@ async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link
     let file = begin_boot(&host, &id, &data).await;
     assert_block(&file, &data, 12 * MIB).await;
     assert_eq!(chunks_fetched(&host).await, 1);
+    let waited = host.edge.metric("edge_nova_read_wait_bytes_total").await;
+    assert!(waited >= MIB as f64, "the first chunk is not counted");
     let used_mib = || fs::metadata(&backing).unwrap().blocks() as usize * 512 / MIB;
     assert_eq!(used_mib(), 16, "the space for the data is reserved");
 

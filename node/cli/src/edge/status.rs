@@ -103,10 +103,12 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
     for image in items(&nova["images"]) {
         let [id, name, state, reason] =
             ["id", "name", "state", "reason"].map(|key| text(&image[key]));
-        let line = format!(
-            "{id} ({name}) {state}, {} on disk",
-            bytes(&image["disk_bytes"])
-        );
+        let title = if name.is_empty() {
+            id.to_owned()
+        } else {
+            format!("{id} ({name})")
+        };
+        let line = format!("{title} {state}, {} on disk", bytes(&image["disk_bytes"]));
         rows.push(("nova image", with_cause(&line, reason)));
     }
     for boot in items(&nova["boots"]) {

@@ -75,7 +75,8 @@ impl BaseDirectory {
 
     /// Creates the directories that are missing in the instances directory, which itself must exist.
     pub(super) fn prepare(&self) -> io::Result<()> {
-        self.check_user()?;
+        self.check_user()
+            .map_err(|cause| with_path(&self.instances, &cause))?;
         let (root, images, seeds) = (
             self.layout.root().to_owned(),
             self.layout.images(),
@@ -88,9 +89,7 @@ impl BaseDirectory {
                     fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE))
                 }),
             };
-            created.map_err(|cause| {
-                io::Error::new(cause.kind(), format!("{}: {cause}", path.display()))
-            })?;
+            created.map_err(|cause| with_path(path, &cause))?;
         }
         let base = fs::symlink_metadata(&self.path)?;
         if !base.is_dir() || base.dev() != fs::metadata(root)?.dev() {
@@ -253,6 +252,10 @@ impl LockedEntry<'_> {
     fn sync(&self) -> io::Result<()> {
         File::open(&self.base.path)?.sync_all()
     }
+}
+
+fn with_path(path: &Path, cause: &io::Error) -> io::Error {
+    io::Error::new(cause.kind(), format!("{}: {cause}", path.display()))
 }
 
 /// Returns the disk space that a file takes, which for a sparse file is less than its length.

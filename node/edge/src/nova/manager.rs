@@ -23,7 +23,7 @@ use super::{
     catalog::{self, Listing, Offer},
     inventory,
     lazy::{LazyImages, OfferError},
-    report::{self, Finding, GRANT_ACCESS, Report},
+    report::{self, Finding, Report},
     seed::{self, SeedError},
     update::{Outcome, Updater},
 };
@@ -68,7 +68,7 @@ impl NovaCache {
     /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut found = self.report.lock().findings();
-        found.extend(report::check_host(&self.nova));
+        report::check_host(&self.nova, &mut found);
         found
     }
 
@@ -219,11 +219,10 @@ impl NovaCache {
 /// Returns the outcome of an update that could not use Nova's directories.
 fn failed(cause: &io::Error) -> Outcome {
     let mut outcome = Outcome::default();
-    outcome.report.problems.push(Finding::new(
-        "edge.nova.instances_path",
-        cause,
-        GRANT_ACCESS,
-    ));
+    outcome
+        .report
+        .problems
+        .push(Finding::unusable_directory(cause));
     outcome
 }
 

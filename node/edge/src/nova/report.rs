@@ -1,6 +1,6 @@
 //! The state of Nova's image cache after the latest update, as `/status`, the metrics and `glimpse doctor` show it.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, io, path::Path};
 
 use glimpse_host::metrics::{Metrics, StateLabel};
 use glimpse_registry::image::ImageId;
@@ -72,10 +72,20 @@ impl Finding {
             remedy,
         }
     }
+
+    /// Returns the finding for an instances directory that the edge cannot use.
+    pub(super) fn unusable_directory(cause: &io::Error) -> Self {
+        let remedy = match cause.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => CORRECT_PATH,
+            _ => GRANT_ACCESS,
+        };
+        Self::new(INSTANCES_PATH, cause, remedy)
+    }
 }
 
-pub(super) const GRANT_ACCESS: &str =
-    "run the edge as the owner of edge.nova.instances_path, with read access to its disks";
+const INSTANCES_PATH: &str = "edge.nova.instances_path";
+const CORRECT_PATH: &str = "set edge.nova.instances_path to Nova's instances directory, which must exist, and restart the edge";
+pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own edge.nova.instances_path and be able to read its disks";
 
 /// The result of one update.
 #[derive(Default)]
@@ -152,8 +162,18 @@ impl Report {
     }
 }
 
-/// Checks the permissions of the directories and Nova's settings. Blocks on disk I/O.
-pub(super) fn check_host(nova: &Nova) -> Vec<Finding> {
+/// Adds the problems with the directories' permissions and Nova's settings to `found`. Blocks on disk I/O.
+pub(super) fn check_host(nova: &Nova, found: &mut Vec<Finding>) {
+    // The directories in an unusable instances directory would only repeat its problem.
+    if !found.iter().any(|known| known.subject == INSTANCES_PATH) {
+        found.extend(check_directories(nova));
+    }
+    if let Some(path) = &nova.config.nova_config {
+        found.extend(check_settings(nova, path));
+    }
+}
+
+fn check_directories(nova: &Nova) -> Vec<Finding> {
     let (base, mut found) = (&nova.base, Vec::new());
     for path in [
         &base.path,
@@ -168,9 +188,6 @@ pub(super) fn check_host(nova: &Nova) -> Vec<Finding> {
                 GRANT_ACCESS,
             ));
         }
-    }
-    if let Some(path) = &nova.config.nova_config {
-        found.extend(check_settings(nova, path));
     }
     found
 }

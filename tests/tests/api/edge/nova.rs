@@ -4,7 +4,7 @@
 use std::{
     fs::{self, File},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -229,6 +229,8 @@ async fn a_withdrawn_image_stays_only_while_a_disk_needs_it() {
         nova.wait_until_removed(id).await;
     }
     wait_for_state(&edge, &ids[0], "withdrawn", "disk").await;
+    let shown = edge.command(&["edge", "status"]).await.stdout;
+    assert!(shown.contains(&format!("{} withdrawn", ids[0])), "{shown}");
     assert_eq!(fs::read(nova.entry(&ids[0])).unwrap(), b"data");
     fs::remove_file(disk).unwrap();
     eventually("all files are gone", async || {
@@ -380,7 +382,32 @@ async fn root_writes_nothing_into_a_directory_that_another_user_can_change() {
         let edge = nova.edge(&url, SEED_ALL).start().await;
         edge.wait_for_log(problem).await;
         assert_eq!(fs::read_dir(nova.0.path()).unwrap().count(), 0);
+        assert_one_cause(&edge, nova.0.path(), "run the edge as Nova's user").await;
     }
+}
+
+#[tokio::test]
+async fn a_missing_instances_directory_is_reported_once_with_its_path() {
+    let (_upstream, _client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let path = nova.path("missing");
+    let setup = nova
+        .edge(&url, SEED_ALL)
+        .set("edge.nova.instances_path", path.to_str().unwrap());
+    let edge = setup.start().await;
+    edge.wait_for_log("which must exist").await;
+    assert_one_cause(&edge, &path, "which must exist").await;
+}
+
+/// Checks that the status and doctor name `path`, and that doctor gives `remedy` once and blames no subdirectory.
+async fn assert_one_cause(edge: &Node, path: &Path, remedy: &str) {
+    let shown = edge.command(&["edge", "status"]).await.stdout;
+    let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
+    for output in [&shown, &found] {
+        assert!(output.contains(path.to_str().unwrap()), "{output}");
+    }
+    assert_eq!(found.matches(remedy).count(), 1, "{found}");
+    assert!(!found.contains("is not writable"), "{found}");
 }
 
 #[tokio::test]

@@ -77,6 +77,12 @@ pub(super) async fn serve(
         boots.record_open(image.name.id, &image.shared.nova.plane.metrics),
         Instant::now(),
     );
+    // An image's first open waits for the first chunk, on which the format is checked.
+    let bytes = if image.is_reserved() {
+        0
+    } else {
+        chunk_len(image.size(), 0)
+    };
     let opened = tokio::select! {
         opened = image.open() => opened,
         // During an outage, abandoned opens would otherwise use up the connections.
@@ -85,7 +91,7 @@ pub(super) async fn serve(
     let Ok(filler) = opened else {
         return stream.write_all(&Answer::Refused.encode()).await;
     };
-    boot.add_wait(began.elapsed(), 0);
+    boot.add_wait(began.elapsed(), bytes);
     stream.write_all(&Answer::Opened.encode()).await?;
     answer_requests(stream, image.size(), filler, &boot).await
 }
