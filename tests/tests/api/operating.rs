@@ -339,6 +339,15 @@ async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
         names.contains("cluster_peer_lag_entries").then_some(names)
     });
     shown.extend(of_member.await);
+    // The states of images appear only on an edge that fills Nova's cache.
+    let instances = tempfile::tempdir().unwrap();
+    let edge = Setup::new()
+        .set("edge.upstream", format!("http://{}", node.address()))
+        .set(
+            "edge.nova.instances_path",
+            instances.path().to_str().unwrap(),
+        );
+    shown.extend(shown_metrics(&edge.start().await).await);
     assert_eq!(shown, documented_metrics());
 }
 

@@ -75,9 +75,14 @@ impl Finding {
 
     /// Returns the finding for an instances directory that the edge cannot use.
     pub(super) fn unusable_directory(cause: &io::Error) -> Self {
-        let remedy = match cause.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => CORRECT_PATH,
-            _ => GRANT_ACCESS,
+        let is_wrong_path = matches!(
+            cause.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+        );
+        let remedy = if is_wrong_path {
+            CORRECT_PATH
+        } else {
+            GRANT_ACCESS
         };
         Self::new(INSTANCES_PATH, cause, remedy)
     }
