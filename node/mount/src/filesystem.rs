@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::{
+    signals::wait_until_killed,
     source::{Attributes, Listing, OpenImage, Source},
     tables::{Handles, Inodes},
 };
@@ -51,7 +52,7 @@ pub(crate) struct ImageFilesystem<S: Source> {
     inodes: Mutex<Inodes<S::Node>>,
     files: Arc<Handles<OpenFile<S::Image>>>,
     listings: Handles<Listing>,
-    /// The requests that wait. Dropping a sender interrupts its request.
+    /// The requests that wait. Dropping a sender reports that the caller has received a signal.
     waiting: Arc<Mutex<HashMap<RequestId, oneshot::Sender<()>>>>,
 }
 
@@ -95,8 +96,8 @@ impl<S: Source> ImageFilesystem<S> {
         Ok(file_attr(self.inodes.lock().remember(node), &attributes))
     }
 
-    /// Runs `work` in a task and passes its result to `reply`. A signal for the calling process ends the wait, because
-    /// the process could not even be killed otherwise.
+    /// Runs `work` in a task and passes its result to `reply`. The wait ends early only if the calling process is
+    /// killed. Other signals must not end it, because QEMU does not retry an open that fails with `EINTR`.
     fn defer<T: Send + 'static>(
         &self,
         request: &Request,
@@ -106,10 +107,15 @@ impl<S: Source> ImageFilesystem<S> {
         let (id, waiting) = (request.request_id(), Arc::clone(&self.waiting));
         let (interrupt, interrupted) = oneshot::channel();
         waiting.lock().insert(id, interrupt);
+        let thread = request.pid();
+        let killed = async move {
+            drop(interrupted.await);
+            wait_until_killed(thread).await;
+        };
         self.runtime.spawn(async move {
             let result = tokio::select! {
                 result = work => result,
-                _ = interrupted => Err(rustix::io::Errno::INTR.into()),
+                () = killed => Err(rustix::io::Errno::INTR.into()),
             };
             waiting.lock().remove(&id);
             reply(result);

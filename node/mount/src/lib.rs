@@ -16,6 +16,7 @@ mod filesystem;
 pub mod layout;
 mod nova;
 mod session;
+mod signals;
 mod source;
 mod tables;
 pub mod wire;

@@ -297,6 +297,32 @@ async fn a_process_that_waits_for_the_edge_can_be_killed() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
+async fn a_signal_that_the_process_handles_does_not_end_its_wait() {
+    // It calls libc directly, because Python's own functions retry after EINTR.
+    const READER: &str = "
+import ctypes, mmap, os, signal, sys
+signal.signal(signal.SIGUSR1, lambda *_: None)
+libc, buffer = ctypes.CDLL(None), (ctypes.c_char * 4096).from_buffer(mmap.mmap(-1, 4096))
+sys.exit(libc.read(libc.open(sys.argv[1].encode(), os.O_DIRECT), buffer, 4096) != 4096)";
+    let mut site = Site::start().await;
+    let id = site.image("disk", &random_bytes(MIB, 4)).await;
+    let mount = site.mount().await;
+    site.edge.kill();
+    let mut reader = tokio::process::Command::new("python3");
+    reader.args(["-c", READER]).arg(mount.by_id(&id));
+    let mut reader = reader.kill_on_drop(true).spawn().unwrap();
+    mount
+        .wait_for_output("a read is waiting for the server")
+        .await;
+    let pid = Pid::from_raw(reader.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, rustix::process::Signal::USR1).unwrap();
+    site.edge.restart().await;
+    let status = wait_for_end(tokio::spawn(async move { reader.wait().await })).await;
+    assert!(status.unwrap().success());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
 async fn the_listing_follows_the_catalog_and_a_deleted_image_fails() {
     let site = Site::start().await;
     let mount = site.mount().await;
