@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `session` | mounting and unmounting |
 //! | `filesystem`, `tables` | the answers to the kernel's requests; inode numbers and file handles |
+//! | `signals` | detecting that a waiting reader is being killed |
 //! | `source` | what the file system needs from a source of images |
 //! | `nova` | the source for Nova: backing files that the edge fills on request |
 //! | `api` | the source for `glimpse mount DIR`: range requests to any Image API |

@@ -267,7 +267,8 @@ async fn a_second_host_prefetches_the_boot_set_that_the_first_learned_through_th
     let (first, data) = (Host::start(true).await, random_bytes(48 * MIB, 5));
     let id = first.offer("lazy", "raw", &data).await;
     let file = begin_boot(&first, &id, &data).await;
-    // The link moves in small steps, so these chunks are still missing, and the edge records each before it answers.
+    // The test lets little data through to the edge, so these chunks are still missing when they are read. The edge
+    // records each read for the boot set before it answers.
     for chunk in BOOT_CHUNKS {
         let reading = read(&file, chunk * MIB, 4096);
         eventually("the read ends", async || {

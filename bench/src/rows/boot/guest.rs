@@ -123,7 +123,8 @@ fn with_timeout(program: &Path) -> Command {
     command
 }
 
-/// A program whose output is read as it appears, so that no polling interval adds to a time. It is stopped on drop.
+/// A child process that is stopped on drop. Its output is read from a pipe, because polling a file would add the
+/// polling interval to the measured time.
 struct PipedProgram {
     child: Child,
     output: BufReader<ChildStdout>,

@@ -28,7 +28,8 @@ pub(crate) use self::{events::listen, offline_auth::OfflineAuthorizer};
 /// Maximum number of authorizations that are revalidated concurrently in the background.
 const MAX_CONCURRENT_REVALIDATIONS: usize = 4;
 
-/// The failure for a new client while the edge is overloaded. The request is proxied, but the image may be cacheable.
+/// The error for a new client when too many are already waiting for authorization. The edge proxies that request.
+/// Unlike other `Uncacheable` errors, this one is temporary and says nothing about the image.
 pub(crate) const TOO_MANY_NEW_CALLERS: EdgeError =
     EdgeError::Uncacheable("too many new callers are waiting for authorization");
 

@@ -5,7 +5,7 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `manager`, `retries` | The task that runs the listings, updates, offers and seeds; the delays after failures. |
+//! | `update_loop`, `retries` | The task that runs listings, updates, offers and seeds; the delays after failures. |
 //! | `update`, `survey`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
 //! | `report`, `settings` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
@@ -20,7 +20,6 @@ mod disks;
 mod format;
 mod inventory;
 mod lazy;
-mod manager;
 mod plan;
 mod report;
 mod retries;
@@ -28,6 +27,7 @@ mod seed;
 mod settings;
 mod survey;
 mod update;
+mod update_loop;
 
 use std::{
     io,
@@ -40,7 +40,7 @@ use glimpse_mount::layout::{ImageName, Layout};
 use parking_lot::Mutex;
 
 use self::base::BaseDirectory;
-pub(crate) use self::manager::NovaCache;
+pub(crate) use self::update_loop::NovaCache;
 use crate::{
     account::{Account, AccountError},
     authorization::Authorizer,

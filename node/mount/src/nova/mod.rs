@@ -64,7 +64,7 @@ pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
     Mount::new(NovaView::new(layout, &owner), &view, options)
 }
 
-/// Creates a directory for the user and group of `owner`, unless it exists. The edge must be able to write there.
+/// Creates a directory unless it exists, and gives it the user and group of `owner` so that the edge can write to it.
 fn create_directory(parent: &File, name: &str, owner: &Metadata) -> io::Result<()> {
     match mkdirat(parent, name, Mode::RWXU) {
         // A dead mount exists too.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{Cache, ChunkName, ChunkRef, chunk_len, chunk_offset};
+use glimpse_cache::{Cache, ChunkName, ChunkRef, chunk_len, chunk_offset, is_zero};
 use glimpse_mount::{
     chunk_map::{ChunkMap, ChunkState, MapState},
     layout::{ImageName, Layout},
@@ -214,8 +214,4 @@ impl BackingFile {
         );
         fallocate(&self.file, mode, start, end - start)
     }
-}
-
-fn is_zero(chunk: &[u8]) -> bool {
-    Cache::zeros(chunk.len()) == *chunk
 }

@@ -16,7 +16,6 @@ use std::{
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -58,8 +57,8 @@ enum Phase {
     Refused(LazyError),
 }
 
-/// A lazy image as reported by `/status`.
-#[derive(Debug, Clone, Serialize)]
+/// A lazy image's progress, which each update of Nova's cache reads.
+#[derive(Debug, Clone)]
 pub(crate) struct LazyStatus {
     /// `offered`, `filling`, `complete` or `refused`.
     pub(crate) state: &'static str,
