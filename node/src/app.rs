@@ -5,7 +5,7 @@ use std::{ops::Deref, path::PathBuf, sync::Arc};
 use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
 use glimpse_host::tls::Certificate;
-use glimpse_workers::replicator;
+use glimpse_workers::{notifier, replicator};
 use parking_lot::Mutex;
 
 pub use glimpse_data::stores::named::{NamedStore, Stores};
@@ -22,8 +22,8 @@ pub struct App {
 }
 
 impl App {
-    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log, the cluster and the
-    /// images' copies. Blocks briefly.
+    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log, the cluster, the
+    /// images' copies and notifications. Blocks briefly.
     pub fn warnings(&self) -> Vec<Problem> {
         let copies = Vec::from_iter(replicator::single_copy_warning(self));
         [
@@ -32,6 +32,7 @@ impl App {
             self.torn_write_warnings(),
             self.cluster_warnings(),
             copies,
+            notifier::backlog_warnings(self),
         ]
         .concat()
     }

@@ -117,6 +117,7 @@ impl Config {
                 vec![Problem::new(key, error.into_inner().message())]
             })?;
         let Problems(mut problems) = config.read_secrets();
+        problems.extend(config.read_notification_secrets().0);
         problems.extend(config.read_properties().err());
         config.fill_derived_defaults();
         problems.extend(config.problems());

@@ -43,6 +43,10 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
                 "auth.keystone.application_credential_secret",
                 auth.application_credential_secret.clone(),
             ),
+            (
+                "notifications.amqp.transport_url",
+                config.notifications.amqp.transport_url.clone(),
+            ),
             ("limits.keystone.password", limits.password.clone()),
             (
                 "limits.keystone.application_credential_secret",
@@ -54,6 +58,12 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
         if before != after && !found.iter().any(|known| known == key) {
             found.push(key.to_owned());
         }
+    }
+    let webhooks = "notifications.webhooks";
+    if old.notifications.webhooks != new.notifications.webhooks
+        && !found.iter().any(|key| key == webhooks)
+    {
+        found.push(webhooks.to_owned());
     }
     let mut stores = old.stores.iter().zip(&new.stores);
     if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift || old.proxy != new.proxy)

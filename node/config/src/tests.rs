@@ -60,6 +60,8 @@ fn the_example_file_is_the_defaults_key_by_key() {
     // tables only in comments. Leave them out of the comparison.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
     known["edge"].as_table_mut().unwrap().remove("nbd");
+    let notifications = known["notifications"].as_table_mut().unwrap();
+    notifications.remove("webhooks");
     known["edge"]["nova"]
         .as_table_mut()
         .unwrap()

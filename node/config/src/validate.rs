@@ -9,6 +9,7 @@ mod keystone;
 mod listeners;
 mod maintenance;
 mod nbd;
+mod notifications;
 mod nova;
 mod placement;
 mod sites;
@@ -41,6 +42,7 @@ impl Config {
         self.check_stores(&mut found);
         self.check_placement(&mut found);
         self.check_sites(&mut found);
+        self.check_notifications(&mut found);
         self.check_local_readers(&mut found);
         self.check_nova(&mut found);
         self.check_formats(&mut found);

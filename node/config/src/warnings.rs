@@ -28,6 +28,7 @@ const LOG_TARGETS: &[&str] = &[
     "glimpse_host",
     "glimpse_http",
     "glimpse_mount",
+    "glimpse_notify",
     "glimpse_protocol",
     "glimpse_workers",
     "glimpse_registry",
@@ -37,6 +38,7 @@ const LOG_TARGETS: &[&str] = &[
     "glimpse_store",
     telemetry::ACCESS,
     "hyper_util",
+    "lapin",
 ];
 
 /// An image size limit or storage quota below this was probably written without its unit by mistake.
@@ -75,6 +77,7 @@ impl Config {
             let message = "other hosts can read metrics and status without a password";
             found.add("admin.listen", message);
         }
+        self.warn_notifications(&mut found);
         let tls = &self.cluster.tls;
         if !self.cluster.listen.is_empty() && tls.is_empty() && !self.has_cluster_ca() {
             let message = "is not set, so any process on this machine can join the cluster and remove its nodes";

@@ -57,6 +57,10 @@ const CHECKS: &[(&str, CheckFn)] = &[
         let found = glimpse_workers::snapshotter::diagnose_snapshots(&admin.app, &admin.workers);
         Box::pin(async { Ok(found) })
     }),
+    ("notifications", |admin| {
+        let found = glimpse_workers::notifier::diagnose_notifications(&admin.app, &admin.workers);
+        Box::pin(async { Ok(found) })
+    }),
     ("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),

@@ -104,6 +104,7 @@ impl MetricsSource for App {
         metrics.observe_process(&self.overload);
         observe_stores(metrics, &self.stores);
         super::cluster::observe(self);
+        glimpse_workers::notifier::observe_backlog(self);
         let version = env!("CARGO_PKG_VERSION");
         let label = BuildLabel {
             version,

@@ -14,6 +14,7 @@ pub mod copies;
 pub mod framework;
 pub mod importer;
 pub mod jobs;
+pub mod notifier;
 pub mod policy;
 pub mod prefetcher;
 pub mod purger;

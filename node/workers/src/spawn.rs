@@ -14,7 +14,7 @@ use crate::{
         notes,
         runner::{self, Conditions},
     },
-    importer, policy, prefetcher, purger, reaper, registry_auditor, replicator, sharer,
+    importer, notifier, policy, prefetcher, purger, reaper, registry_auditor, replicator, sharer,
     site_replicator, snapshotter, store_auditor, updater,
 };
 
@@ -94,6 +94,7 @@ pub(crate) async fn simulate<W: Worker>(worker: W, storage: Arc<storage_context:
 
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
 pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> WorkersHandle {
+    notifier::start_recording(services);
     let shared = || Arc::clone(services);
     let loaded = shared();
     let client_load = move || loaded.overload.client_cpu_share();
@@ -136,6 +137,12 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     }
     for replicator in site_replicator::SiteReplicator::all(services) {
         spawner.spawn(replicator);
+    }
+    for worker in notifier::Notifier::all(services) {
+        spawner.spawn(worker);
+    }
+    if !services.config.notifications.is_on() {
+        spawner.spawn_task(notifier::stop_recording(shared()));
     }
     // Store health probes are plain tasks, not workers: a probe may be cancelled at any point, and must not wait for
     // another store's probe.

@@ -32,7 +32,6 @@ pub(super) fn add(options: &Options, files: &FileLocator, pipeline: Pipeline, dr
     convert_cors(options, draft);
     convert_page_sizes(options, draft);
     convert_schema(files, draft);
-    convert_notifications(options, draft);
     convert_healthcheck(options, pipeline, address, draft);
     check_key_manager(options, draft);
 }
@@ -237,16 +236,6 @@ fn convert_schema(files: &FileLocator, draft: &mut Draft) {
     if let Some(path) = files.find(name) {
         let path = path.to_string_lossy().into_owned();
         draft.set("image_format.schema_file", path, name);
-    }
-}
-
-fn convert_notifications(options: &Options, draft: &mut Draft) {
-    let group = "oslo_messaging_notifications";
-    let drivers = options.values(group, "driver");
-    let sends = |driver: &String| !matches!(driver.trim(), "" | "noop");
-    if drivers.iter().any(sends) {
-        let why = "Glimpse does not send notifications";
-        draft.lost(option_label(group, "driver"), why);
     }
 }
 

@@ -9,6 +9,7 @@ mod database;
 mod draft;
 mod environment;
 mod files;
+mod notifications;
 mod options;
 mod paste;
 mod store_table;
@@ -118,6 +119,7 @@ fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, dr
         draft.lost(option_label(ini::DEFAULT, "enabled_backends"), why);
         Vec::new()
     });
+    notifications::add(options, draft);
     add_single_options(options, &stores, draft);
     combined::add(options, files, pipeline, draft);
     account::add_limits(options, draft);

@@ -19,17 +19,15 @@ const MAX_REFERENCES: usize = 100;
 const MAX_REFERRED_BYTES: usize = 16 << 10;
 
 /// List and dictionary options that are neither repeatable nor mapped directly to a Glimpse key.
-const OTHER_COLLECTIONS: [&str; 10] = [
+const OTHER_COLLECTIONS: [&str; 8] = [
     "backends",
     "default_log_levels",
     "disable_by_file_paths",
-    "disabled_notifications",
     "enable_by_file_paths",
     "enabled_backends",
     "http_proxy_information",
     "memcached_servers",
     "stores",
-    "topics",
 ];
 
 /// Why a value's references cannot be expanded. The message does not name the reference, which might be part of a

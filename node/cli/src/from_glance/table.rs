@@ -181,10 +181,15 @@ const LOG: Conversion =
 const SCRUB: Conversion = Dropped("data of deleted images is removed by [workers.reaper]");
 const TOKENS: Conversion = Dropped("each node caches tokens in its own memory");
 const POOL: Conversion = Dropped("Glimpse manages its own chunk cache, limited by cache.size");
-const NO_NOTE: Conversion = Dropped("Glimpse does not use a message bus");
+const NO_RPC: Conversion = Dropped("Glimpse makes no RPC calls");
+const TLS_VERSIONS: Conversion =
+    Dropped("Glimpse uses TLS 1.2 or 1.3, whichever the broker prefers");
 const DATABASE: Conversion = Dropped("the node has its own settings in [registry]");
 const KEYS: Conversion = Dropped("Glimpse does not create keys");
 const CATALOG: Conversion = Dropped("the catalog is read from auth.keystone.auth_url");
+
+/// The group of the RabbitMQ driver's options.
+pub(super) const RABBIT: &str = "oslo_messaging_rabbit";
 
 /// Glance's logging options that have no default.
 const LOG_OPTIONS: &str = "log_config_append log_config log_file logfile log_dir logdir use_stderr log_color log_date_format \
@@ -267,18 +272,36 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "property_protection_file", "", Combined),
     row("DEFAULT", "property_protection_rule_format", "roles", Key("auth.property_protection_rule_format", text)),
     // Notifications.
-    row("DEFAULT", "default_publisher_id", "image.localhost", NO_NOTE),
-    row("DEFAULT", "disabled_notifications", "", NO_NOTE),
-    row("DEFAULT", "transport_url", "", NO_NOTE),
-    row("DEFAULT", "control_exchange", "", NO_NOTE),
-    row("DEFAULT", "rpc_*", "", NO_NOTE),
-    row("DEFAULT", "executor_thread_pool_size", "", NO_NOTE),
+    row("DEFAULT", "default_publisher_id", "image.localhost", Key("notifications.publisher_id", text)),
+    row("DEFAULT", "disabled_notifications", "", Key("notifications.disabled", list)),
+    row("DEFAULT", "transport_url", "", Combined),
+    row("DEFAULT", "control_exchange", "glance", Key("notifications.amqp.exchange", text)),
+    row("DEFAULT", "rpc_*", "", NO_RPC),
+    row("DEFAULT", "executor_thread_pool_size", "", NO_RPC),
     row("oslo_messaging_notifications", "driver", "", Combined),
-    row("oslo_messaging_notifications", "topics", "notifications", NO_NOTE),
-    row("oslo_messaging_notifications", "transport_url", "", NO_NOTE),
-    row("oslo_messaging_notifications", "retry", "-1", NO_NOTE),
-    row("oslo_messaging_rabbit", "*", "", NO_NOTE),
-    row("oslo_messaging_kafka", "*", "", NO_NOTE),
+    row("oslo_messaging_notifications", "topics", "notifications", Key("notifications.amqp.topics", list)),
+    row("oslo_messaging_notifications", "transport_url", "", Combined),
+    row("oslo_messaging_notifications", "retry", "-1", Dropped("events are retried until the backlog is full")),
+    row(RABBIT, "amqp_durable_queues", "false", Key("notifications.amqp.durable_queues", boolean)),
+    row(RABBIT, "amqp_auto_delete", "false", Key("notifications.amqp.auto_delete", boolean)),
+    row(RABBIT, "rabbit_ha_queues", "false", Key("notifications.amqp.ha_queues", boolean)),
+    row(RABBIT, "rabbit_quorum_queue", "false", Key("notifications.amqp.quorum_queues", boolean)),
+    row(RABBIT, "rabbit_quorum_delivery_limit", "0", Key("notifications.amqp.quorum_delivery_limit", integer)),
+    row(RABBIT, "rabbit_quorum_max_memory_length", "0", Key("notifications.amqp.quorum_max_memory_length", integer)),
+    row(RABBIT, "rabbit_quorum_max_memory_bytes", "0", Key("notifications.amqp.quorum_max_memory_bytes", integer)),
+    row(RABBIT, "heartbeat_timeout_threshold", "60", Key("notifications.amqp.heartbeat_timeout", seconds)),
+    row(RABBIT, "ssl", "false", Key("notifications.amqp.tls", boolean)),
+    row(RABBIT, "ssl_ca_file", "", Key("notifications.amqp.ca_file", text)),
+    row(RABBIT, "ssl_cert_file", "", Key("notifications.amqp.cert_file", text)),
+    row(RABBIT, "ssl_key_file", "", Key("notifications.amqp.key_file", text)),
+    row(RABBIT, "ssl_enforce_hostname_verification", "true", Lost("the broker's certificate must name its host")),
+    row(RABBIT, "ssl_version", "", TLS_VERSIONS),
+    row(RABBIT, "tls_minimum_version", "1.2", TLS_VERSIONS),
+    row(RABBIT, "tls_maximum_version", "1.3", TLS_VERSIONS),
+    row(RABBIT, "rabbit_login_method", "AMQPLAIN", Dropped("Glimpse logs in with PLAIN")),
+    row(RABBIT, "kombu_compression", "", Dropped("messages are not compressed")),
+    row(RABBIT, "*", "", Dropped("it concerns RPC, consumers or oslo.messaging's own connections")),
+    row("oslo_messaging_kafka", "*", "", Dropped("Glimpse does not support Kafka")),
     // Logging.
     row("DEFAULT", "debug", "false", Combined),
     row("DEFAULT", "use_json", "false", Combined),

@@ -5,7 +5,7 @@ use std::mem::take;
 use toml::Table;
 
 use super::EXAMPLE;
-use crate::{NbdConfig, NovaRule, Placement, SiteConfig, is_live};
+use crate::{NbdConfig, NovaRule, Placement, SiteConfig, WebhookConfig, is_live};
 
 const PAGE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -178,6 +178,10 @@ fn every_key_of_the_commented_out_lists_is_described() {
     for (name, defaults) in [
         ("placement", Table::try_from(Placement::default())),
         ("sites", Table::try_from(SiteConfig::default())),
+        (
+            "notifications.webhooks",
+            Table::try_from(WebhookConfig::default()),
+        ),
         ("edge.nbd", Table::try_from(NbdConfig::default())),
         ("edge.nova.images", Table::try_from(NovaRule::default())),
     ] {

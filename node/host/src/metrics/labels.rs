@@ -16,6 +16,13 @@ pub struct PeerLabel {
     pub peer: String,
 }
 
+/// The label of metrics about notifications.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct DestinationLabel {
+    /// `amqp`, or the name of a webhook.
+    pub destination: String,
+}
+
 /// The labels of metrics about calls to a store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct CallLabels {

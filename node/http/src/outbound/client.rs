@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_config::{Config, OutboundConfig};
+use glimpse_config::{Config, OutboundConfig, UriFilter};
 use glimpse_host::values::Secret;
 use glimpse_tls::Trust;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -26,6 +26,9 @@ use super::{
 
 /// Maximum number of idle connections that are kept per host.
 const MAX_IDLE_PER_HOST: usize = 4;
+
+/// Maximum size of the response to a `POST` that is read. The connection of a larger one is closed instead of reused.
+const MAX_POST_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Which redirects are followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +99,34 @@ impl Outbound {
             retry_after: RetryAfterTable::default(),
             max_import_wait: config.import.max_retry_after,
         }
+    }
+
+    /// Replaces `[import.uri_filter]` with other rules. Call it before the first request.
+    pub fn with_filter(mut self, filter: &UriFilter) -> Self {
+        self.filter = Arc::new(UrlFilter::new(filter));
+        self
+    }
+
+    /// Posts `body`, and succeeds if the response has a 2xx status. Follows no redirect, discards the response's body
+    /// and takes at most `limit`.
+    pub async fn post(
+        &self,
+        url: &str,
+        headers: HeaderMap,
+        body: String,
+        limit: Duration,
+    ) -> Result<(), FetchError> {
+        let url = self.filter.url(url)?;
+        let request = self.client(url.scheme())?.post(url).headers(headers);
+        let sending = request.body(body).timeout(limit).send();
+        let mut response = sending.await.map_err(FetchError::no_response)?;
+        let mut received = 0;
+        while received <= MAX_POST_RESPONSE_BYTES
+            && let Ok(Some(chunk)) = response.chunk().await
+        {
+            received += chunk.len();
+        }
+        check_status(&response)
     }
 
     /// Checks whether the filter currently allows a URL. A later fetch repeats the check.

@@ -88,6 +88,14 @@ pub enum StepError {
     /// A scheduled snapshot could not be written, verified or deleted.
     #[error("{0}")]
     Snapshot(String),
+    /// Notifications could not be delivered.
+    #[error("notifications to {name}: {cause}")]
+    Notification {
+        /// The name of the destination.
+        name: String,
+        /// The reason for the failure.
+        cause: String,
+    },
 }
 
 impl StepError {

@@ -1,0 +1,71 @@
+//! Converts the driver and the transport URL of Glance's notifications. The other options have rows in `table.rs`.
+
+use super::{
+    draft::{Draft, option_label},
+    ini::DEFAULT,
+    options::Options,
+    table::RABBIT,
+};
+
+const GROUP: &str = "oslo_messaging_notifications";
+const URL: &str = "transport_url";
+
+/// Sets the broker if Glance sends notifications to one. Must run before the single options are converted, because the
+/// query of the transport URL overrides those of `[oslo_messaging_rabbit]`.
+pub(super) fn add(options: &mut Options, draft: &mut Draft) {
+    let driver = choose_driver(options, draft);
+    let mut urls = [GROUP, DEFAULT]
+        .into_iter()
+        .filter_map(|group| Some((option_label(group, URL), options.non_empty(group, URL)?)));
+    let used = driver.and_then(|_| urls.next());
+    for (source, _) in urls {
+        draft.dropped(source, "Glance sends no notifications to this broker");
+    }
+    let Some(driver) = driver else {
+        return;
+    };
+    let Some((source, url)) = used else {
+        let why = "no transport_url names a broker; set notifications.amqp.transport_url";
+        return draft.lost(option_label(GROUP, "driver"), why);
+    };
+    let (url, query) = url.split_once('?').unwrap_or((url.as_str(), ""));
+    // A '?' before the '@' is part of a password, which must not be reported as the name of an option.
+    if !query.contains('@') {
+        apply_query(query, options);
+    }
+    draft.set("notifications.amqp.transport_url", url, &source);
+    draft.set(
+        "notifications.amqp.driver",
+        driver,
+        &option_label(GROUP, "driver"),
+    );
+    if options.is_true(RABBIT, "ssl") && options.non_empty(RABBIT, "ssl_ca_file").is_none() {
+        let source = option_label(RABBIT, "ssl");
+        draft.set("notifications.amqp.insecure", true, &source);
+        let why = "without ssl_ca_file the broker's certificate is not verified, as in Glance";
+        draft.note(source, why);
+    }
+}
+
+/// Returns the driver that publishes to a broker, and reports the drivers that have no equivalent.
+fn choose_driver(options: &Options, draft: &mut Draft) -> Option<&'static str> {
+    let drivers = options.values(GROUP, "driver");
+    let chosen = ["messagingv2", "messaging"]
+        .into_iter()
+        .find(|name| drivers.iter().any(|driver| driver.trim() == *name));
+    let is_lost = |driver: &str| !matches!(driver, "" | "noop") && Some(driver) != chosen;
+    if drivers.iter().any(|driver| is_lost(driver.trim())) {
+        let why = "only one driver is supported, either messagingv2 or messaging";
+        draft.lost(option_label(GROUP, "driver"), why);
+    }
+    chosen
+}
+
+/// Sets the options that the query of a transport URL names.
+fn apply_query(query: &str, options: &mut Options) {
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        if !value.is_empty() {
+            options.set_literal(RABBIT, &name, vec![value.into_owned()]);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Publishes events to RabbitMQ. After any failure the connection is dropped, and the next attempt begins with the next
+//! broker of the transport URL.
+
+mod connection;
+mod session;
+
+use std::{io, time::Duration};
+
+use glimpse_config::NotificationsConfig;
+use glimpse_registry::events::Event;
+
+use self::session::Session;
+use crate::Delivery;
+
+/// Why connecting or publishing to a broker failed.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Amqp(#[from] lapin::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("no reply within notifications.timeout")]
+    Timeout,
+    #[error("it blocks publishers, because it is short of memory or disk space")]
+    Blocked,
+    #[error("it rejected a message; a queue may be full or unavailable")]
+    Rejected,
+    #[error("no queue took a message; the queue will be declared again")]
+    Unroutable,
+}
+
+/// Waits at most `limit` for an operation on a broker.
+async fn within<T, E>(
+    limit: Duration,
+    operation: impl Future<Output = Result<T, E>>,
+) -> Result<T, Error>
+where
+    Error: From<E>,
+{
+    match tokio::time::timeout(limit, operation).await {
+        Ok(result) => Ok(result?),
+        Err(_) => Err(Error::Timeout),
+    }
+}
+
+/// The configured brokers, and the connection to one of them.
+pub(crate) struct AmqpPublisher {
+    config: NotificationsConfig,
+    /// The index of the broker to connect to next.
+    next_broker: usize,
+    session: Option<Session>,
+}
+
+impl AmqpPublisher {
+    pub(crate) fn new(config: &NotificationsConfig) -> Self {
+        Self {
+            config: config.clone(),
+            next_broker: 0,
+            session: None,
+        }
+    }
+
+    pub(crate) async fn send(
+        &mut self,
+        events: &[Event],
+        delivery: &mut Delivery,
+    ) -> Result<(), String> {
+        // The session is put back only after a success, so that it never has unconfirmed messages from an earlier call.
+        let mut session = match self.session.take().filter(Session::is_open) {
+            Some(session) => session,
+            None => self.connect().await?,
+        };
+        if let Err(error) = session.publish(&self.config, events, delivery).await {
+            let error = if session.is_blocked() {
+                Error::Blocked
+            } else {
+                error
+            };
+            return Err(format!("broker {}: {error}", session.broker));
+        }
+        self.session = Some(session);
+        Ok(())
+    }
+
+    pub(crate) fn disconnect(&mut self) {
+        self.session = None;
+    }
+
+    /// Tries each broker once, and returns a session with the first that accepts the login.
+    async fn connect(&mut self) -> Result<Session, String> {
+        let brokers = self.config.amqp.brokers()?;
+        // The files are read for each connection, so that renewed certificates need no restart.
+        let amqp = self.config.amqp.clone();
+        let tls = tokio::task::spawn_blocking(move || amqp.tls_config()).await;
+        let tls = tls.map_err(|error| error.to_string())?;
+        let tls = tls.map_err(|error| error.to_string())?;
+        let mut failures = Vec::new();
+        for _ in 0..brokers.len() {
+            let broker = &brokers[self.next_broker];
+            self.next_broker = (self.next_broker + 1) % brokers.len();
+            let opening = Session::open(broker, tls.clone(), self.config.amqp.heartbeat_timeout);
+            match within(self.config.timeout, opening).await {
+                Ok(session) => {
+                    tracing::info!(%broker, "connected to a notification broker");
+                    return Ok(session);
+                }
+                Err(error) => failures.push(format!("broker {broker}: {error}")),
+            }
+        }
+        Err(failures.join("; "))
+    }
+}

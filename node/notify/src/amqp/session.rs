@@ -1,0 +1,243 @@
+//! Declares the exchange and the queues as oslo.messaging does, and publishes events with publisher confirms.
+//!
+//! Several events are sent before their confirms are awaited, but never two of the same image. A broker may reject one
+//! message and accept the next, and the retry would then arrive after a later event of its image.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use glimpse_config::{AmqpConfig, AmqpDriver, Broker, NotificationsConfig};
+use glimpse_registry::events::Event;
+use lapin::{
+    BasicProperties, Channel, Confirmation, Connection, ErrorKind, ExchangeKind,
+    options::{
+        BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions,
+        QueueDeclareOptions,
+    },
+    types::{AMQPValue, FieldTable, ShortString},
+};
+use rustls::ClientConfig;
+
+use super::{
+    Error,
+    connection::{SocketGuard, connect},
+    within,
+};
+use crate::{
+    Delivery,
+    message::{format_message, wrap_in_envelope},
+};
+
+/// The reply code for declaring an exchange or a queue that exists with other settings.
+const PRECONDITION_FAILED: u16 = 406;
+
+/// The delivery mode of a message that a durable queue writes to disk.
+const PERSISTENT: u8 = 2;
+
+/// A connection to one broker, with a channel in confirm mode.
+pub(super) struct Session {
+    /// The broker's host and port.
+    pub(super) broker: String,
+    channel: Channel,
+    connection: Connection,
+    /// The routing keys whose queues this session has declared.
+    declared: BTreeSet<ShortString>,
+    _socket: SocketGuard,
+}
+
+impl Session {
+    pub(super) async fn open(
+        broker: &Broker,
+        tls: Option<ClientConfig>,
+        heartbeat_timeout: Duration,
+    ) -> Result<Self, Error> {
+        let (connection, socket) = connect(broker, tls, heartbeat_timeout).await?;
+        let channel = open_channel(&connection).await?;
+        Ok(Self {
+            broker: broker.to_string(),
+            channel,
+            connection,
+            declared: BTreeSet::new(),
+            _socket: socket,
+        })
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.connection.status().connected() && self.channel.status().connected()
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.connection.status().blocked()
+    }
+
+    pub(super) async fn publish(
+        &mut self,
+        config: &NotificationsConfig,
+        events: &[Event],
+        delivery: &mut Delivery,
+    ) -> Result<(), Error> {
+        // Declare first, because a declaration may replace the channel and lose its pending confirms.
+        let keys = BTreeSet::from_iter(events.iter().flat_map(|it| routing_keys(&config.amqp, it)));
+        for key in keys {
+            if !self.declared.contains(&key) {
+                within(config.timeout, self.declare(&config.amqp, &key)).await?;
+                self.declared.insert(key);
+            }
+        }
+        let mut rest = events;
+        while !rest.is_empty() {
+            let (window, later) = rest.split_at(count_distinct_images(rest));
+            self.publish_window(config, window).await?;
+            delivery.sent += window.len() as u64;
+            delivery.position = window.last().map_or(delivery.position, |it| it.sequence);
+            rest = later;
+        }
+        Ok(())
+    }
+
+    /// Sends all of `events`, and then waits for their confirms.
+    async fn publish_window(
+        &self,
+        config: &NotificationsConfig,
+        events: &[Event],
+    ) -> Result<(), Error> {
+        // Without `mandatory`, the broker would confirm and discard messages after their queue was deleted.
+        let options = BasicPublishOptions {
+            mandatory: true,
+            immediate: false,
+        };
+        let properties = BasicProperties::default()
+            .with_content_type("application/json".into())
+            .with_content_encoding("utf-8".into())
+            .with_headers(FieldTable::default())
+            .with_delivery_mode(PERSISTENT)
+            .with_priority(0);
+        let mut confirms = Vec::new();
+        for event in events {
+            let message = format_message(event, &config.publisher_id);
+            let body = match config.amqp.driver {
+                AmqpDriver::MessagingV2 => wrap_in_envelope(&message),
+                AmqpDriver::Messaging => message,
+            };
+            for key in routing_keys(&config.amqp, event) {
+                let exchange = ShortString::truncated(config.amqp.exchange.as_str());
+                let sending = self.channel.basic_publish(
+                    exchange,
+                    key,
+                    options,
+                    body.as_bytes(),
+                    properties.clone(),
+                );
+                confirms.push(within(config.timeout, sending).await?);
+            }
+        }
+        for confirm in confirms {
+            match within(config.timeout, confirm).await? {
+                Confirmation::Ack(None) => {}
+                Confirmation::Ack(Some(_)) => return Err(Error::Unroutable),
+                Confirmation::Nack(_) | Confirmation::NotRequested => return Err(Error::Rejected),
+            }
+        }
+        Ok(())
+    }
+
+    /// Declares the exchange and a queue that is named after the routing key, so that messages wait for a consumer.
+    async fn declare(&mut self, config: &AmqpConfig, key: &ShortString) -> lapin::Result<()> {
+        let exchange = ShortString::truncated(config.exchange.as_str());
+        let (durable, auto_delete) = (
+            config.durable_queues || config.quorum_queues,
+            config.auto_delete,
+        );
+        let options = ExchangeDeclareOptions {
+            durable,
+            auto_delete,
+            ..ExchangeDeclareOptions::default()
+        };
+        let declared = self
+            .channel
+            .exchange_declare(
+                exchange.clone(),
+                ExchangeKind::Topic,
+                options,
+                FieldTable::default(),
+            )
+            .await;
+        self.accept_existing(declared).await?;
+        let options = QueueDeclareOptions {
+            durable,
+            auto_delete,
+            ..QueueDeclareOptions::default()
+        };
+        let declared = self
+            .channel
+            .queue_declare(key.clone(), options, queue_arguments(config))
+            .await;
+        self.accept_existing(declared.map(drop)).await?;
+        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+        self.channel
+            .queue_bind(key.clone(), exchange, key.clone(), options, arguments)
+            .await
+    }
+
+    /// Ignores the error for an exchange or queue that another service has declared with other settings. The broker
+    /// closes the channel after that error, so a new one is opened.
+    async fn accept_existing(&mut self, declared: lapin::Result<()>) -> lapin::Result<()> {
+        let Err(error) = declared else {
+            return Ok(());
+        };
+        if !matches!(error.kind(), ErrorKind::ProtocolError(it) if it.get_id() == PRECONDITION_FAILED)
+        {
+            return Err(error);
+        }
+        tracing::warn!(%error, "an exchange or queue exists with other settings and is used as it is");
+        self.channel = open_channel(&self.connection).await?;
+        Ok(())
+    }
+}
+
+async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
+    let channel = connection.create_channel().await?;
+    channel
+        .confirm_select(ConfirmSelectOptions::default())
+        .await?;
+    Ok(channel)
+}
+
+/// Returns the event's routing key for each topic, such as `notifications.info`.
+fn routing_keys(config: &AmqpConfig, event: &Event) -> Vec<ShortString> {
+    let priority = event.priority.as_str().to_ascii_lowercase();
+    let key = |topic: &String| ShortString::truncated(format!("{topic}.{priority}"));
+    config.topics.iter().map(key).collect()
+}
+
+/// Counts the leading events that all concern different images. Events without an image count as those of one image, so
+/// that they keep their order too.
+fn count_distinct_images(events: &[Event]) -> usize {
+    let mut seen = BTreeSet::new();
+    events.iter().take_while(|it| seen.insert(it.image)).count()
+}
+
+fn queue_arguments(config: &AmqpConfig) -> FieldTable {
+    let mut arguments = FieldTable::default();
+    if config.ha_queues {
+        arguments.insert("x-ha-policy".into(), AMQPValue::LongString("all".into()));
+    }
+    if config.quorum_queues {
+        arguments.insert(
+            "x-queue-type".into(),
+            AMQPValue::LongString("quorum".into()),
+        );
+        for (name, limit) in [
+            ("x-delivery-limit", u64::from(config.quorum_delivery_limit)),
+            (
+                "x-max-in-memory-length",
+                u64::from(config.quorum_max_memory_length),
+            ),
+            ("x-max-in-memory-bytes", config.quorum_max_memory_bytes),
+        ] {
+            if let Ok(limit @ 1..) = i64::try_from(limit) {
+                arguments.insert(name.into(), AMQPValue::LongLongInt(limit));
+            }
+        }
+    }
+    arguments
+}

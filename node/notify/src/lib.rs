@@ -1,0 +1,69 @@
+//! Delivers the registry's events to RabbitMQ, in oslo.messaging's format, and to signed webhooks.
+//!
+//! A [`Destination`] sends a list of events in order and reports how many have arrived. It neither stores nor retries
+//! events: the registry holds the queue, and the `notifier` worker decides what to send and when.
+
+mod amqp;
+mod message;
+mod webhook;
+
+use glimpse_config::{AmqpConfig, Config};
+use glimpse_registry::events::Event;
+
+use self::{amqp::AmqpPublisher, webhook::Webhook};
+
+/// The brokers of `[notifications.amqp]`, or one webhook. It connects when it first has something to send.
+pub struct Destination(Transport);
+
+enum Transport {
+    Amqp(Box<AmqpPublisher>),
+    Webhook(Box<Webhook>),
+}
+
+impl Destination {
+    /// Returns every configured destination.
+    pub fn all(config: &Config) -> Vec<Self> {
+        let notifications = &config.notifications;
+        let broker = notifications
+            .amqp
+            .is_on()
+            .then(|| AmqpPublisher::new(notifications));
+        let broker = broker.map(|publisher| Transport::Amqp(Box::new(publisher)));
+        let webhooks = notifications.webhooks.iter();
+        let webhooks = webhooks.map(|it| Transport::Webhook(Box::new(Webhook::new(config, it))));
+        broker.into_iter().chain(webhooks).map(Self).collect()
+    }
+
+    /// Returns the destination's name in the registry, the metrics and the log.
+    pub fn name(&self) -> &str {
+        match &self.0 {
+            Transport::Amqp(_) => AmqpConfig::NAME,
+            Transport::Webhook(webhook) => webhook.name(),
+        }
+    }
+
+    /// Sends `events` in order, or only the first of them if the receiver is slow. `delivery` is kept up to date, so it
+    /// is also correct after an error or if the future is dropped. The error contains no secret.
+    pub async fn send(&mut self, events: &[Event], delivery: &mut Delivery) -> Result<(), String> {
+        match &mut self.0 {
+            Transport::Amqp(publisher) => publisher.send(events, delivery).await,
+            Transport::Webhook(webhook) => webhook.send(events, delivery).await,
+        }
+    }
+
+    /// Closes the connection to a broker, if there is one.
+    pub fn disconnect(&mut self) {
+        if let Transport::Amqp(publisher) = &mut self.0 {
+            publisher.disconnect();
+        }
+    }
+}
+
+/// How far [`Destination::send`] has got.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Delivery {
+    /// The sequence number up to which all events have arrived or were filtered out. 0 if there are none.
+    pub position: u64,
+    /// The number of events that have arrived.
+    pub sent: u64,
+}

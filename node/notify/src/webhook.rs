@@ -1,0 +1,114 @@
+//! Posts events to a webhook, one request at a time, signed as the Standard Webhooks specification describes
+//! (<https://www.standardwebhooks.com>).
+
+use std::time::{Duration, Instant, SystemTime};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use glimpse_config::{Config, WebhookConfig};
+use glimpse_http::outbound::{FetchError, Outbound, TlsVerification};
+use glimpse_registry::events::Event;
+use http::{HeaderMap, HeaderValue};
+use ring::hmac;
+
+use crate::{Delivery, message::format_message};
+
+/// After this time, [`Webhook::send`] starts no further request, so that the worker can record its progress.
+const MAX_SEND_TIME: Duration = Duration::from_secs(1);
+
+/// One webhook and its HTTP client.
+pub(crate) struct Webhook {
+    config: WebhookConfig,
+    publisher_id: String,
+    timeout: Duration,
+    outbound: Outbound,
+}
+
+impl Webhook {
+    pub(crate) fn new(config: &Config, webhook: &WebhookConfig) -> Self {
+        let tls = TlsVerification {
+            insecure: false,
+            ca_file: webhook.ca_file.clone(),
+        };
+        let notifications = &config.notifications;
+        Self {
+            config: webhook.clone(),
+            publisher_id: notifications.publisher_id.clone(),
+            timeout: notifications.timeout,
+            outbound: Outbound::new(config, tls).with_filter(&notifications.uri_filter),
+        }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.config.name
+    }
+
+    pub(crate) async fn send(
+        &self,
+        events: &[Event],
+        delivery: &mut Delivery,
+    ) -> Result<(), String> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.config.signing_key()?);
+        let begun = Instant::now();
+        for event in events {
+            if self.config.wants(&event.event_type) {
+                self.post(event, &key).await?;
+                delivery.sent += 1;
+            }
+            delivery.position = event.sequence;
+            if begun.elapsed() >= MAX_SEND_TIME {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn post(&self, event: &Event, key: &hmac::Key) -> Result<(), String> {
+        let (id, body) = (
+            event.id.to_string(),
+            format_message(event, &self.publisher_id),
+        );
+        // The header has the time of this attempt, not of the event, because receivers reject old requests as replays.
+        let now = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_secs();
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("content-type", "application/json".to_owned()),
+            ("webhook-signature", sign(key, &id, now, &body)),
+            ("webhook-timestamp", now.to_string()),
+            ("webhook-id", id),
+        ] {
+            let value = HeaderValue::try_from(value).map_err(|error| error.to_string())?;
+            headers.insert(name, value);
+        }
+        let url = self.config.url.reveal();
+        match self.outbound.post(url, headers, body, self.timeout).await {
+            Ok(()) => Ok(()),
+            Err(FetchError::Status(status)) => {
+                Err(format!("the receiver responded with status {status}"))
+            }
+            Err(error) => Err(error.cause()),
+        }
+    }
+}
+
+/// Returns the value of the `webhook-signature` header.
+fn sign(key: &hmac::Key, id: &str, timestamp: u64, body: &str) -> String {
+    let tag = hmac::sign(key, format!("{id}.{timestamp}.{body}").as_bytes());
+    format!("v1,{}", STANDARD.encode(tag))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_signature_matches_the_example_of_standard_webhooks() {
+        let secret = STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
+        let (id, body) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", r#"{"test": 2432232314}"#);
+        let expected = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
+        assert_eq!(sign(&key, id, 1_614_265_330, body), expected);
+    }
+}

@@ -1,0 +1,209 @@
+//! Delivers the registry's queue of events. Each destination has a worker and a lease of its own, so one that is down
+//! delays no other, and only one node sends to it at a time.
+//!
+//! The position in the registry advances only after the destination has confirmed the events before it. A node that
+//! takes over therefore sends some events again, but skips none.
+
+mod health;
+mod settings;
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_data::services::Services;
+use glimpse_host::metrics::DestinationLabel;
+use glimpse_notify::{Delivery, Destination};
+use glimpse_registry::events::{DestinationStatus, Event};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+pub use self::health::{backlog_warnings, diagnose_notifications, observe_backlog};
+pub(crate) use self::settings::{start_recording, stop_recording};
+use crate::{
+    Progress, Report, StepError, Work, Worker, framework::singleton_lease::SingletonLease,
+};
+
+/// The name of the workers, and the prefix of their leases.
+const NAME: &str = "notifier";
+
+/// How often an idle worker checks its lease, and the minimum time between two registry writes of its position.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the worker lets events accumulate after a batch that was not full, so that a busy node sends few batches.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// A batch ends once its payloads have this size.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+
+/// The worker for one destination.
+pub(crate) struct Notifier {
+    services: Arc<Services>,
+    destination: Destination,
+    label: DestinationLabel,
+    lease: SingletonLease,
+    /// The sequence number up to which this worker needs to send nothing. The registry's position may lag behind it.
+    position: u64,
+    /// When the position may next be written to the registry.
+    next_save: Instant,
+    /// The destination's state in the registry at the last step.
+    stored: Option<DestinationStatus>,
+}
+
+impl Notifier {
+    /// Creates a worker for each configured destination.
+    pub(crate) fn all(services: &Arc<Services>) -> Vec<Self> {
+        let new = |destination: Destination| {
+            let name = destination.name().to_owned();
+            Self {
+                services: Arc::clone(services),
+                destination,
+                lease: SingletonLease::from_config(&services.config, &format!("{NAME}:{name}")),
+                label: DestinationLabel { destination: name },
+                position: 0,
+                next_save: Instant::now(),
+                stored: None,
+            }
+        };
+        Destination::all(&services.config)
+            .into_iter()
+            .map(new)
+            .collect()
+    }
+
+    /// Reads the destination's state from the registry, and logs the events that were dropped since the last step.
+    fn refresh(&mut self) -> Result<(), StepError> {
+        let name = self.destination.name();
+        let queue = self.services.registry.read_local().event_queue()?;
+        let stored = queue.destinations.into_iter().find(|it| it.name == name);
+        if let (Some(old), Some(new)) = (&self.stored, &stored)
+            && new.dropped > old.dropped
+            && self.lease.is_held()
+        {
+            let count = new.dropped - old.dropped;
+            tracing::warn!(
+                destination = name,
+                count,
+                "notifications were dropped because the backlog is full"
+            );
+        }
+        self.position = self
+            .position
+            .max(stored.as_ref().map_or(0, |it| it.position));
+        self.stored = stored;
+        Ok(())
+    }
+
+    /// Sends events under the lease, and advances the position in memory.
+    async fn deliver(&mut self, events: &[Event]) -> Result<Progress, StepError> {
+        let mut delivery = Delivery::default();
+        let sending = self.destination.send(events, &mut delivery);
+        let result = self
+            .lease
+            .run_with_renewal(&self.services.registry, sending)
+            .await;
+        self.position = self.position.max(delivery.position);
+        let metrics = &self.services.metrics;
+        metrics
+            .notifications_sent
+            .get_or_create(&self.label)
+            .inc_by(delivery.sent);
+        if let Some(Err(cause)) = result {
+            metrics
+                .notifications_failures
+                .get_or_create(&self.label)
+                .inc();
+            let name = self.destination.name().to_owned();
+            return Err(StepError::Notification { name, cause });
+        }
+        Ok(Progress::Did(Work {
+            bytes: 0,
+            items: delivery.sent,
+        }))
+    }
+
+    /// Writes the position to the registry if it has advanced and a write is due.
+    async fn save_position(&mut self) -> Result<(), StepError> {
+        let is_ahead = self
+            .stored
+            .as_ref()
+            .is_some_and(|it| it.position < self.position);
+        if is_ahead && Instant::now() >= self.next_save {
+            let positions = vec![(self.destination.name().to_owned(), self.position)];
+            self.services.registry.acknowledge_events(positions).await?;
+            self.next_save = Instant::now() + POLL_INTERVAL;
+        }
+        Ok(())
+    }
+}
+
+impl Worker for Notifier {
+    const NAME: &'static str = NAME;
+    // A worker that can be paused also slows down under client load, which is when events arrive fastest.
+    const CAN_PAUSE: bool = false;
+    const CAN_BE_BROKEN_OFF: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let services = Arc::clone(&self.services);
+        let (registry, config) = (&services.registry, &services.config.notifications);
+        let is_held = self.lease.acquire(registry).await?;
+        self.refresh()?;
+        if !is_held {
+            self.destination.disconnect();
+            return Ok(Progress::Idle);
+        }
+        if self.stored.is_none() {
+            // A node without notifications may have stopped the recording while this one was unreachable.
+            if registry.event_settings().is_none() {
+                registry
+                    .configure_events(settings::from_config(config))
+                    .await?;
+            }
+            return Ok(Progress::Idle);
+        }
+        let events = registry
+            .read_local()
+            .events(self.position, config.batch, MAX_BATCH_BYTES)?;
+        let progress = match events.is_empty() {
+            true => Ok(Progress::Idle),
+            false => self.deliver(&events).await,
+        };
+        self.save_position().await?;
+        if progress.is_ok() && (1..config.batch).contains(&events.len()) {
+            sleep(BATCH_DELAY).await;
+        }
+        progress
+    }
+
+    async fn wait(&mut self) {
+        if self.lease.is_held() && self.stored.is_some() {
+            let new_event = self.services.registry.wait_for_event(self.position);
+            drop(timeout(POLL_INTERVAL, new_event).await);
+        } else {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Limits the runner's backoff to `notifications.max_backoff`.
+    async fn woken(&mut self) {
+        let config = &self.services.config;
+        let limit = config.notifications.max_backoff;
+        // The runner calls this after it has waited for `workers.first_backoff`.
+        sleep(limit.saturating_sub(config.workers.first_backoff)).await;
+    }
+
+    fn store(&self) -> Option<&str> {
+        Some(self.destination.name())
+    }
+
+    fn report(&self) -> Report {
+        let stored = self.stored.as_ref();
+        Report {
+            backlog: stored.map_or(0, |it| it.backlog),
+            backlog_since: stored.and_then(|it| it.oldest),
+            details: json!({
+                "publishing": self.lease.is_held(),
+                "dropped": stored.map_or(0, |it| it.dropped),
+            }),
+            ..Report::default()
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Reports the state of notifications in the metrics, `glimpse status` and `glimpse doctor`. The backlog is read from
+//! the registry, so every node reports it, not only the one that publishes.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use glimpse_config::Problem;
+use glimpse_data::services::Services;
+use glimpse_host::metrics::DestinationLabel;
+use glimpse_http::outbound::{UrlFilter, UrlRejected};
+use glimpse_registry::events::DestinationStatus;
+
+use super::NAME;
+use crate::{Finding, WorkerControl};
+
+/// Returns each configured destination's name and its state in the registry. Reads nothing if notifications are off.
+fn read_destinations(services: &Services) -> Vec<(String, Option<DestinationStatus>)> {
+    let names = services.config.notifications.destinations();
+    if names.is_empty() {
+        return Vec::new();
+    }
+    let queue = services
+        .registry
+        .read_local()
+        .event_queue()
+        .unwrap_or_default();
+    let with_status = |name: String| {
+        let status = queue
+            .destinations
+            .iter()
+            .find(|it| it.name == name)
+            .cloned();
+        (name, status)
+    };
+    names.into_iter().map(with_status).collect()
+}
+
+/// Copies each destination's backlog into the metrics.
+pub fn observe_backlog(services: &Services) {
+    let (metrics, now) = (&services.metrics, services.registry.clock());
+    for (destination, status) in read_destinations(services) {
+        let label = DestinationLabel { destination };
+        let (backlog, oldest, dropped) =
+            status.map_or((0, None, 0), |it| (it.backlog, it.oldest, it.dropped));
+        let age = now.since(oldest.unwrap_or(now)).as_secs();
+        for (family, value) in [
+            (&metrics.notifications_backlog, backlog),
+            (&metrics.notifications_backlog_age, age),
+        ] {
+            family
+                .get_or_create(&label)
+                .set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+        let counter = metrics.notifications_dropped.get_or_create(&label);
+        counter.inner().store(dropped, Ordering::Relaxed);
+        // Create the worker's counters too, so that a rate over them includes the first event.
+        drop(metrics.notifications_sent.get_or_create(&label));
+        drop(metrics.notifications_failures.get_or_create(&label));
+    }
+}
+
+/// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
+pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
+    let findings = rejected_webhooks(services)
+        .into_iter()
+        .chain(late_destinations(services));
+    let warning =
+        |it: Finding| Problem::new("notifications", format!("{} {}", it.subject, it.wrong));
+    findings.map(warning).collect()
+}
+
+/// The check `notifications` of `glimpse doctor`. It sends nothing.
+pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
+    let mut found = rejected_webhooks(services);
+    found.extend(late_destinations(services));
+    for (name, status) in read_destinations(services) {
+        if status.is_none() {
+            let remedy = "upgrade every node, give all of them the same [notifications], and restart this one";
+            found.push(finding(
+                &name,
+                "gets no events, because the registry records none for it".to_owned(),
+                remedy,
+            ));
+        }
+    }
+    for worker in workers.iter().filter(|worker| worker.name == NAME) {
+        let status = worker.status();
+        if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
+            let name = worker.store.as_deref().unwrap_or_default();
+            found.push(finding(
+                name,
+                format!("has failed {times} times in a row: {error}"),
+                RETRIED,
+            ));
+        }
+    }
+    found
+}
+
+const RETRIED: &str = "make it available again; delivery is retried until the backlog is full";
+
+fn finding(destination: &str, wrong: String, remedy: &str) -> Finding {
+    Finding::new(format!("destination {destination}"), wrong, remedy)
+}
+
+fn rejected_webhooks(services: &Services) -> Vec<Finding> {
+    let config = &services.config.notifications;
+    let mut found = Vec::new();
+    for webhook in &config.webhooks {
+        if let Err(UrlRejected(rule)) = UrlFilter::new(&config.uri_filter).url(webhook.url.reveal())
+        {
+            let wrong = format!("has a URL that [notifications.uri_filter] rejects: {rule}");
+            found.push(finding(
+                &webhook.name,
+                wrong,
+                "allow its host and port there, and restart the node",
+            ));
+        }
+    }
+    found
+}
+
+/// Reports the destinations whose oldest event has waited for longer than `notifications.timeout`.
+fn late_destinations(services: &Services) -> Vec<Finding> {
+    let (now, limit) = (
+        services.registry.clock(),
+        services.config.notifications.timeout,
+    );
+    let late = |(name, status): (String, Option<DestinationStatus>)| {
+        let DestinationStatus {
+            backlog,
+            oldest,
+            dropped,
+            ..
+        } = status?;
+        let age = now.since(oldest?);
+        let wrong = format!(
+            "is behind: {backlog} events wait, the oldest for {} s, and {dropped} were dropped so far",
+            age.as_secs()
+        );
+        (age > limit).then(|| finding(&name, wrong, RETRIED))
+    };
+    read_destinations(services)
+        .into_iter()
+        .filter_map(late)
+        .collect()
+}

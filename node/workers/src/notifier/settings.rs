@@ -1,0 +1,71 @@
+//! Starts and stops the recording of events, which is a setting in the registry and so applies to all nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_config::NotificationsConfig;
+use glimpse_data::services::Services;
+use glimpse_registry::{Error, Registry, cluster::Duty, events::EventSettings};
+use tokio::time::{Instant, sleep};
+
+use super::{NAME, POLL_INTERVAL};
+
+pub(super) fn from_config(config: &NotificationsConfig) -> EventSettings {
+    EventSettings {
+        destinations: config.destinations().into_iter().collect(),
+        disabled: config.disabled.iter().cloned().collect(),
+        max_events: config.max_backlog,
+        max_bytes: config.max_backlog_size,
+    }
+}
+
+/// Makes the registry record events if notifications are on. Call it before the node serves requests.
+pub(crate) fn start_recording(services: &Services) {
+    let config = &services.config.notifications;
+    if config.is_on() {
+        services
+            .registry
+            .require_event_settings(from_config(config));
+    }
+}
+
+/// Stops the recording that an earlier configuration started, and discards its backlog. Runs once, on a node that
+/// starts with notifications off.
+///
+/// Other nodes may still have them on. Such a node takes a notifier's lease within one lease duration and then keeps
+/// renewing it, so recording stops only after those leases have been unchanged for twice that time.
+pub(crate) async fn stop_recording(services: Arc<Services>) {
+    let (registry, config) = (&services.registry, &services.config);
+    let quiet_time = match config.is_alone() {
+        true => Duration::ZERO,
+        false => config.workers.duty_lease.saturating_mul(2),
+    };
+    let (mut known, mut since) = (None, Instant::now());
+    loop {
+        let leases = read_leases(registry).await.ok();
+        if leases.is_some() && registry.event_settings().is_none() {
+            return;
+        }
+        if leases.is_none() || leases != known {
+            (known, since) = (leases, Instant::now());
+        }
+        if known.is_some() && since.elapsed() >= quiet_time {
+            match registry.configure_events(EventSettings::default()).await {
+                Ok(()) => {
+                    tracing::warn!(
+                        "notifications are off: recording has stopped, and undelivered events are discarded"
+                    );
+                    return;
+                }
+                Err(error) => tracing::debug!(%error, "cannot stop the recording of events yet"),
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the notifiers' leases from a view that includes every acknowledged write.
+async fn read_leases(registry: &Registry) -> Result<Vec<Duty>, Error> {
+    let mut leases = registry.read().await?.cluster()?.duties;
+    leases.retain(|lease| lease.name.starts_with(NAME));
+    Ok(leases)
+}

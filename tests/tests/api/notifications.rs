@@ -1,0 +1,332 @@
+//! Tests for the delivery of notifications, with webhooks as the destinations. Stage `notifications` tests RabbitMQ.
+
+mod configuration;
+mod receiver;
+
+use glimpse_tests::{Database, Node, Setup, eventually};
+use serde_json::json;
+use toml::Table;
+
+use self::receiver::{Receiver, Reply};
+use crate::cluster;
+
+const ACCEPT: Reply = Reply::Status(204);
+const REFUSE: Reply = Reply::Status(503);
+
+/// Adds webhooks on loopback, with quick retries and short leases.
+fn with_webhooks(setup: Setup, webhooks: Vec<Table>) -> Setup {
+    setup
+        .set("notifications.webhooks", webhooks)
+        .set("notifications.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("notifications.uri_filter.allowed_ports", Vec::<i64>::new())
+        .set("notifications.max_backoff", "100ms")
+        .set("workers.first_backoff", "50ms")
+        .set("workers.singleton_lease", "2s")
+}
+
+fn setup(receiver: &Receiver) -> Setup {
+    with_webhooks(Setup::new(), vec![receiver.webhook("billing")])
+}
+
+async fn create(node: &Node, name: &str) -> String {
+    node.client().create_queued(json!({"name": name})).await
+}
+
+async fn wait_for_backlog(node: &Node, events: f64) {
+    eventually("the size of the backlog", async || {
+        (node.metric("notifications_backlog").await == events).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn events_arrive_in_order_with_a_signature() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver)
+        .set("notifications.publisher_id", "image.test")
+        .start()
+        .await;
+    let (client, id) = (node.client(), create(&node, "0").await);
+    let mut expected = vec!["image.create 0".to_owned()];
+    for number in 1..=20 {
+        client
+            .replace(&id, "name", json!(number.to_string()))
+            .await
+            .expect(200);
+        expected.push(format!("image.update {number}"));
+    }
+    client.remove(&id).await.expect(204);
+    expected.push("image.delete 20".to_owned());
+    assert_eq!(receiver.wait_for_events(22).await, expected);
+    for request in receiver.requests() {
+        let message = request.message();
+        assert!(request.is_signed(), "{request:?}");
+        assert_eq!(request.headers["content-type"], "application/json");
+        assert_eq!(message["message_id"], request.headers["webhook-id"]);
+        assert_eq!(message["publisher_id"], "image.test");
+        assert_eq!(message["priority"], "INFO");
+        assert_eq!(message["payload"]["id"], id);
+    }
+    wait_for_backlog(&node, 0.0).await;
+    let sent = node.metric_with_labels("notifications_sent_total", &["billing"]);
+    assert_eq!(sent.await, 22.0);
+    assert_eq!(
+        node.command(&["doctor", "notifications"]).await.code,
+        Some(0)
+    );
+}
+
+#[tokio::test]
+async fn an_event_is_retried_under_the_same_id_and_survives_a_kill_on_both_backends() {
+    let database = Database::sqlite().migrated();
+    for on_database in [false, true] {
+        let receiver = Receiver::start(REFUSE).await;
+        let mut node = match on_database {
+            true => setup(&receiver).with_database(&database).start().await,
+            false => setup(&receiver).start().await,
+        };
+        create(&node, "a").await;
+        receiver.wait_for_requests(2).await;
+        assert!(node.metric("notifications_failures_total").await >= 1.0);
+        create(&node, "b").await;
+        node.kill();
+        receiver.set_reply(ACCEPT);
+        node.restart().await;
+        assert_eq!(
+            receiver.wait_for_events(2).await,
+            ["image.create a", "image.create b"]
+        );
+        let mut bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+        bodies.dedup();
+        assert_eq!(bodies.len(), 2, "{bodies:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_event_is_lost_when_the_publisher_or_the_leader_is_killed() {
+    let (receiver, shared) = (Receiver::start(REFUSE).await, tempfile::tempdir().unwrap());
+    let member = || {
+        with_webhooks(
+            cluster::setup(shared.path()),
+            vec![receiver.webhook("billing")],
+        )
+    };
+    let mut nodes = cluster::start_each(3, member).await;
+    let mut expected = Vec::new();
+    for kills_leader in [false, true] {
+        receiver.set_reply(REFUSE);
+        for node in &nodes {
+            let name = expected.len().to_string();
+            create(node, &name).await;
+            expected.push(format!("image.create {name}"));
+        }
+        let victim = match kills_leader {
+            true => cluster::leader(&nodes).await,
+            false => publisher(&nodes).await,
+        };
+        nodes[victim].kill();
+        receiver.set_reply(ACCEPT);
+        assert_eq!(receiver.wait_for_events(expected.len()).await, expected);
+        nodes[victim].restart().await;
+    }
+}
+
+/// Waits until exactly one node holds the notifier's lease, and returns its index.
+async fn publisher(nodes: &[Node]) -> usize {
+    eventually("one publisher", async || {
+        let mut found = Vec::new();
+        for (index, node) in nodes.iter().enumerate() {
+            let status = node.worker("notifier", |_| true).await;
+            if status["report"]["details"]["publishing"] == true {
+                found.push(index);
+            }
+        }
+        (found.len() == 1).then(|| found[0])
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_hung_receiver_holds_up_no_request_no_other_receiver_and_no_shutdown() {
+    let (hung, healthy) = (
+        Receiver::start(Reply::Nothing).await,
+        Receiver::start(ACCEPT).await,
+    );
+    let webhooks = vec![hung.webhook("hung"), healthy.webhook("healthy")];
+    let setup = with_webhooks(Setup::new(), webhooks).set("notifications.timeout", "1h");
+    let mut node = setup.start().await;
+    create(&node, "first").await;
+    hung.wait_for_requests(1).await;
+    for _ in 0..20 {
+        create(&node, "later").await;
+    }
+    healthy.wait_for_events(21).await;
+    assert_eq!(hung.requests().len(), 1);
+    let backlog = node.metric_with_labels("notifications_backlog", &["hung"]);
+    assert_eq!(backlog.await, 21.0);
+    assert!(node.stop().await.success());
+}
+
+#[tokio::test]
+async fn a_timeout_and_a_redirect_are_retried_and_an_endless_response_is_cut_off() {
+    let receiver = Receiver::start(Reply::Nothing).await;
+    let mut node = setup(&receiver)
+        .set("notifications.timeout", "200ms")
+        .start()
+        .await;
+    create(&node, "a").await;
+    receiver.wait_for_requests(2).await;
+    receiver.set_reply(Reply::Status(307));
+    node.wait_for_log("responded with status 307").await;
+    node.kill();
+    node.configure("notifications.timeout", "1h");
+    receiver.set_reply(Reply::EndlessBody);
+    node.restart().await;
+    wait_for_backlog(&node, 0.0).await;
+    assert!(
+        receiver
+            .requests()
+            .iter()
+            .all(|it| it.path.starts_with("/hook"))
+    );
+}
+
+#[tokio::test]
+async fn a_full_backlog_drops_the_oldest_events_and_reports_that() {
+    let receiver = Receiver::start(REFUSE).await;
+    let setup = setup(&receiver).set("notifications.max_backlog", 3);
+    let node = setup.set("notifications.timeout", "1s").start().await;
+    create(&node, "0").await;
+    receiver.wait_for_requests(1).await;
+    for number in 1..8 {
+        create(&node, &number.to_string()).await;
+    }
+    assert_eq!(node.metric("notifications_backlog").await, 3.0);
+    assert_eq!(node.metric("notifications_dropped_total").await, 5.0);
+    node.wait_for_log("notifications were dropped").await;
+    eventually("a warning", async || {
+        let status = node.command(&["status"]).await.stdout;
+        status
+            .contains("destination billing is behind: 3 events wait")
+            .then_some(())
+    })
+    .await;
+    assert!(node.metric("notifications_backlog_age_seconds").await >= 1.0);
+    let doctor = node.command(&["doctor", "notifications"]).await;
+    assert_eq!(doctor.code, Some(1));
+    assert!(
+        doctor.stdout.contains("5 were dropped"),
+        "{}",
+        doctor.stdout
+    );
+
+    receiver.set_reply(ACCEPT);
+    let newest = ["image.create 5", "image.create 6", "image.create 7"];
+    assert_eq!(receiver.wait_for_events(3).await, newest);
+    wait_for_backlog(&node, 0.0).await;
+    assert!(!node.log().contains("hunter2"), "{}", node.log());
+}
+
+#[tokio::test]
+async fn disabled_events_and_those_that_a_webhook_does_not_ask_for_are_left_out() {
+    let (all, deletes) = (Receiver::start(ACCEPT).await, Receiver::start(ACCEPT).await);
+    let mut selective = deletes.webhook("deletes");
+    selective.insert("events".to_owned(), vec!["image.delete", "task"].into());
+    let setup = with_webhooks(Setup::new(), vec![all.webhook("all"), selective]);
+    let node = setup
+        .set("notifications.disabled", vec!["image.update"])
+        .start()
+        .await;
+    let (client, id) = (node.client(), create(&node, "a").await);
+    client.replace(&id, "name", json!("b")).await.expect(200);
+    client.remove(&id).await.expect(204);
+    assert_eq!(
+        all.wait_for_events(2).await,
+        ["image.create a", "image.delete b"]
+    );
+    assert_eq!(deletes.wait_for_events(1).await, ["image.delete b"]);
+    wait_for_backlog(&node, 0.0).await;
+}
+
+#[tokio::test]
+async fn a_receiver_on_loopback_gets_nothing_unless_the_filter_allows_its_host() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver)
+        .set(
+            "notifications.uri_filter.allowed_hosts",
+            Vec::<String>::new(),
+        )
+        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .start()
+        .await;
+    create(&node, "a").await;
+    node.wait_for_log("notifications to billing: not allowed")
+        .await;
+    let doctor = node.command(&["doctor", "notifications"]).await;
+    assert!(
+        doctor.stdout.contains("[notifications.uri_filter] rejects"),
+        "{}",
+        doctor.stdout
+    );
+    assert!(receiver.requests().is_empty());
+}
+
+#[tokio::test]
+async fn nothing_is_recorded_while_notifications_are_off() {
+    let receiver = Receiver::start(REFUSE).await;
+    let mut node = with_webhooks(Setup::new(), Vec::new()).start().await;
+    create(&node, "before").await;
+    node.admin().get("/workers/notifier").await.expect(404);
+    let metrics = node.admin().get("/metrics").await.text();
+    assert!(
+        !metrics
+            .lines()
+            .any(|line| line.starts_with("notifications_"))
+    );
+
+    let restart_with = async |node: &mut Node, webhooks: Vec<Table>| {
+        node.stop().await;
+        node.configure("notifications.webhooks", webhooks);
+        node.restart().await;
+    };
+    restart_with(&mut node, vec![receiver.webhook("billing")]).await;
+    create(&node, "discarded").await;
+    let first = receiver.wait_for_requests(1).await[0].message();
+    assert_eq!(first["payload"]["name"], "discarded");
+
+    restart_with(&mut node, Vec::new()).await;
+    node.wait_for_log("recording has stopped").await;
+    create(&node, "while off").await;
+
+    receiver.set_reply(ACCEPT);
+    restart_with(&mut node, vec![receiver.webhook("billing")]).await;
+    create(&node, "after").await;
+    assert_eq!(receiver.wait_for_events(1).await, ["image.create after"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_records_events_until_its_last_node_has_notifications_off() {
+    let (receiver, shared) = (Receiver::start(ACCEPT).await, tempfile::tempdir().unwrap());
+    let member = || {
+        with_webhooks(
+            cluster::setup(shared.path()),
+            vec![receiver.webhook("billing")],
+        )
+    };
+    let mut nodes = cluster::start_each(3, member).await;
+    for (index, node) in nodes.iter_mut().enumerate() {
+        node.stop().await;
+        node.configure("notifications.webhooks", Vec::<Table>::new());
+        node.restart().await;
+        if index < 2 {
+            create(node, "through a node without webhooks").await;
+            receiver.wait_for_events(index + 1).await;
+        }
+    }
+    eventually("the end of the recording", async || {
+        let mut logs = nodes.iter().map(Node::log);
+        logs.any(|log| log.contains("recording has stopped"))
+            .then_some(())
+    })
+    .await;
+}

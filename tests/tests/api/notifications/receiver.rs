@@ -1,0 +1,178 @@
+//! A webhook receiver on loopback that records every request.
+
+use std::{collections::BTreeMap, io, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use glimpse_tests::eventually;
+use parking_lot::Mutex;
+use ring::hmac;
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+    task::{JoinHandle, JoinSet},
+};
+use toml::Table;
+
+const KEY: &[u8] = b"the signing key of the test receiver";
+
+pub(super) fn secret() -> String {
+    format!("whsec_{}", STANDARD.encode(KEY))
+}
+
+/// How the receiver responds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Reply {
+    Status(u16),
+    /// Status 200, with a body that never ends.
+    EndlessBody,
+    Nothing,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Request {
+    pub(super) path: String,
+    pub(super) headers: BTreeMap<String, String>,
+    pub(super) body: String,
+    pub(super) reply: Reply,
+}
+
+impl Request {
+    pub(super) fn message(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap()
+    }
+
+    pub(super) fn is_signed(&self) -> bool {
+        let (id, time) = (
+            &self.headers["webhook-id"],
+            &self.headers["webhook-timestamp"],
+        );
+        let signed = format!("{id}.{time}.{}", self.body);
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY), signed.as_bytes());
+        self.headers["webhook-signature"] == format!("v1,{}", STANDARD.encode(tag))
+    }
+}
+
+struct State {
+    reply: Reply,
+    requests: Vec<Request>,
+}
+
+/// A running receiver. It stops when dropped.
+pub(super) struct Receiver {
+    port: u16,
+    state: Arc<Mutex<State>>,
+    task: JoinHandle<()>,
+}
+
+impl Receiver {
+    pub(super) async fn start(reply: Reply) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let requests = Vec::new();
+        let state = Arc::new(Mutex::new(State { reply, requests }));
+        let shared = Arc::clone(&state);
+        let task = tokio::spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((socket, _)) = listener.accept().await {
+                connections.spawn(serve(BufReader::new(socket), Arc::clone(&shared)));
+            }
+        });
+        Self { port, state, task }
+    }
+
+    /// Returns a `[[notifications.webhooks]]` entry for this receiver.
+    pub(super) fn webhook(&self, name: &str) -> Table {
+        let url = format!("http://127.0.0.1:{}/hook?token=hunter2", self.port);
+        let keys = [
+            ("name", name.to_owned()),
+            ("url", url),
+            ("secret", secret()),
+        ];
+        keys.into_iter()
+            .map(|(key, value)| (key.to_owned(), toml::Value::String(value)))
+            .collect()
+    }
+
+    pub(super) fn set_reply(&self, reply: Reply) {
+        self.state.lock().reply = reply;
+    }
+
+    pub(super) fn requests(&self) -> Vec<Request> {
+        self.state.lock().requests.clone()
+    }
+
+    pub(super) async fn wait_for_requests(&self, count: usize) -> Vec<Request> {
+        eventually("requests to a webhook", async || {
+            Some(self.requests()).filter(|all| all.len() >= count)
+        })
+        .await
+    }
+
+    /// Waits for `count` different messages that got status 204. Returns them in order, each as its event type and the
+    /// name in its payload.
+    pub(super) async fn wait_for_events(&self, count: usize) -> Vec<String> {
+        eventually("events at a webhook", async || {
+            let (mut ids, mut events) = (Vec::new(), Vec::new());
+            for request in self.requests() {
+                let (id, message) = (&request.headers["webhook-id"], request.message());
+                if request.reply == Reply::Status(204) && !ids.contains(id) {
+                    ids.push(id.clone());
+                    let kind = message["event_type"].as_str().unwrap();
+                    let name = message["payload"]["name"].as_str().unwrap_or_default();
+                    events.push(format!("{kind} {name}"));
+                }
+            }
+            (events.len() >= count).then_some(events)
+        })
+        .await
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn serve(mut socket: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io::Result<()> {
+    loop {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(socket.read_u8().await?);
+        }
+        let head = String::from_utf8(head).unwrap();
+        let headers: BTreeMap<String, String> = head
+            .lines()
+            .filter_map(|line| line.split_once(": "))
+            .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
+            .collect();
+        let length: usize = headers
+            .get("content-length")
+            .map_or(0, |it| it.parse().unwrap());
+        let mut body = vec![0; length];
+        socket.read_exact(&mut body).await?;
+        let reply = state.lock().reply;
+        state.lock().requests.push(Request {
+            path: head.split(' ').nth(1).unwrap().to_owned(),
+            headers,
+            body: String::from_utf8(body).unwrap(),
+            reply,
+        });
+        match reply {
+            Reply::Status(status) => {
+                let response = format!(
+                    "HTTP/1.1 {status} Any\r\nlocation: /moved\r\ncontent-length: 0\r\n\r\n"
+                );
+                socket.write_all(response.as_bytes()).await?;
+            }
+            Reply::EndlessBody => {
+                socket.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
+                loop {
+                    socket.write_all(&[b'x'; 4096]).await?;
+                }
+            }
+            Reply::Nothing => {}
+        }
+    }
+}
