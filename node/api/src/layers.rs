@@ -1,7 +1,7 @@
 //! The processing common to all requests, done in a single pass instead of as separate middleware: request ID, version
 //! negotiation, authentication, error rendering and access logging.
 
-use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
+use std::{borrow::Cow, panic::AssertUnwindSafe, pin::pin, sync::Arc};
 
 use axum::{
     body::Body,
@@ -82,10 +82,12 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
+    let trace = line.start_span(&request);
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
-            let answer = AssertUnwindSafe(handle_request(api, request, &mut line));
+            let answer = pin!(handle_request(api, request, &mut line));
+            let answer = AssertUnwindSafe(trace.scope(answer));
             match answer.catch_unwind().await {
                 Ok(result) => result,
                 Err(panic) => Err(panic_error(&api.app.metrics, panic.as_ref())),

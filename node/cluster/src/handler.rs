@@ -1,15 +1,24 @@
 //! Serves the HTTP requests of other nodes. The cluster handles snapshots and probes itself, and passes everything else
 //! to the node's [`PeerHandler`].
 
-use std::{convert::Infallible, io, sync::Arc};
+use std::{
+    convert::Infallible,
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
 use async_trait::async_trait;
 use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
+use bytes::Bytes;
 use glimpse_registry::Registry;
+use glimpse_trace::Span;
 use http::{Request, StatusCode};
+use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::sync::SetOnce;
@@ -66,7 +75,7 @@ pub(crate) async fn serve(
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {
-            handler.handle(from, request).await
+            handle_traced(handler.as_ref(), from, request).await
         } else {
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         };
@@ -74,4 +83,43 @@ pub(crate) async fn serve(
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     connection.await.map_err(io::Error::other)
+}
+
+/// Passes a request to the handler, within a server span if the peer has sampled it.
+async fn handle_traced(handler: &dyn PeerHandler, from: u64, request: Request<Body>) -> Response {
+    let mut span = Span::peer_server(&request);
+    let response = span.scope(handler.handle(from, request)).await;
+    span.set_status_code(response.status().as_u16());
+    match span.is_sampled() {
+        true => response.map(|body| Body::new(TracedBody { body, span })),
+        false => response,
+    }
+}
+
+/// A response body that runs within the request's span and ends it. A chunk is fetched only when the body is polled.
+struct TracedBody {
+    body: Body,
+    span: Span,
+}
+
+impl http_body::Body for TracedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let Self { body, span } = self.get_mut();
+        span.context()
+            .sync_scope(|| Pin::new(body).poll_frame(context))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }

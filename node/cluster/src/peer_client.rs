@@ -13,6 +13,7 @@ use std::{
 
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
+use glimpse_trace::Span;
 use http::{Request, header};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::{
@@ -112,6 +113,13 @@ impl Cluster {
         purpose: RequestPurpose,
         mut request: Request<Body>,
     ) -> io::Result<Response> {
+        // A node that does not know the trace headers ignores them, so they need no new protocol version.
+        let mut span = Span::peer_client(&mut request);
+        if span.is_sampled()
+            && let Some(peer) = self.members.get(node)
+        {
+            span.set_text("peer.name", &peer.name);
+        }
         let max_requests = match purpose == RequestPurpose::Copy {
             true => self.max_copies,
             false => self.config.requests,
@@ -144,6 +152,7 @@ impl Cluster {
             };
             match response {
                 Ok(response) => {
+                    span.set_status_code(response.status().as_u16());
                     return Ok(response.map(|body| {
                         Body::new(PooledBody {
                             body,
@@ -151,6 +160,7 @@ impl Cluster {
                             sender: Some(sender),
                             pool,
                             _permit: permit,
+                            span,
                         })
                     }));
                 }
@@ -217,6 +227,8 @@ struct PooledBody {
     sender: Option<SendRequest<Body>>,
     pool: Arc<ConnectionPool>,
     _permit: OwnedSemaphorePermit,
+    /// The request's span, which ends with the body.
+    span: Span,
 }
 
 impl http_body::Body for PooledBody {
@@ -229,7 +241,7 @@ impl http_body::Body for PooledBody {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
         self.ended |= matches!(frame, Poll::Ready(None));
-        frame
+        frame.map(|frame| frame.map(|frame| self.span.record(frame)))
     }
 
     fn is_end_stream(&self) -> bool {

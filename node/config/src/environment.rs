@@ -175,8 +175,11 @@ fn parse_typed(default: &Value, text: &str) -> Result<Value, String> {
             .ok()
             .and_then(|mut table| table.remove("value"))
             .ok_or_else(|| "the value is not valid TOML".to_owned()),
-        Value::Float(_) | Value::Datetime(_) => {
-            Err("this key cannot be set by a variable".to_owned())
-        }
+        Value::Float(_) => text
+            .trim()
+            .parse()
+            .map(Value::Float)
+            .map_err(|_| format!("{text:?} is not a number")),
+        Value::Datetime(_) => Err("this key cannot be set by a variable".to_owned()),
     }
 }

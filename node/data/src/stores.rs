@@ -33,7 +33,7 @@ use glimpse_host::data_dir::{DataDir, StoreRoots};
 use glimpse_store::{
     Store,
     file::{self, FileStore, NotOurs, Owner, SpreadStore},
-    layers::{Meter, around},
+    layers::{Meter, around, traced},
 };
 use late_deletes::{LateDeletes, RegistrySlot};
 
@@ -97,7 +97,7 @@ pub fn open(
             .one_server
             .then(|| Health::new(store, cluster_id));
         let meter = Arc::<Meter>::default();
-        let opened = around(opened, Arc::clone(&meter));
+        let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
         let shares =
             read_shares(store).map_err(|problem| refused(format!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();

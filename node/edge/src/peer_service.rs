@@ -17,6 +17,7 @@ use axum::{
 use bytes::Bytes;
 use glimpse_cache::{Cache, ChunkName, ChunkRef};
 use glimpse_http::serve::{Client, Service};
+use glimpse_trace::Span;
 use http::{Method, Request, StatusCode, header, request::Parts};
 
 use crate::{
@@ -33,6 +34,7 @@ pub(crate) struct PeerService(pub(super) Arc<Edge>);
 
 impl Service for PeerService {
     async fn answer(&self, request: Request<Body>) -> Response {
+        let mut span = Span::peer_server(&request);
         let (edge, (head, _)) = (&self.0, request.into_parts());
         if let Some(site) = &edge.site {
             let revocations = site.tls.revocations();
@@ -51,13 +53,15 @@ impl Service for PeerService {
                 _ => {}
             }
         }
-        match serve_peer_chunk(edge, &head).await {
+        let response = match span.scope(serve_peer_chunk(edge, &head)).await {
             Some(bytes) => {
                 edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
                 Response::new(bytes.into())
             }
             None => StatusCode::GATEWAY_TIMEOUT.into_response(),
-        }
+        };
+        span.set_status_code(response.status().as_u16());
+        response
     }
 }
 

@@ -69,7 +69,7 @@ pub(crate) async fn serve_prefetch(
         .sum();
     let done = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&done);
-    let work = AbortOnDropHandle::new(tokio::spawn(async move {
+    let work = AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(async move {
         let _slot = slot;
         fetch(&reader, &indexes, rate, &counted).await?;
         if reader.count_cached(indexes.iter().copied()) < indexes.len() {
@@ -85,7 +85,7 @@ pub(crate) async fn serve_prefetch(
                 "its boot set does not fit into cache.pinned_size",
             )),
         }
-    }));
+    })));
     let lines = stream::unfold(Some(work), move |work| {
         let done = Arc::clone(&done);
         async move {

@@ -3,6 +3,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -93,7 +94,10 @@ impl Service for Api {
         let method = request.method().clone();
         let mut line = AccessLogEntry::new(telemetry::access_log(), method.clone(), id.clone());
         line.client = request.extensions().get::<Client>().cloned();
-        let result = handle_request(edge, request, &mut line).await;
+        let trace = line.start_span(&request);
+        let result = trace
+            .scope(pin!(handle_request(edge, request, &mut line)))
+            .await;
         let mut response = result.unwrap_or_else(|error| {
             tracing::debug!(
                 http.route = line.route,

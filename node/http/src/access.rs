@@ -1,5 +1,6 @@
 //! Access logging. Each request produces one log line, written when the response completes, is interrupted, or is
-//! abandoned because the client disconnected. `docs/monitoring.md` lists the fields.
+//! abandoned because the client disconnected. `docs/monitoring.md` lists the fields. The server span of a sampled
+//! request has the same lifetime and the same facts, so it is kept here too.
 
 use std::{
     pin::Pin,
@@ -13,7 +14,8 @@ use bytes::Bytes;
 use glimpse_host::telemetry::{Access, AccessLog};
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::image::ImageId;
-use http::{HeaderValue, Method, StatusCode};
+use glimpse_trace::{Span, TraceContext};
+use http::{HeaderValue, Method, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 
 use crate::serve::Client;
@@ -42,6 +44,7 @@ pub struct AccessLogEntry {
     bytes: u64,
     /// How the response ended, or `None` if it has not ended.
     outcome: Option<&'static str>,
+    span: Span,
 }
 
 impl AccessLogEntry {
@@ -60,7 +63,15 @@ impl AccessLogEntry {
             status: 0,
             bytes: 0,
             outcome: None,
+            span: Span::default(),
         }
+    }
+
+    /// Starts the server span, if the request is sampled. Returns the context in which to handle the request.
+    #[inline]
+    pub fn start_span(&mut self, request: &Request<Body>) -> TraceContext {
+        self.span = Span::api_server(request);
+        self.span.context()
     }
 
     /// Returns the time since the request headers were read.
@@ -77,7 +88,7 @@ impl AccessLogEntry {
                 response.status(),
                 StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
             );
-        if bodiless || !self.log.is_on() {
+        if bodiless || !(self.log.is_on() || self.span.is_sampled()) {
             self.outcome = Some("complete");
             return response;
         }
@@ -90,10 +101,51 @@ impl AccessLogEntry {
             Some(_) | None => response.map(|body| Body::new(LoggedBody { body, entry: self })),
         }
     }
+
+    /// Returns how the response ended, or else why it did not.
+    fn final_outcome(&self) -> &'static str {
+        self.outcome
+            .or(self.client.as_ref().map(Client::lost))
+            .unwrap_or("left")
+    }
+
+    /// Copies the facts of the finished request into its span.
+    fn describe_span(&mut self) {
+        let outcome = self.final_outcome();
+        let span = &mut self.span;
+        // Words such as `unknown` and `proxied` are not route templates.
+        if self.route.starts_with('/') {
+            span.set_route(self.route);
+        }
+        if self.status != 0 {
+            span.set_status_code(self.status);
+        }
+        span.set_number("http.response.body.size", self.bytes);
+        span.set_text("request.id", self.id.to_str().unwrap_or_default());
+        span.set_text("outcome", outcome);
+        if let Some(client) = &self.client {
+            span.set_text("client.address", client.shown());
+        }
+        if let Some(project) = self.caller.as_ref().and_then(|caller| caller.project_id()) {
+            span.set_text("project.id", project);
+        }
+        if let Some(image) = self.image {
+            span.set_text("image.id", image);
+        }
+        if let Some((cache, _)) = self.chunks.as_ref().and_then(|chunks| chunks.seen()) {
+            span.set_text("cache", cache);
+        }
+        if outcome == "broken" {
+            span.fail("the response was aborted");
+        }
+    }
 }
 
 impl Drop for AccessLogEntry {
     fn drop(&mut self) {
+        if self.span.is_sampled() {
+            self.describe_span();
+        }
         if !self.log.is_on() {
             return;
         }
@@ -104,14 +156,12 @@ impl Drop for AccessLogEntry {
             status: self.status,
             bytes: self.bytes,
             duration: self.elapsed(),
-            outcome: self
-                .outcome
-                .or(self.client.as_ref().map(Client::lost))
-                .unwrap_or("left"),
+            outcome: self.final_outcome(),
             client: self.client.as_ref().map(Client::shown),
             project: self.caller.as_ref().and_then(|caller| caller.project_id()),
             image: self.image,
             cache: self.chunks.as_ref().and_then(|chunks| chunks.seen()),
+            trace: self.span.trace_id(),
         });
     }
 }
@@ -130,7 +180,8 @@ impl http_body::Body for LoggedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let trace = self.entry.span.context();
+        let frame = ready!(trace.sync_scope(|| Pin::new(&mut self.body).poll_frame(cx)));
         match &frame {
             Some(Ok(frame)) => {
                 let count = frame.data_ref().map_or(0, Bytes::len);

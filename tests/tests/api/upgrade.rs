@@ -12,6 +12,7 @@ use crate::{
     durable_uploads::holders,
     membership::{join, named_setup},
     replicas::{run_replicator, wait_for_copies},
+    traces::Collector,
 };
 
 /// Pairs of an image ID and a text that is both the image's data and its `text` property.
@@ -216,6 +217,37 @@ async fn upgrade_and_roll_back(is_release: bool) {
     run_workload(&nodes, &mut known).await;
     eventually("a pause is taken", async || {
         (nodes[0].command(&pause).await.code == Some(0)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_the_last_release_peers_serve_requests_that_carry_a_trace_context() {
+    let before = PathBuf::from(std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE"));
+    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let start = |number| {
+        let setup = with_long_election_timeout(Setup::new()).binary(&before);
+        setup.member(&ports, number).start()
+    };
+    let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
+    let (collector, upgraded) = (Collector::start().await, &mut nodes[2]);
+    upgraded.stop().await;
+    upgraded.set_binary(None);
+    upgraded.configure("tracing.endpoint", collector.0.url.as_str());
+    upgraded.configure("tracing.sample_ratio", 1.0);
+    upgraded.restart().await;
+    assert_eq!(
+        upgraded.client().download(&id).await.expect(200).text(),
+        "data"
+    );
+    eventually("a span with a peer's response", async || {
+        collector.spans().into_iter().find(|span| {
+            let status = span.attributes.get("http.response.status_code");
+            span.name.starts_with("peer GET")
+                && status.is_some_and(|status| status.starts_with('2'))
+        })
     })
     .await;
 }

@@ -167,9 +167,11 @@ pub(crate) async fn receive_copy(
         request,
     };
     let (plane, (respond, response)) = (Arc::clone(plane), oneshot::channel());
-    tokio::spawn(incoming.run(respond, move |writer, ended| {
-        write_copy(plane, store, body, size, writer, ended)
-    }));
+    tokio::spawn(glimpse_trace::propagate(
+        incoming.run(respond, move |writer, ended| {
+            write_copy(plane, store, body, size, writer, ended)
+        }),
+    ));
     response.await.unwrap_or_else(|_| refusal())
 }
 

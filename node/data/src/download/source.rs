@@ -24,6 +24,7 @@ use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkName, Damage, Keep, Permit, So
 use glimpse_cluster::Peer;
 use glimpse_http::outbound::redact_url;
 use glimpse_store::StoreError;
+use glimpse_trace::{Span, TraceContext};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +64,8 @@ pub struct ChunkSource {
     /// Index of the location to try first on the next read. It is the one after the location that last returned data,
     /// because the cache reads again only if that data failed verification.
     next: AtomicUsize,
+    /// The trace of the request that missed the chunk. The cache runs the fill in another task.
+    trace: TraceContext,
 }
 
 impl ChunkSource {
@@ -102,6 +105,7 @@ impl ChunkSource {
             damaged: Mutex::default(),
             supplied_by: Mutex::default(),
             next: AtomicUsize::new(0),
+            trace: TraceContext::current(),
         }
     }
 
@@ -128,6 +132,38 @@ impl ChunkSource {
                 insists: false,
             },
             reader: self.locations.reader.clone(),
+        }
+    }
+
+    /// Fetches the chunk from a peer or a store. If the peers are slow, both are asked.
+    async fn fetch(&self, len: u32) -> Result<Vec<Bytes>, String> {
+        if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
+            return self.read_stores(len).await;
+        }
+        let limiter = self.locations.local_limiter().cloned();
+        let hedge = HedgeTimer::new(limiter, self.plane.config.cache.peer_timeout);
+        let wanted = self.chunk_request(len);
+        let nodes = pin!(self.fetch_from_peers(&wanted, &hedge));
+        let turn = pin!(async {
+            match self.owners.len() {
+                // This node reads the store itself and asks peers only for cached copies, so there is nothing to hedge.
+                0 => future::pending().await,
+                owners => hedge.wait_for_turn(owners).await,
+            }
+        });
+        let nodes = match select(nodes, turn).await {
+            Either::Left((Some(pieces), _)) => return Ok(pieces),
+            Either::Left((None, _)) => return self.read_stores(len).await,
+            Either::Right(((), nodes)) => nodes,
+        };
+        match select(nodes, pin!(self.read_stores(len))).await {
+            Either::Left((Some(pieces), _)) => Ok(pieces),
+            Either::Left((None, stores)) => stores.await,
+            Either::Right((Ok(pieces), _)) => {
+                chunks::mark_slow(&self.plane, hedge.oldest_pending(), &wanted);
+                Ok(pieces)
+            }
+            Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
         }
     }
 
@@ -406,34 +442,11 @@ impl Source for ChunkSource {
     }
 
     async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
-        if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
-            return self.read_stores(len).await;
-        }
-        let limiter = self.locations.local_limiter().cloned();
-        let hedge = HedgeTimer::new(limiter, self.plane.config.cache.peer_timeout);
-        let wanted = self.chunk_request(len);
-        let nodes = pin!(self.fetch_from_peers(&wanted, &hedge));
-        let turn = pin!(async {
-            match self.owners.len() {
-                // This node reads the store itself and asks peers only for cached copies, so there is nothing to hedge.
-                0 => future::pending().await,
-                owners => hedge.wait_for_turn(owners).await,
-            }
-        });
-        let nodes = match select(nodes, turn).await {
-            Either::Left((Some(pieces), _)) => return Ok(pieces),
-            Either::Left((None, _)) => return self.read_stores(len).await,
-            Either::Right(((), nodes)) => nodes,
-        };
-        match select(nodes, pin!(self.read_stores(len))).await {
-            Either::Left((Some(pieces), _)) => Ok(pieces),
-            Either::Left((None, stores)) => stores.await,
-            Either::Right((Ok(pieces), _)) => {
-                chunks::mark_slow(&self.plane, hedge.oldest_pending(), &wanted);
-                Ok(pieces)
-            }
-            Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
-        }
+        let mut span = self.trace.clone().sync_scope(|| Span::child("cache fill"));
+        span.set_text("image.id", self.locations.image);
+        span.set_number("offset", self.offset);
+        let fetched = span.scope(pin!(self.fetch(len))).await;
+        span.record(fetched)
     }
 
     fn damaged(&self, damage: Damage) {

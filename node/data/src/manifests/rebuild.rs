@@ -62,7 +62,7 @@ impl Rebuilds {
             reference,
             progress: Arc::clone(&reading),
         };
-        tokio::spawn(async move {
+        tokio::spawn(glimpse_trace::propagate(async move {
             // The guard marks the computation as failed even if it panics.
             let done = PassGuard { pass: &pass, key };
             let result = pass.run().await;
@@ -72,7 +72,7 @@ impl Rebuilds {
                 done.forget();
             }
             pass.progress.publish_outcome(result);
-        });
+        }));
         Ok(reading)
     }
 }

@@ -145,12 +145,12 @@ async fn check(
 pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);
-    tokio::spawn(async move {
+    tokio::spawn(glimpse_trace::propagate(async move {
         if let Err(error) = send_digests(&plane, id, &sender).await {
             let error = error.to_string();
             tracing::debug!(image.id = %id, error, "cannot send an image's chunk digests to a peer");
         }
-    });
+    }));
     messages::body(stream::poll_fn(move |cx| receiver.poll_recv(cx)))
 }
 

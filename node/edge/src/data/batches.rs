@@ -83,10 +83,10 @@ impl Batcher {
             self.flush(reader, &mut queue);
         } else if queue.collected.len() == 1 {
             let (batcher, reader) = (Arc::clone(self), reader.clone());
-            tokio::spawn(async move {
+            tokio::spawn(glimpse_trace::propagate(async move {
                 sleep(MAX_COLLECT_TIME).await;
                 batcher.flush(&reader, &mut batcher.0.lock());
-            });
+            }));
         }
     }
 
@@ -99,10 +99,10 @@ impl Batcher {
         }
         queue.running += 1;
         let (batcher, reader) = (Arc::clone(self), reader.clone());
-        tokio::spawn(async move {
+        tokio::spawn(glimpse_trace::propagate(async move {
             request(&reader, chunks, reader.image.delta.offer()).await;
             batcher.end_request(&reader);
-        });
+        }));
     }
 
     fn end_request(self: &Arc<Self>, reader: &Reader) {

@@ -105,11 +105,11 @@ impl Reader {
         let (candidates, guard) = (self.candidates(), ended.clone().drop_guard());
         if !candidates.is_empty() {
             let reader = self.clone();
-            tokio::spawn(async move {
+            tokio::spawn(glimpse_trace::propagate(async move {
                 let _guard = guard;
                 let offer = reader.negotiate(candidates).await;
                 *reader.image.delta.offer.lock() = offer;
-            });
+            }));
         }
         ended
     }

@@ -96,8 +96,9 @@ impl ChunkStream {
                     ..self.reader.clone()
                 };
                 // Only fill the cache. Keeping the bytes would pin the chunk until a slow client gets to it.
-                self.prefetches
-                    .spawn(async move { drop(reader.try_chunk(index).await) });
+                self.prefetches.spawn(glimpse_trace::propagate(async move {
+                    drop(reader.try_chunk(index).await)
+                }));
             }
         }
     }

@@ -2,6 +2,7 @@
 //! Concurrent readers of a chunk share one fetch.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Turn, Work};
 use glimpse_config::Unverified;
 use glimpse_protocol::tickets::CONTINUATION;
+use glimpse_trace::{Span, TraceContext};
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -103,7 +105,7 @@ impl Reader {
         make: impl Fn() -> Request<Body>,
         release_permits: impl FnOnce(),
     ) -> Result<Response<UpstreamBody>, EdgeError> {
-        let mut sending = std::pin::pin!(self.plane.upstream.request(make));
+        let mut sending = pin!(self.plane.upstream.request(make));
         if let Ok(result) = timeout(self.plane.config.edge.health_timeout, &mut sending).await {
             return result;
         }
@@ -279,6 +281,7 @@ impl Reader {
             failure: Mutex::default(),
             // If the image has ever failed verification, skip the other edges, which may still have the corrupt data.
             tries_peers: AtomicBool::new(self.image.mismatches == 0),
+            trace: TraceContext::current(),
         });
         let (cache, len) = (&self.plane.cache, self.image.chunk_len(index));
         match cache.chunk(name, len, Arc::clone(&fill), Turn::Due).await {
@@ -321,7 +324,22 @@ impl Reader {
         })
     }
 
+    /// Fetches a chunk that is not cached, and records that as a span.
     async fn fetch(
+        &self,
+        index: u32,
+        permit: Option<LinkPermit>,
+        tries_peers: bool,
+    ) -> Result<Bytes, EdgeError> {
+        let mut span = Span::child("cache fill");
+        span.set_text("image.id", self.image.id);
+        span.set_number("offset", glimpse_cache::chunk_offset(index));
+        let fetch = pin!(self.fetch_from_site_or_upstream(index, permit, tries_peers));
+        let fetched = span.scope(fetch).await;
+        span.record(fetched)
+    }
+
+    async fn fetch_from_site_or_upstream(
         &self,
         index: u32,
         permit: Option<LinkPermit>,
@@ -390,6 +408,8 @@ struct ChunkFill {
     /// The typed error of the last failed fetch. The cache passes on only the error's text.
     failure: Mutex<Option<EdgeError>>,
     tries_peers: AtomicBool,
+    /// The trace of the request that missed the chunk. The cache runs the fill in another task.
+    trace: TraceContext,
 }
 
 impl Source for ChunkFill {
@@ -402,7 +422,8 @@ impl Source for ChunkFill {
     async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
         let permit = self.permit.lock().take();
         let tries_peers = self.tries_peers.load(Ordering::Relaxed);
-        let fetched = self.reader.fetch(self.index, permit, tries_peers).await;
+        let fetch = pin!(self.reader.fetch(self.index, permit, tries_peers));
+        let fetched = self.trace.clone().scope(fetch).await;
         fetched
             .map(|bytes| vec![bytes])
             .map_err(|failure| self.failure.lock().insert(failure).to_string())

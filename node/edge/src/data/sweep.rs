@@ -39,7 +39,7 @@ pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeE
             return Ok(bytes);
         }
         if waiting.is_none() {
-            tokio::spawn(run(reader.clone()));
+            tokio::spawn(glimpse_trace::propagate(run(reader.clone())));
         }
         let waiting = waiting.get_or_insert_default();
         waiting.entry(index).or_default().push(sender);

@@ -47,7 +47,8 @@ impl Reader {
         // Hashing a whole image must not compete with interactive reads, so use bulk priority or lower.
         let priority = self.priority.max(Priority::Bulk);
         let reader = Self::new(&self.plane, &self.caller, Arc::clone(&self.image), priority);
-        let task = AbortOnDropHandle::new(tokio::spawn(verify_image(reader)));
+        let task =
+            AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(verify_image(reader))));
         let handle = task.abort_handle();
         let work = task
             .map(|ended| ended.unwrap_or(Err(EdgeError::Busy)))

@@ -16,6 +16,7 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use bytes::Bytes;
 use glimpse_config::EdgeConfig;
+use glimpse_trace::Span;
 use http::{
     HeaderValue, Method, Request, Response, StatusCode, Uri, header,
     uri::{Authority, Scheme},
@@ -210,6 +211,11 @@ impl Endpoint {
             cause,
             unsent: false,
         };
+        let mut span = match self.link {
+            Some(_) => Span::upstream_client(&mut request),
+            None => Span::peer_client(&mut request),
+        };
+        span.set_text("server.address", self.authority.host());
         *request.uri_mut() = self
             .absolute_uri(request.uri())
             .map_err(|error| sent(EdgeError::unreachable(&error)))?;
@@ -244,10 +250,11 @@ impl Endpoint {
             () = connections.aborted.cancelled() => return Err(sent(aborted_error())),
             () = silence => return Err(sent(EdgeError::Timeout)),
         };
+        span.set_status_code(response.status().as_u16());
         let (endpoint, aborted) = (Arc::clone(self), connections.aborted.clone());
         let is_probe = matches!(pool, PoolKind::Health);
         let link = self.link.clone().filter(|_| !is_probe);
-        Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, aborted)))
+        Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, aborted, span)))
     }
 
     fn absolute_uri(&self, uri: &Uri) -> Result<Uri, http::Error> {

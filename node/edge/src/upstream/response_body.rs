@@ -10,6 +10,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_host::min_rate::MinRateMeter;
+use glimpse_trace::Span;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -38,6 +39,8 @@ pub(crate) struct UpstreamBody {
     unread: Bytes,
     meter: MinRateMeter,
     _guard: Option<Box<dyn Send>>,
+    /// The request's span, which ends with the body.
+    span: Span,
 }
 
 impl UpstreamBody {
@@ -46,6 +49,7 @@ impl UpstreamBody {
         endpoint: Arc<Endpoint>,
         link: Option<Arc<Link>>,
         aborted: CancellationToken,
+        span: Span,
     ) -> Self {
         Self {
             link,
@@ -57,6 +61,7 @@ impl UpstreamBody {
             unread: Bytes::new(),
             meter: MinRateMeter::default(),
             _guard: None,
+            span,
         }
     }
 
@@ -151,12 +156,13 @@ impl Body for UpstreamBody {
             });
             let failure = ready!(alarm.poll_unpin(context));
             this.timeout = None;
-            return Poll::Ready(Some(Err(failure)));
+            return Poll::Ready(Some(this.span.record(Err(failure))));
         };
         this.timeout = None;
         let frame = frame
             .transpose()
-            .map_err(|error| EdgeError::unreachable(&error))?;
+            .map_err(|error| EdgeError::unreachable(&error));
+        let frame = this.span.record(frame)?;
         let Some(piece) = frame.and_then(|frame| frame.into_data().ok()) else {
             return Poll::Ready(None);
         };

@@ -45,7 +45,8 @@ impl Metrics {
         }
     }
 
-    /// Copies the kernel's statistics for this process into the metrics. Reads files under `/proc`.
+    /// Copies the kernel's statistics for this process, and its span counts, into the metrics. Reads files under
+    /// `/proc`.
     pub fn observe_process(&self, overload: &OverloadDetector) {
         // Values that Linux does not provide are zero.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -58,6 +59,16 @@ impl Metrics {
             (&self.process_lateness, millis(overload.scheduling_delay())),
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+        for (counter, value) in [
+            (
+                &self.trace_exported_spans,
+                &glimpse_trace::COUNTERS.exported,
+            ),
+            (&self.trace_dropped_spans, &glimpse_trace::COUNTERS.dropped),
+        ] {
+            let value = value.load(Ordering::Relaxed);
+            counter.inner().store(value, Ordering::Relaxed);
         }
         let cpu = clock_gettime(ClockId::ProcessCPUTime);
         let cpu = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;

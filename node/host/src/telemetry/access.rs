@@ -53,6 +53,8 @@ pub struct Access<'a> {
     pub image: Option<ImageId>,
     /// For a download with cache misses: the most severe reason for a miss, and the number of chunks missed.
     pub cache: Option<(&'static str, u32)>,
+    /// The trace ID, if the request is sampled.
+    pub trace: Option<u128>,
 }
 
 /// Returns the access log that [`super::start`] set up, or a disabled one before that.
@@ -162,6 +164,9 @@ fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io:
         text(out, ",\"cache\":\"", cache);
         number(out, "\",\"cache.missed\":", missed.into())?;
     }
+    if let Some(trace) = access.trace {
+        write!(out, ",\"trace.id\":\"{trace:032x}\"")?;
+    }
     text(out, ",\"target\":\"", ACCESS);
     out.extend_from_slice(b"\"}\n");
     Ok(())
@@ -193,6 +198,9 @@ fn write_human(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io
     if let Some((cache, missed)) = access.cache {
         write!(out, " cache={cache} cache.missed={missed}")?;
     }
+    if let Some(trace) = access.trace {
+        write!(out, " trace.id={trace:032x}")?;
+    }
     writeln!(out)
 }
 
@@ -212,6 +220,7 @@ mod tests {
         project: Some("a\"b"),
         image: Some(ImageId([7; 16])),
         cache: Some(("absent", 3)),
+        trace: Some(0xab),
     };
 
     #[test]
@@ -223,6 +232,7 @@ mod tests {
             project: None,
             image: None,
             cache: None,
+            trace: None,
             ..ACCESSED
         });
         let text = text();
@@ -248,9 +258,16 @@ mod tests {
                 "duration_us": 1234, "outcome": "broken", "client.address": "127.0.0.1",
                 "project.id": "a\"b", "image.id": "07070707-0707-0707-0707-070707070707",
                 "cache": "absent", "cache.missed": 3,
+                "trace.id": "000000000000000000000000000000ab",
             })
         );
-        for left_out in ["client.address", "project.id", "image.id", "cache"] {
+        for left_out in [
+            "client.address",
+            "project.id",
+            "image.id",
+            "cache",
+            "trace.id",
+        ] {
             assert_eq!(second.get(left_out), None, "{left_out}");
         }
     }
@@ -267,7 +284,7 @@ mod tests {
         let wanted = "request.id=\"a\\nb\" http.method=GET http.route=/v2/images/{id}/file \
              http.status=206 http.bytes=7 duration_us=1234 outcome=broken client.address=127.0.0.1 \
              project.id=\"a\\\"b\" image.id=07070707-0707-0707-0707-070707070707 \
-             cache=absent cache.missed=3\n";
+             cache=absent cache.missed=3 trace.id=000000000000000000000000000000ab\n";
         assert!(text.ends_with(wanted), "{text}");
     }
 

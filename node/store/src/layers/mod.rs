@@ -7,6 +7,7 @@ mod meter;
 mod retry;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 use std::{ops::Range, sync::Arc};
 
@@ -23,6 +24,7 @@ pub use self::{
     limit::Limit,
     meter::{Meter, Reading},
     retry::{Reopen, Retry},
+    trace::traced,
 };
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Stored, Write,

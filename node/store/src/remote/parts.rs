@@ -296,14 +296,14 @@ impl<S: UploadProtocol> PartWrite<S> {
             Ok(_) => target.uploads.settings.parallel_parts.saturating_sub(1),
             Err(_) => 0,
         };
-        self.sending.spawn(async move {
+        self.sending.spawn(glimpse_trace::propagate(async move {
             let _memory = memory;
             let part = target.part(blocks).await?;
             let put = || target.server.put_part(&attempt, number, &part);
             let response = target.send_with_retry(put).await?;
             let etag = http_client::required_etag(&response)?;
             Ok(UploadedPart { number, size, etag })
-        });
+        }));
         self.wait_for_parts(max_in_flight).await
     }
 

@@ -104,6 +104,8 @@ impl Client {
     async fn send_via(&self, route: &Route, request: &Request) -> Result<Response> {
         let mut head = request.build_parts(&route.base)?;
         self.auth.sign(&mut head, &route.region).await?;
+        // Add the trace context after signing, so that a proxy in front of the server may replace it.
+        glimpse_trace::inject(&mut head.headers);
         self.http_client.send(head, request).await
     }
 

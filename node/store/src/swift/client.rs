@@ -65,6 +65,7 @@ impl Client {
             let login = self.login(refused.as_ref()).await?;
             let mut head = request.build_parts(to.unwrap_or(&login.account))?;
             head.headers.insert("x-auth-token", login.token.clone());
+            glimpse_trace::inject(&mut head.headers);
             let response = self.http_client.send(head, request).await?;
             match response.status() {
                 StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(login),
