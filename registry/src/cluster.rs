@@ -10,7 +10,7 @@ use crate::image::Timestamp;
 ///
 /// Nodes are upgraded one at a time, so a new feature may be proposed only once [`Cluster::features`] shows that all
 /// nodes support it.
-pub const FEATURES: u32 = LEVEL_STREAMED_COPIES;
+pub const FEATURES: u32 = LEVEL_EVENTS;
 
 /// The [`FEATURES`] level that adds [`ClusterCommand::PutNote`].
 pub(crate) const LEVEL_NOTES: u32 = 2;
@@ -33,6 +33,9 @@ pub(crate) const LEVEL_KEPT_COPIES: u32 = 6;
 
 /// The feature level from which a node receives copies of other nodes' uploads, and new clusters keep two copies.
 pub const LEVEL_STREAMED_COPIES: u32 = 7;
+
+/// The feature level that adds [`crate::command::Command::Events`], and from which commands can record events.
+pub(crate) const LEVEL_EVENTS: u32 = 8;
 
 /// Key of the internal record that marks a cluster which had several nodes below [`LEVEL_STREAMED_COPIES`]. Such a
 /// cluster keeps one copy of each image until an operator asks for more.

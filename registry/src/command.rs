@@ -9,6 +9,7 @@ use crate::image::{
 };
 use crate::{
     cluster::ClusterCommand,
+    events::EventCommand,
     metadef::MetadefCommand,
     status::Status,
     task::{TaskCommand, TaskId},
@@ -241,6 +242,8 @@ pub enum Command {
     Upkeep(UpkeepCommand),
     /// Changes the records of an image's stored copies.
     Copies(CopyCommand),
+    /// Configures, acknowledges or adds to the event queue.
+    Events(EventCommand),
 }
 
 /// A worker's change to the records of stored copies. New variants must be appended at the end.
@@ -311,6 +314,41 @@ impl Command {
             | Self::Copies(_)
             | Self::Cluster(_) => false,
             Self::Task { command, .. } => matches!(command, TaskCommand::Begin { .. }),
+            Self::Events(command) => matches!(command, EventCommand::Record { .. }),
+        }
+    }
+
+    /// Returns the image that the command names, if the command can have events of that image.
+    pub(crate) const fn image(&self) -> Option<ImageId> {
+        match self {
+            Self::CreateImage { id, .. }
+            | Self::UpdateImage { id, .. }
+            | Self::DeleteImage { id, .. }
+            | Self::DelayDelete { id, .. }
+            | Self::RestoreImage { id }
+            | Self::SetStatus { id, .. }
+            | Self::SetData { id, .. }
+            | Self::AddTag { id, .. }
+            | Self::RemoveTag { id, .. }
+            | Self::AddMember { id, .. }
+            | Self::SetMemberStatus { id, .. }
+            | Self::RemoveMember { id, .. }
+            | Self::BeginUpload { id, .. }
+            | Self::FinishUpload { id, .. }
+            | Self::AbortUpload { id, .. }
+            | Self::Task {
+                command: TaskCommand::Begin { image: id, .. },
+                ..
+            } => Some(*id),
+            Self::Task { .. }
+            | Self::ExtendUpload { .. }
+            | Self::CondemnUpload { .. }
+            | Self::DataReaped { .. }
+            | Self::Metadef(_)
+            | Self::Cluster(_)
+            | Self::Upkeep(_)
+            | Self::Copies(_)
+            | Self::Events(_) => None,
         }
     }
 }

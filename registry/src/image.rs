@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use jiff::{civil::DateTime, tz::Offset};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -81,6 +82,32 @@ impl Timestamp {
     /// Returns the time elapsed from `then` to `self`, or zero if `then` is later.
     pub fn since(self, then: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(then.0))
+    }
+
+    /// Formats the time as ASCII in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
+    pub fn iso_8601(self) -> [u8; 20] {
+        const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+        let seconds = self.0 / 1_000_000;
+        let time = match jiff::Timestamp::from_second(seconds.cast_signed()) {
+            Ok(instant) => Offset::UTC.to_datetime(instant),
+            // `jiff::Timestamp` cannot represent the last day of the year 9999, so fall back to slower date arithmetic.
+            Err(_) => UNIX_EPOCH.saturating_add(Duration::from_secs(seconds)),
+        };
+        // Avoid the slow `std::fmt`, because an image list formats two timestamps for each image.
+        let mut text = *b"0000-00-00T00:00:00Z";
+        for (offset, value) in [
+            (0, (time.year() / 100) as u8),
+            (2, (time.year() % 100) as u8),
+            (5, time.month().cast_unsigned()),
+            (8, time.day().cast_unsigned()),
+            (11, time.hour().cast_unsigned()),
+            (14, time.minute().cast_unsigned()),
+            (17, time.second().cast_unsigned()),
+        ] {
+            text[offset] += value / 10;
+            text[offset + 1] += value % 10;
+        }
+        text
     }
 }
 

@@ -25,6 +25,7 @@ pub mod command;
 pub mod copies;
 mod dedup;
 mod encoding;
+pub mod events;
 mod expr;
 pub mod home;
 pub mod image;

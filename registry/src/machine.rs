@@ -7,10 +7,13 @@
 mod cluster;
 mod copies;
 mod data;
+mod events;
 mod images;
 mod maintenance;
 mod members;
+mod metadef_events;
 mod metadefs;
+mod outbox;
 mod tasks;
 mod uploads;
 
@@ -22,7 +25,6 @@ use std::{
 use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 
 pub use self::metadefs::{MetadefChange, MetadefView};
-pub use crate::tables::{Counters, UploadState, Usage};
 use crate::{
     cluster::{Cluster, ClusterCommand},
     command::{Bounds, Command, CommandId, Envelope},
@@ -32,6 +34,10 @@ use crate::{
     status::Status,
     tables::CLOSED,
     task::{Import, Task, TaskId},
+};
+pub use crate::{
+    events::stored::Outbox,
+    tables::{Counters, UploadState, Usage},
 };
 
 /// The state machine's read access to the registry's state.
@@ -70,6 +76,14 @@ pub trait StateView {
     fn recounted_totals(&self) -> Result<Counters, Fault>;
     /// Returns true if the image was deleted earlier than `before` and only its tombstone remains.
     fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault>;
+    /// Returns the state of the event queue. A view without one records no events.
+    fn outbox(&self) -> Option<&Outbox> {
+        None
+    }
+    /// Returns the value of an internal key-value record. Only a view with an event queue needs to implement this.
+    fn note(&self, _key: &str) -> Result<Option<String>, Fault> {
+        Ok(None)
+    }
 }
 
 /// A single change to the state, produced by the state machine.
@@ -264,7 +278,8 @@ struct CommandContext<'v, V> {
 }
 
 impl<V: StateView> CommandContext<'_, V> {
-    /// Checks the envelope's preconditions, runs its command, and checks the resulting usage against its limits.
+    /// Checks the envelope's preconditions, runs its command, checks the resulting usage against its limits, and
+    /// records the command's events.
     fn run_checked(&mut self, envelope: &Envelope) -> Step {
         let closed = self.view.closed();
         if closed.is_some_and(|why| !is_allowed_when_closed(&envelope.command, why)) {
@@ -273,12 +288,13 @@ impl<V: StateView> CommandContext<'_, V> {
         if let Some((image, version)) = envelope.only_at {
             self.image_at_version(image, version)?;
         }
-        let outcome = self.run(&envelope.command)?;
+        let outcome = self.run(envelope.id, &envelope.command)?;
         self.check_limits(envelope.bounds)?;
+        self.record_events(envelope)?;
         Ok(outcome)
     }
 
-    fn run(&mut self, command: &Command) -> Step {
+    fn run(&mut self, command_id: CommandId, command: &Command) -> Step {
         match command {
             Command::CreateImage { id, attributes } => self.create_image(*id, attributes),
             Command::UpdateImage {
@@ -354,6 +370,7 @@ impl<V: StateView> CommandContext<'_, V> {
             Command::Cluster(command) => self.apply_cluster(command),
             Command::Upkeep(command) => self.apply_maintenance(command),
             Command::Copies(command) => self.apply_copies(command),
+            Command::Events(command) => self.apply_events(command_id, command),
         }
     }
 

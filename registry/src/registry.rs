@@ -1,10 +1,13 @@
 //! The handle to a running registry. It wraps commands in envelopes, passes them to the metadata backend, and reports
 //! the backend's status.
 //!
-//! The constructors are in `open`, the typed write methods in `writes`, and the read methods in `reads`.
+//! The constructors are in `open`, the typed write methods in `writes`, and the read methods in `reads`. The methods of
+//! the event queue are in `events` and `reports`.
 
+mod events;
 mod open;
 mod reads;
+pub(crate) mod reports;
 mod writes;
 
 use std::{
@@ -40,6 +43,7 @@ pub struct Registry {
     confirmed: Arc<Mutex<Option<Confirmed>>>,
     syncs: Arc<Syncs>,
     proposer: Arc<Proposer>,
+    unwritten: Arc<reports::Unwritten>,
     limits: Bounds,
     expected_version: Option<(ImageId, Version)>,
     lease: Duration,
@@ -73,6 +77,7 @@ impl Registry {
 
     /// Shuts down gracefully: responds to pending requests, writes a checkpoint and stops the backend.
     pub async fn stop(&self) -> Result<()> {
+        Box::pin(self.flush_at_stop()).await;
         self.backend.stop().await
     }
 
@@ -106,6 +111,21 @@ impl Registry {
 
     /// Proposes a command with a new id and waits for its outcome. A rejection is returned as an error.
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
+        if self.reader.event_signals().is_active() {
+            // Box the future, since otherwise it would enlarge the future of every write.
+            Box::pin(self.prepare_events(&command)).await?;
+        }
+        self.submit(command, self.limits, self.expected_version)
+            .await
+    }
+
+    /// Passes a command to the backend in a new envelope with these preconditions.
+    async fn submit(
+        &self,
+        command: Command,
+        bounds: Bounds,
+        only_at: Option<(ImageId, Version)>,
+    ) -> Result<Outcome> {
         let proposer = &self.proposer;
         let envelope = Envelope {
             id: CommandId {
@@ -115,8 +135,8 @@ impl Registry {
             proposer: proposer.raft_id,
             time: proposer.now(),
             command,
-            bounds: self.limits,
-            only_at: self.expected_version,
+            bounds,
+            only_at,
         };
         let outcome = self.backend.apply(envelope).await?;
         if let Outcome::Rejected(rejection) = outcome {

@@ -14,6 +14,7 @@ use crate::{
     changes::{ALL, Changes, Key, KeyRange},
     dedup::OpenDedupGroup,
     encoding::{decode, encode},
+    events::stored::Outbox,
     layers::{Layer, LayeredBitmap, Layers, Value},
     postings::{Kind, Posting, encode_rows},
     query::Direction,
@@ -33,6 +34,8 @@ pub(crate) struct State {
     open_dedup_group: Arc<OpenDedupGroup>,
     /// The value of the [`crate::moving::CLOSED`] record, cached because every command and read checks it.
     pub(crate) closed: Option<Arc<str>>,
+    /// The decoded records that describe the event queue.
+    pub(crate) outbox: Outbox,
 }
 
 impl State {
@@ -45,6 +48,7 @@ impl State {
             changes: Arc::default(),
             open_dedup_group: Arc::default(),
             closed: None,
+            outbox: Outbox::default(),
         }
     }
 
@@ -109,6 +113,7 @@ impl State {
         std::mem::swap(&mut self.changes, &mut copy.changes);
         self.meta = copy.meta;
         self.closed = copy.closed.take();
+        std::mem::swap(&mut self.outbox, &mut copy.outbox);
         copy
     }
 

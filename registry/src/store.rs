@@ -32,6 +32,10 @@ use crate::{
     checkpoint,
     dedup::DedupIndex,
     encoding::{decode_envelope, encode, fault},
+    events::{
+        signals::EventSignals,
+        stored::{Outbox, QUEUE_KEY, SPAN_KEY},
+    },
     image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::{Change, decide},
@@ -81,6 +85,7 @@ struct Shared {
     current: RwLock<State>,
     /// The keys of changed records, tracked only during a migration. Lock this only while holding `current`'s lock.
     changed_keys: Mutex<Option<ChangedKeys>>,
+    event_signals: EventSignals,
     cache: Arc<ReadCache>,
     damage: Damage,
     database: Database,
@@ -129,6 +134,15 @@ impl Reader {
     /// Returns the reason if the registry is closed. See [`crate::Registry::closed`].
     pub(crate) fn closed(&self) -> Option<Arc<str>> {
         self.0.current.read().closed.clone()
+    }
+
+    /// Returns the current state of the event queue.
+    pub(crate) fn outbox(&self) -> Outbox {
+        self.0.current.read().outbox.clone()
+    }
+
+    pub(crate) fn event_signals(&self) -> &EventSignals {
+        &self.0.event_signals
     }
 
     /// Returns a description of the damage, if a read has found any in the tables' file.
@@ -289,11 +303,14 @@ impl Store {
         if is_planted("an entry is skipped after a restart") && state.meta().applied > 0 {
             state.meta_mut().applied += 1;
         }
+        let event_signals = EventSignals::default();
+        event_signals.update(&state.outbox);
         Ok(Self {
             dedup: DedupIndex::load(&mut state, remember).map_err(OpenError::tables)?,
             shared: Arc::new(Shared {
                 current: RwLock::new(state),
                 changed_keys: Mutex::default(),
+                event_signals,
                 cache,
                 damage,
                 database,
@@ -316,6 +333,13 @@ impl Store {
     pub(crate) fn adopt_changes(&mut self, draft: State) {
         let gone = self.shared.current.write().adopt_changes(draft);
         drop(gone);
+        self.signal_events();
+    }
+
+    /// Wakes the readers of the event queue after the state has changed.
+    fn signal_events(&self) {
+        let outbox = self.shared.current.read().outbox.clone();
+        self.shared.event_signals.update(&outbox);
     }
 
     /// Skips row numbers, to simulate many deleted images.
@@ -357,6 +381,7 @@ impl Store {
         let gone = std::mem::replace(&mut *now, state);
         drop(now);
         drop(gone);
+        self.signal_events();
         Ok(())
     }
 
@@ -426,6 +451,7 @@ impl StateMachine for Store {
             })?;
             outcomes.push(outcome);
         }
+        self.shared.event_signals.update(&now.outbox);
         Ok(outcomes)
     }
 
@@ -516,6 +542,10 @@ fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Faul
     let mut state = State::new(Arc::new(base));
     let closed: Option<String> = state.get(META, &tables::note_key(CLOSED))?;
     state.closed = closed.map(Into::into);
+    for key in [QUEUE_KEY, SPAN_KEY] {
+        let value: Option<String> = state.get(META, &tables::note_key(key))?;
+        state.outbox.update(key, value.as_deref())?;
+    }
     Ok(state)
 }
 

@@ -15,6 +15,7 @@ mod listing;
 mod lost_response;
 mod metadefs;
 mod model;
+mod reports;
 mod rescue;
 mod rules;
 mod simulation;

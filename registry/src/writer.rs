@@ -11,7 +11,7 @@ use crate::{
     dedup::DedupIndex,
     encoding::{append_checksum, encode},
     image::{Image, ImageId, Member, Timestamp},
-    machine::{Change, MetadefView, StateView},
+    machine::{Change, MetadefView, Outbox, StateView},
     outcome::Remembered,
     postings::Posting,
     recount, repair,
@@ -104,6 +104,7 @@ pub(crate) fn apply_change(
             if key == CLOSED {
                 state.closed = note.as_deref().map(Into::into);
             }
+            state.outbox.update(&key, note.as_deref())?;
             let note = note.as_ref().map(encode).transpose()?;
             state.put(tables::META, &tables::note_key(&key), note);
         }
@@ -207,5 +208,13 @@ impl StateView for MachineState<'_> {
 
     fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
         recount::may_purge(self.state, id, before)
+    }
+
+    fn outbox(&self) -> Option<&Outbox> {
+        Some(&self.state.outbox)
+    }
+
+    fn note(&self, key: &str) -> Result<Option<String>, Fault> {
+        self.state.get(tables::META, &tables::note_key(key))
     }
 }

@@ -12,6 +12,7 @@ mod prefetch;
 pub(crate) mod ranges;
 pub(crate) mod read_ahead;
 pub mod recents;
+mod reported;
 pub(crate) mod runs;
 pub mod sequential;
 pub mod source;

@@ -1,9 +1,7 @@
 //! Formats timestamps as `YYYY-MM-DDTHH:MM:SSZ` for responses, and parses ISO 8601 timestamps in requests.
 
-use std::time::Duration;
-
 use glimpse_registry::image::Timestamp;
-use jiff::{civil::DateTime, tz::Offset};
+use jiff::civil::DateTime;
 
 const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
@@ -16,27 +14,7 @@ pub fn text(time: Timestamp) -> String {
 
 /// Appends a timestamp in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
 pub fn write(out: &mut Vec<u8>, time: Timestamp) {
-    let seconds = time.0 / 1_000_000;
-    let time = match jiff::Timestamp::from_second(seconds.cast_signed()) {
-        Ok(instant) => Offset::UTC.to_datetime(instant),
-        // `jiff::Timestamp` cannot represent the last day of the year 9999, so fall back to slower date arithmetic.
-        Err(_) => UNIX_EPOCH.saturating_add(Duration::from_secs(seconds)),
-    };
-    // Avoid the slow `std::fmt`, because an image list formats two timestamps for each image.
-    let mut text = *b"0000-00-00T00:00:00Z";
-    for (offset, value) in [
-        (0, (time.year() / 100) as u8),
-        (2, (time.year() % 100) as u8),
-        (5, time.month().cast_unsigned()),
-        (8, time.day().cast_unsigned()),
-        (11, time.hour().cast_unsigned()),
-        (14, time.minute().cast_unsigned()),
-        (17, time.second().cast_unsigned()),
-    ] {
-        text[offset] += value / 10;
-        text[offset + 1] += value % 10;
-    }
-    out.extend_from_slice(&text);
+    out.extend_from_slice(&time.iso_8601());
 }
 
 /// Parses an ISO 8601 time into microseconds since the Unix epoch. Examples are `2026-01-31`, `20260131T235959Z` and

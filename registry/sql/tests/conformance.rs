@@ -20,6 +20,7 @@ use std::{
 use glimpse_registry::{
     Error, Registry, View,
     command::{Bounds, Command, CommandId, CopyCommand, Envelope},
+    events::EventSettings,
     image::Timestamp,
     metadef::{Kind, MetadefCommand},
     mirror::Mirror,
@@ -62,6 +63,7 @@ in_every_home!(
     concurrent_commands_apply_once_and_one_wins_a_version,
     it_refuses_a_command_that_is_too_large_and_all_after_its_stop,
     while_it_is_closed_it_applies_nothing_and_confirms_no_read,
+    events_survive_a_restart_and_are_removed_once_acknowledged,
 );
 
 /// A clock whose time the test sets, in microseconds.
@@ -274,6 +276,64 @@ fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let pending = view.pending_deletes(0, 9).unwrap();
     let pending = Vec::from_iter(pending.iter().map(|it| it.sequence));
     random_command(random, IDS, now, known, &pending)
+}
+
+async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestStorage) {
+    let events = |view: View| view.events(0, 100, usize::MAX).unwrap();
+    let registry = place.open("first").await;
+    registry.require_event_settings(EventSettings {
+        destinations: ["broker".to_owned()].into(),
+        max_events: 100,
+        max_bytes: 1 << 20,
+        ..EventSettings::default()
+    });
+    for id in [1, 2].map(image_id) {
+        registry.create_image(id, attributes()).await.unwrap();
+    }
+    let recorded = events(registry.read().await.unwrap());
+    assert_eq!(recorded.len(), 2);
+    registry.stop().await.unwrap();
+    drop(registry);
+
+    // With a database, another node takes over.
+    let node = match place.database {
+        Some(_) => "second",
+        None => "first",
+    };
+    let registry = place.open(node).await;
+    assert_eq!(events(registry.read().await.unwrap()), recorded);
+    let acknowledged = registry.acknowledge_events(vec![("broker".to_owned(), 1)]);
+    acknowledged.await.unwrap();
+    registry.delete_image(image_id(1), None).await.unwrap();
+    let left = events(registry.read().await.unwrap());
+    let left = Vec::from_iter(left.iter().map(|it| (it.sequence, it.event_type.as_str())));
+    assert_eq!(left, [(2, "image.create"), (3, "image.delete")]);
+    registry.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_change_that_glance_makes_in_the_database_has_no_event() {
+    use sqlx::Connection as _;
+    let place = TestStorage::sqlite().await;
+    let (registry, id) = (place.open("first").await, image_id(1));
+    registry.require_event_settings(EventSettings {
+        destinations: ["broker".to_owned()].into(),
+        max_events: 100,
+        max_bytes: 1 << 20,
+        ..EventSettings::default()
+    });
+    registry.create_image(id, attributes()).await.unwrap();
+
+    let url = format!("sqlite://{}/glance.db", place.folder.path().display());
+    let mut database = sqlx::SqliteConnection::connect(&url).await.unwrap();
+    let rename = sqlx::query("UPDATE images SET name = 'renamed'");
+    rename.execute(&mut database).await.unwrap();
+
+    let view = registry.read().await.unwrap();
+    let image = view.image(id).unwrap().unwrap();
+    assert_eq!(image.attributes.name.as_deref(), Some("renamed"));
+    assert_eq!(view.event_queue().unwrap().last, 1);
+    registry.stop().await.unwrap();
 }
 
 async fn outcomes_match_the_state_machine_across_restarts(place: TestStorage) {

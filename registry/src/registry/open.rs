@@ -133,6 +133,7 @@ impl Registry {
             confirmed: Arc::default(),
             syncs: Arc::default(),
             proposer: Arc::new(proposer),
+            unwritten: Arc::default(),
             limits: Bounds::default(),
             expected_version: None,
             lease: config.upload_lease,

@@ -15,6 +15,7 @@ use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
     command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
     encoding::{decode, decode_envelope, encode, encode_envelope},
+    events::{EventCommand, EventSettings, Priority, Report},
     image::{
         Attributes, Image, ImageId, Location, ManifestRef, Member, MemberStatus, PendingDelete,
         Timestamp, Upload, UploadId, Visibility,
@@ -755,6 +756,29 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
         locations: vec![location.clone()],
         discarded: vec![location],
     }));
+    let report = Report {
+        number: 101,
+        time: Timestamp(102),
+        event_type: "t".to_owned(),
+        priority: Priority::Error,
+        image: ID,
+        payload: "p".to_owned(),
+    };
+    for command in [
+        EventCommand::Configure(EventSettings {
+            destinations: ["d".to_owned()].into(),
+            disabled: ["t".to_owned()].into(),
+            max_events: 98,
+            max_bytes: 99,
+        }),
+        EventCommand::Acknowledge(vec![("d".to_owned(), 100)]),
+        EventCommand::Record {
+            reports: vec![report.into()],
+            lost: 103,
+        },
+    ] {
+        golden.command(Command::Events(command));
+    }
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();
     }

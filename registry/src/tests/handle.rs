@@ -14,7 +14,7 @@ use crate::{
     store::Store,
 };
 
-fn settings(dir: &std::path::Path, incarnation: u128) -> Config {
+pub(super) fn settings(dir: &std::path::Path, incarnation: u128) -> Config {
     Config {
         dir: dir.to_owned(),
         replication: config(1),

@@ -468,6 +468,7 @@ impl Model {
             Command::Task { .. }
             | Command::Copies(_)
             | Command::Cluster(_)
+            | Command::Events(_)
             | Command::Upkeep(_) => {
                 unreachable!("random commands are none of tasks and nodes")
             }

@@ -4,6 +4,8 @@ mod applying;
 mod cluster;
 mod copies;
 mod data;
+mod event_queue;
+mod events;
 mod images;
 mod members;
 mod metadefs;

@@ -3,7 +3,8 @@
 
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
-use axum::body::Body;
+use axum::{BoxError, body::Body};
+use bytes::Bytes;
 use glimpse_auth::Context;
 use glimpse_http::{
     error::ApiError,
@@ -11,10 +12,15 @@ use glimpse_http::{
     slots::{Slot, SlotsExhausted},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
-use glimpse_registry::{image::Image, status::Status};
+use glimpse_registry::{events::IMAGE_SEND, image::Image, status::Status};
 use http::HeaderValue;
 
-use super::{ChunkBody, locations::Locations, trusted::TrustedBody};
+use super::{
+    ChunkBody,
+    locations::Locations,
+    reported::{DownloadEvent, ReportedBody},
+    trusted::TrustedBody,
+};
 use crate::{
     manifests::{ManifestError, pass_progress::ChunkDigests},
     services::Services,
@@ -86,7 +92,7 @@ impl Services {
 /// An open download, whose length and `ETag` are known. It holds a download permit.
 pub struct Download<'a> {
     services: &'a Services,
-    image: &'a Image,
+    image: &'a Arc<Image>,
     options: DownloadOptions<'a>,
     names: ChunkDigests,
     slot: Slot,
@@ -118,6 +124,8 @@ impl<'a> Download<'a> {
         let locations = Locations::of(self.image, &self.services.stores, self.options.prefer);
         DownloadRange {
             services: self.services,
+            image: self.image,
+            context: self.options.context,
             names: self.names,
             locations: Arc::new(locations.wanted_by(reader)),
             bytes,
@@ -130,6 +138,8 @@ impl<'a> Download<'a> {
 /// The bytes of a [`Download`] that the client asked for.
 pub struct DownloadRange<'a> {
     services: &'a Services,
+    image: &'a Arc<Image>,
+    context: &'a Context,
     /// The digests of the image's chunks.
     pub names: ChunkDigests,
     /// The locations to read from, in order.
@@ -146,8 +156,18 @@ impl DownloadRange<'_> {
     /// an immediate failure can still be reported with an HTTP status.
     pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
         let services = self.services;
+        let event = services
+            .registry
+            .records_event(IMAGE_SEND)
+            .then(|| DownloadEvent {
+                plane: Arc::clone(&services.plane),
+                image: Arc::clone(self.image),
+                project: self.context.project_id.clone(),
+                user: self.context.user_id.clone(),
+                requested: self.bytes.end - self.bytes.start,
+            });
         if let Some(body) = open_trusted(services, &self.locations, &self.bytes, &chunks).await {
-            return Ok(Body::new(body.holding(self.slot)));
+            return Ok(response_body(body.holding(self.slot), event));
         }
         let mut body = ChunkBody::from_plane(
             Arc::clone(&services.plane),
@@ -163,7 +183,19 @@ impl DownloadRange<'_> {
         body.first()
             .await
             .map_err(|error| unreadable(services, &error))?;
-        Ok(Body::new(body))
+        Ok(response_body(body, event))
+    }
+}
+
+/// Boxes a download's body. With an `event`, the body reports it when it ends.
+fn response_body<B>(body: B, event: Option<DownloadEvent>) -> Body
+where
+    B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
+    B::Error: Into<BoxError>,
+{
+    match event {
+        Some(event) => Body::new(ReportedBody::new(body, event)),
+        None => Body::new(body),
     }
 }
 

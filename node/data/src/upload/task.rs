@@ -1,6 +1,7 @@
 //! The task that runs the steps of one upload, as numbered in the parent module, and cleans up if one of them fails.
 
 use std::{
+    fmt::Display,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,6 +14,7 @@ use glimpse_http::slots::Slot;
 use glimpse_registry::{
     Error as RegistryError,
     command::UploadedData,
+    events::Report,
     image::{Image, ImageId, UploadId},
     outcome::Rejection,
     task::STAGING,
@@ -178,6 +180,7 @@ impl UploadTask {
         match self.store_data().await {
             Ok((data, manifest)) => self.commit(data, manifest).await,
             Err(broken) => {
+                self.report_failure(public_cause(&broken));
                 self.discard_body();
                 self.abort_upload().await;
                 if let TransferError::Store(StoreError::Exists) = broken {
@@ -186,6 +189,15 @@ impl UploadTask {
                 }
                 Err(broken.into())
             }
+        }
+    }
+
+    /// Reports the error event `image.upload`. As in Glance, a failure to stage data has none.
+    fn report_failure(&self, cause: &dyn Display) {
+        let (registry, id) = (&self.plane.registry, self.lease.id);
+        if self.job.store.name != STAGING && registry.records_event("image.upload") {
+            let message = format!("Failed to upload image data for image {id}: {cause}");
+            registry.report(Report::failed_upload(id, &message));
         }
     }
 
@@ -282,11 +294,15 @@ impl UploadTask {
                 match settled {
                     CommitOutcome::Applied => break,
                     CommitOutcome::Failed(error) => {
+                        self.report_failure(&error);
                         self.remove(Some(&data.location.url)).await;
                         self.abort_upload().await;
                         return Err(error);
                     }
-                    CommitOutcome::AbortedElsewhere(error) => return Err(error),
+                    CommitOutcome::AbortedElsewhere(error) => {
+                        self.report_failure(&error);
+                        return Err(error);
+                    }
                 }
             }
             if self.plane.registry.status().stopped.is_some() {
@@ -313,6 +329,30 @@ impl UploadTask {
         let image = view.image(self.lease.id).ok()?;
         let (image, upload) = (image.as_deref(), self.lease.upload);
         Some(classify_rejection(rejection, image, upload, data))
+    }
+}
+
+/// Returns the cause of a failed transfer for an event. The messages of stores and peers are left out, because they may
+/// contain locations.
+fn public_cause(error: &TransferError) -> &dyn Display {
+    match error {
+        TransferError::Store(StoreError::Full | StoreError::KeptFree) => &"the store is full",
+        TransferError::Store(StoreError::Denied(_)) => &"the store denied access",
+        TransferError::Store(_) => &"the store failed",
+        TransferError::Fault(_) => &"internal error",
+        TransferError::TooFewCopies { .. } => &"too few nodes could store a copy",
+        TransferError::Registry(RegistryError::Unavailable(_) | RegistryError::Fault(_)) => {
+            &"the registry is unavailable"
+        }
+        TransferError::Registry(RegistryError::Rejected(_))
+        | TransferError::WrongSize { .. }
+        | TransferError::TooLarge { .. }
+        | TransferError::Refused(_)
+        | TransferError::NotSigned
+        | TransferError::NotExpected
+        | TransferError::Cut { .. }
+        | TransferError::Idle(_)
+        | TransferError::Lost => error,
     }
 }
 

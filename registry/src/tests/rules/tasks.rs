@@ -14,7 +14,7 @@ use crate::{
 };
 
 const HOUR: u64 = 3600 * SECOND;
-const PROCESS: u128 = 77;
+pub(super) const PROCESS: u128 = 77;
 
 fn task_id(id: u8) -> TaskId {
     TaskId([id; 16])
@@ -59,7 +59,7 @@ impl Node {
     }
 
     /// Creates an image and stages `size` bytes for it.
-    fn stage(&mut self, id: u128, size: u64) {
+    pub(super) fn stage(&mut self, id: u128, size: u64) {
         self.create(id, attributes());
         let lease_until = Timestamp(self.clock + 60 * SECOND);
         image(self.run(Command::BeginUpload {
@@ -84,7 +84,7 @@ impl Node {
         self.import_as(task, id, source, stores, true, None)
     }
 
-    fn import_as(
+    pub(super) fn import_as(
         &mut self,
         task: u8,
         id: u128,
@@ -117,7 +117,7 @@ impl Node {
         self.command(task, begin)
     }
 
-    fn claim(&mut self, id: u8, node: u64, incarnation: u128) -> Outcome {
+    pub(super) fn claim(&mut self, id: u8, node: u64, incarnation: u128) -> Outcome {
         let lease_until = Timestamp(self.clock + 60 * SECOND);
         let claim = TaskCommand::Claim {
             node,
@@ -127,7 +127,7 @@ impl Node {
         self.command(id, claim)
     }
 
-    fn step(&mut self, task: u8, step: Step) -> Outcome {
+    pub(super) fn step(&mut self, task: u8, step: Step) -> Outcome {
         let lease_until = Timestamp(self.clock + 60 * SECOND);
         let step = TaskCommand::Step {
             incarnation: PROCESS,
@@ -137,12 +137,12 @@ impl Node {
         self.command(task, step)
     }
 
-    fn stored(&mut self, task: u8, store: &str, size: u64) -> Outcome {
+    pub(super) fn stored(&mut self, task: u8, store: &str, size: u64) -> Outcome {
         let data = Box::new(data(store, size));
         self.step(task, Step::Stored { data })
     }
 
-    fn end(&mut self, task: u8, success: bool) -> Outcome {
+    pub(super) fn end(&mut self, task: u8, success: bool) -> Outcome {
         let end = TaskCommand::End {
             incarnation: PROCESS,
             success,

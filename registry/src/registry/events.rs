@@ -1,0 +1,115 @@
+//! The methods that configure, read and acknowledge the event queue (see [`crate::events`]).
+
+use super::Registry;
+use crate::{
+    Result, View,
+    cluster::LEVEL_EVENTS,
+    command::{Bounds, Command},
+    encoding::fault,
+    events::{
+        DestinationStatus, Event, EventCommand, EventSettings, QueueStatus,
+        stored::{self, EVENT_PREFIX, READING},
+    },
+};
+
+impl Registry {
+    /// Stores the settings of the event queue, unless they are stored already. Settings without destinations end the
+    /// recording and remove all events. Fails with `NodeTooOld` while any node cannot record events.
+    pub async fn configure_events(&self, settings: EventSettings) -> Result<()> {
+        self.confirm().await?;
+        let wanted = Some(&settings).filter(|it| !it.destinations.is_empty());
+        if self.event_settings().as_ref() == wanted {
+            return Ok(());
+        }
+        self.require_level(LEVEL_EVENTS).await?;
+        self.propose_events(EventCommand::Configure(settings)).await
+    }
+
+    /// Returns the stored settings as this node knows them, or `None` if recording is off and no event is left.
+    pub fn event_settings(&self) -> Option<EventSettings> {
+        let queue = self.reader.outbox().queue;
+        queue.map(|queue| queue.settings.clone())
+    }
+
+    /// Records, with one command, that each named destination has received all events up to a sequence number.
+    pub async fn acknowledge_events(&self, positions: Vec<(String, u64)>) -> Result<()> {
+        // Only stored settings prove that all nodes can decode the command.
+        if self.reader.outbox().queue.is_none() {
+            return Ok(());
+        }
+        self.propose_events(EventCommand::Acknowledge(positions))
+            .await
+    }
+
+    /// Resolves once this node has an event with a sequence number above `after`.
+    pub async fn wait_for_event(&self, after: u64) {
+        loop {
+            let changed = self.reader.event_signals().changed();
+            if self.reader.outbox().span.last > after {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Proposes a command on the queue, and then as many as it takes to remove the events that no destination needs.
+    pub(super) async fn propose_events(&self, mut command: EventCommand) -> Result<()> {
+        loop {
+            self.submit(Command::Events(command), Bounds::default(), None)
+                .await?;
+            if !self.reader.outbox().has_delivered_events() {
+                return Ok(());
+            }
+            command = EventCommand::Acknowledge(Vec::new());
+        }
+    }
+}
+
+impl View {
+    /// Returns up to `limit` events that follow the sequence number `after`. The page ends early once its payloads have
+    /// `max_bytes` bytes.
+    pub fn events(&self, after: u64, limit: usize, max_bytes: usize) -> Result<Vec<Event>> {
+        let span = self.state().outbox.span;
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let after = after.max(span.removed);
+        if after >= span.last {
+            return Ok(events);
+        }
+        let first = stored::key_suffix(after.saturating_add(1));
+        let limit = limit.min(usize::try_from(span.last - after).unwrap_or(usize::MAX));
+        for note in self.notes(EVENT_PREFIX, &first)?.take(limit) {
+            let (suffix, text) = note?;
+            let event = stored::decode_event(&suffix, &text);
+            let event = event.ok_or_else(|| fault(READING)("an event is malformed"))?;
+            bytes += event.payload.len();
+            events.push(event);
+            if bytes >= max_bytes {
+                break;
+            }
+        }
+        Ok(events)
+    }
+
+    /// Returns the size of the event queue and the progress of its destinations.
+    pub fn event_queue(&self) -> Result<QueueStatus> {
+        let outbox = &self.state().outbox;
+        let (span, mut destinations) = (outbox.span, Vec::new());
+        for (name, position) in outbox.queue.iter().flat_map(|queue| &queue.positions) {
+            let position = position.past_drops(span);
+            let waiting = self.events(position.acknowledged, 1, 0)?;
+            destinations.push(DestinationStatus {
+                name: name.clone(),
+                position: position.acknowledged,
+                backlog: span.last.saturating_sub(position.acknowledged),
+                oldest: waiting.first().map(|event| event.time),
+                dropped: position.dropped,
+            });
+        }
+        Ok(QueueStatus {
+            last: span.last,
+            events: span.events(),
+            bytes: span.bytes,
+            destinations,
+        })
+    }
+}

@@ -1,0 +1,114 @@
+//! Tests how a running registry stores its event settings and writes the reports in its memory.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_replication::testing::HostClock;
+
+use super::{
+    fixture::{attributes, image_id},
+    handle,
+};
+use crate::{
+    Error, Registry,
+    cluster::{LEVEL_EVENTS, Node},
+    events::{EventSettings, IMAGE_SEND, Report},
+    outcome::Rejection,
+    registry::reports::MAX_WAITING_REPORTS,
+    testing::cluster_node,
+};
+
+fn settings() -> EventSettings {
+    EventSettings {
+        destinations: ["a".to_owned()].into(),
+        max_events: 100_000,
+        max_bytes: 1 << 30,
+        ..EventSettings::default()
+    }
+}
+
+fn open(dir: &tempfile::TempDir) -> Registry {
+    let mut config = handle::settings(dir.path(), 1);
+    // The smallest limit that a configuration allows. A full batch of reports exceeds it.
+    config.replication.max_command_bytes = 64 << 10;
+    Registry::open(config, Arc::new(HostClock::default())).unwrap()
+}
+
+fn types(registry: &Registry) -> String {
+    let events = registry.read_local().events(0, 99, usize::MAX).unwrap();
+    Vec::from_iter(events.into_iter().map(|event| event.event_type)).join(" ")
+}
+
+#[tokio::test]
+async fn the_first_write_is_recorded_and_a_download_precedes_the_next_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let (registry, id) = (open(&dir), image_id(1));
+    assert!(!registry.records_event(IMAGE_SEND));
+    registry.require_event_settings(settings());
+    let image = registry.create_image(id, attributes()).await.unwrap();
+    registry.report(Report::download(&image, Some("q"), None, 4, true));
+    assert_eq!(types(&registry), "image.create");
+
+    let guarded = registry.while_at(id, image.version);
+    guarded.delete_image(id, None).await.unwrap();
+    assert_eq!(types(&registry), "image.create image.send image.delete");
+
+    let off = registry.configure_events(EventSettings::default());
+    off.await.unwrap();
+    assert_eq!(registry.event_settings(), None);
+    assert_eq!(types(&registry), "");
+    registry.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn reports_are_written_in_batches_and_an_overflow_is_counted() {
+    let dir = tempfile::tempdir().unwrap();
+    let registry = open(&dir);
+    registry.require_event_settings(settings());
+    for _ in 0..MAX_WAITING_REPORTS + 3 {
+        registry.report(Report::failed_upload(image_id(1), &"x".repeat(100)));
+    }
+    let writer = tokio::spawn(registry.clone().write_reports());
+    let last = registry.wait_for_event(MAX_WAITING_REPORTS as u64 - 1);
+    let deadline = Duration::from_secs(60);
+    tokio::time::timeout(deadline, last).await.unwrap();
+    let view = registry.read_local();
+    let queue = view.event_queue().unwrap();
+    assert_eq!(queue.last, MAX_WAITING_REPORTS as u64);
+    assert_eq!(queue.destinations[0].dropped, 3);
+    assert!(view.applied_index() < 100);
+    writer.abort();
+    registry.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stop_writes_the_remaining_reports() {
+    let dir = tempfile::tempdir().unwrap();
+    let registry = open(&dir);
+    registry.configure_events(settings()).await.unwrap();
+    registry.report(Report::failed_upload(image_id(1), "why"));
+    registry.stop().await.unwrap();
+    assert_eq!(types(&registry), "image.upload");
+}
+
+#[tokio::test]
+async fn writes_go_on_without_events_until_the_last_node_is_upgraded() {
+    let dir = tempfile::tempdir().unwrap();
+    let registry = open(&dir);
+    let old = Node {
+        features: LEVEL_EVENTS - 1,
+        ..cluster_node(1)
+    };
+    registry.put_node(old, false).await.unwrap();
+    registry.require_event_settings(settings());
+    let refused = registry.configure_events(settings()).await;
+    assert!(matches!(
+        refused,
+        Err(Error::Rejected(Rejection::NodeTooOld))
+    ));
+    let id = image_id(1);
+    registry.create_image(id, attributes()).await.unwrap();
+    registry.put_node(cluster_node(1), false).await.unwrap();
+    registry.delete_image(id, None).await.unwrap();
+    assert_eq!(types(&registry), "image.delete");
+    registry.stop().await.unwrap();
+}

@@ -1,0 +1,63 @@
+//! Tests the events of uploads and downloads, which include those that no change of the registry accompanies.
+
+use serde_json::{Value, json};
+
+use super::{ACCEPT, receiver::Receiver, setup};
+
+/// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
+async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
+    receiver.wait_for_events(count).await;
+    let mut messages = Vec::from_iter(receiver.requests().iter().map(|it| it.message()));
+    messages.dedup();
+    let describe = |message: &Value| {
+        let text = |field: &str| message[field].as_str().unwrap().to_owned();
+        let kind = format!("{} {}", text("priority"), text("event_type"));
+        (kind, message["payload"].clone())
+    };
+    messages.iter().map(describe).unzip()
+}
+
+#[tokio::test]
+async fn a_download_and_a_range_are_announced_before_the_delete_and_head_is_not() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; 100]).await;
+    let path = format!("/v2/images/{id}/file");
+    client.call("HEAD", &path).send().await.expect(200);
+    client.download(&id).await.expect(200);
+    let range = client.call("GET", &path).header("range", "bytes=10-19");
+    range.send().await.expect(206);
+    client.remove(&id).await.expect(204);
+
+    let (kinds, payloads) = received(&receiver, 9).await;
+    let actions = "create update prepare upload activate update send send delete".split(' ');
+    let expected = Vec::from_iter(actions.map(|action| format!("INFO image.{action}")));
+    assert_eq!(kinds, expected);
+    assert_eq!(payloads[6]["image_id"], id);
+    assert_eq!(payloads[6]["owner_id"], payloads[0]["owner"]);
+    assert_eq!(payloads[6]["bytes_sent"], 100);
+    assert_eq!(payloads[7]["bytes_sent"], 10);
+    assert!(!json!(payloads).to_string().contains("file://"));
+}
+
+#[tokio::test]
+async fn a_failed_upload_is_announced_before_the_image_is_queued_again() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
+    client.upload(&id, vec![7_u8; 4096]).await.expect(415);
+
+    let (kinds, payloads) = received(&receiver, 5).await;
+    assert_eq!(
+        kinds[2..],
+        [
+            "INFO image.prepare",
+            "ERROR image.upload",
+            "INFO image.update"
+        ]
+    );
+    assert!(payloads[3].as_str().unwrap().contains(&id));
+    assert_eq!(payloads[4]["status"], "queued");
+}
