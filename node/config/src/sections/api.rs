@@ -19,6 +19,8 @@ pub struct ApiConfig {
     pub public_endpoint: String,
     /// Derive the base URL from the forwarding headers set by a proxy.
     pub enable_proxy_headers_parsing: bool,
+    /// Networks whose connections must begin with a PROXY protocol header.
+    pub proxy_protocol_sources: Vec<String>,
     /// `/healthcheck` returns 503 while this file exists.
     #[serde(with = "values::optional_path")]
     pub healthcheck_disable_file: Option<PathBuf>,
@@ -93,6 +95,7 @@ impl Default for ApiConfig {
             listen: "127.0.0.1:9292".to_owned(),
             public_endpoint: String::new(),
             enable_proxy_headers_parsing: false,
+            proxy_protocol_sources: Vec::new(),
             healthcheck_disable_file: None,
             healthcheck_enable_files: Vec::new(),
             healthcheck_allowed_sources: Vec::new(),

@@ -65,11 +65,22 @@ impl Config {
                 );
             }
         }
-        for network in &self.api.healthcheck_allowed_sources {
-            if Network::parse(network).is_none() {
-                let message =
-                    format!("{network:?} is not a network such as \"10.0.0.0/8\" or \"::1\"");
-                found.add("api.healthcheck_allowed_sources", message);
+        for (key, networks) in [
+            (
+                "api.healthcheck_allowed_sources",
+                &self.api.healthcheck_allowed_sources,
+            ),
+            (
+                "api.proxy_protocol_sources",
+                &self.api.proxy_protocol_sources,
+            ),
+        ] {
+            for network in networks {
+                if Network::parse(network).is_none() {
+                    let message =
+                        format!("{network:?} is not a network such as \"10.0.0.0/8\" or \"::1\"");
+                    found.add(key, message);
+                }
             }
         }
     }

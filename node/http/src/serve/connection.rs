@@ -11,23 +11,32 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::Poll,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use axum::{body::Body, response::Response};
 use glimpse_cache::Mappings;
+use glimpse_config::Network;
 use http::{HeaderName, HeaderValue, Request, header};
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
-use tokio::{net::TcpStream, sync::Notify, time::sleep};
+use parking_lot::Mutex;
+use tokio::{
+    net::TcpStream,
+    sync::Notify,
+    time::{sleep, timeout},
+};
 use tokio_rustls::TlsAcceptor;
 use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 
 use super::{
     Client, Counters, LOCAL, Service, Settings, Tls,
+    peers::{PeerLimiter, PeerPermit},
+    proxy::{self, HeaderError},
+    reject::ConnectionRejector,
     socket::{CountedStream, Stream},
 };
 
@@ -57,6 +66,8 @@ pub(super) enum FailureCause {
     Http(hyper::Error),
     #[error("TLS: {0}")]
     Handshake(io::Error),
+    #[error("PROXY protocol: {0}")]
+    Proxy(HeaderError),
 }
 
 impl FailureCause {
@@ -65,17 +76,31 @@ impl FailureCause {
         match self {
             Self::Http(cause) => cause.is_parse(),
             Self::Handshake(cause) => cause.kind() == io::ErrorKind::InvalidData,
+            Self::Proxy(cause) => !matches!(cause, HeaderError::Io(_)),
         }
     }
 }
 
+/// How an accepted connection counts towards the limit per client.
+pub(super) enum Admission {
+    /// The peer is the client, and has a permit.
+    Direct(PeerPermit),
+    /// The peer is a proxy. The client gets its permit once the PROXY protocol header has named it.
+    Proxied,
+}
+
 /// The state that all connections of a listener share.
 pub(super) struct ListenerState<S> {
+    address: SocketAddr,
+    peers: PeerLimiter,
+    rejector: Mutex<ConnectionRejector>,
     http: http1::Builder,
     service: S,
     counters: Counters,
     mappings: Mappings,
     tls: Option<Tls>,
+    header_bytes: usize,
+    header_timeout: Duration,
     idle_grace: Duration,
     slow_client_timeout: Duration,
     draining: AtomicBool,
@@ -85,6 +110,7 @@ pub(super) struct ListenerState<S> {
 
 impl<S: Service> ListenerState<S> {
     pub(super) fn new(
+        address: SocketAddr,
         settings: &Settings,
         service: S,
         counters: Counters,
@@ -99,11 +125,16 @@ impl<S: Service> ListenerState<S> {
             .max_header_size(settings.header_bytes)
             .max_buf_size(settings.header_bytes.max(READ_BUFFER));
         Self {
+            address,
+            peers: PeerLimiter::new(settings.connections_per_peer),
+            rejector: Mutex::default(),
             http,
             service,
             counters,
             mappings,
             tls,
+            header_bytes: settings.header_bytes,
+            header_timeout: settings.header_timeout,
             idle_grace: settings.idle_grace,
             slow_client_timeout: settings.slow_client_timeout,
             draining: AtomicBool::new(false),
@@ -123,13 +154,60 @@ impl<S: Service> ListenerState<S> {
         self.aborted.store(true, Ordering::Relaxed);
     }
 
+    /// Admits a connection from `peer`, or returns `None` if that client is at its limit.
+    pub(super) fn admit(&self, peer: SocketAddr, proxies: &[Network]) -> Option<Admission> {
+        if peer != LOCAL && proxies.iter().any(|network| network.contains(peer.ip())) {
+            return Some(Admission::Proxied);
+        }
+        self.peers.try_acquire(peer.ip()).map(Admission::Direct)
+    }
+
+    /// Rejects a connection of `client` that exceeds a connection limit.
+    pub(super) fn reject(&self, stream: TcpStream, peer: SocketAddr, client: IpAddr) {
+        self.counters.refused.inc();
+        let mut rejector = self.rejector.lock();
+        if let Some(count) = rejector.record(Instant::now()) {
+            tracing::warn!(
+                count,
+                listener = %self.address,
+                open = self.counters.open.get(),
+                last_from = %client,
+                "rejecting connections: the total or per-client connection limit is reached"
+            );
+        }
+        // With TLS, sending the 503 would require a handshake first, so just close the connection.
+        if self.tls.is_none() || peer == LOCAL {
+            rejector.reject(stream);
+        }
+    }
+
     /// Serves one connection until it closes.
     pub(super) async fn run(
         self: Arc<Self>,
-        stream: TcpStream,
+        mut stream: TcpStream,
         peer: SocketAddr,
+        admission: Admission,
     ) -> Result<(), ConnectionError> {
-        let client = Client::new(peer, Arc::clone(&self.aborted));
+        // Only `peer` decides how the socket is treated, so a header cannot make a client pass for a Unix socket.
+        let (source, _permit) = match admission {
+            Admission::Direct(permit) => (peer, permit),
+            Admission::Proxied => {
+                let header = self.read_proxy_header(&mut stream, peer).await;
+                let header = header.map_err(|cause| ConnectionError {
+                    client: peer.ip().to_canonical(),
+                    cause: FailureCause::Proxy(cause),
+                });
+                let Some(source) = header? else {
+                    return Ok(());
+                };
+                let Some(permit) = self.peers.try_acquire(source.ip()) else {
+                    self.reject(stream, peer, source.ip());
+                    return Ok(());
+                };
+                (source, permit)
+            }
+        };
+        let client = Client::new(source, Arc::clone(&self.aborted));
         let address = client.address();
         let failed = |cause| ConnectionError {
             client: address,
@@ -203,18 +281,41 @@ impl<S: Service> ListenerState<S> {
         Ok(response)
     }
 
-    /// Performs the TLS handshake. Returns `None` if the listener is draining.
-    async fn handshake(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
+    /// Waits until the listener is draining.
+    async fn wait_for_drain(&self) {
         let mut drained = pin!(self.drain.notified());
         // Register for the drain notification before checking the flag, so that a drain starting in between is seen.
         drained.as_mut().enable();
-        if self.draining.load(Ordering::Acquire) {
-            return Ok(None);
+        if !self.draining.load(Ordering::Acquire) {
+            drained.await;
         }
+    }
+
+    /// Returns the client that a proxy names, or `None` if the proxy has disconnected or the listener has drained.
+    async fn read_proxy_header(
+        &self,
+        stream: &mut TcpStream,
+        peer: SocketAddr,
+    ) -> Result<Option<SocketAddr>, HeaderError> {
+        let header = proxy::read_source(stream, peer, self.header_bytes);
+        let grace = async {
+            self.wait_for_drain().await;
+            sleep(self.idle_grace).await;
+        };
+        tokio::select! {
+            biased;
+            header = timeout(self.header_timeout, header) => header.unwrap_or(Err(HeaderError::TimedOut)),
+            () = grace => Ok(None),
+        }
+    }
+
+    /// Performs the TLS handshake. Returns `None` if the listener is draining.
+    async fn handshake(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
         let accept = TlsAcceptor::from(tls.certificate.config()).accept(stream);
         tokio::select! {
-            () = drained => Ok(None),
-            accepted = tokio::time::timeout(tls.handshake_timeout, accept) => match accepted {
+            biased;
+            () = self.wait_for_drain() => Ok(None),
+            accepted = timeout(tls.handshake_timeout, accept) => match accepted {
                 Ok(accepted) => accepted.map(|stream| Some(Stream::Tls(Box::new(stream)))),
                 Err(_) => Err(io::ErrorKind::TimedOut.into()),
             },

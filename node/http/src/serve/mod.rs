@@ -13,6 +13,7 @@ mod connection;
 mod file_reads;
 pub mod open_files;
 mod peers;
+mod proxy;
 mod reject;
 mod running;
 mod send;
@@ -33,7 +34,7 @@ use std::{
 };
 
 use glimpse_cache::Mappings;
-use glimpse_config::{AdminConfig, Config, Limits};
+use glimpse_config::{AdminConfig, Config, Limits, Network};
 use glimpse_host::{log_throttle::LogThrottle, metrics::Metrics, tls::Certificate};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
@@ -162,6 +163,8 @@ pub struct Server {
     settings: Settings,
     counters: Counters,
     tls: Option<Tls>,
+    /// The networks whose connections begin with a PROXY protocol header.
+    proxies: Vec<Network>,
 }
 
 /// A listener's TLS settings.
@@ -189,6 +192,7 @@ impl Server {
             settings,
             counters,
             tls: None,
+            proxies: Vec::new(),
         })
     }
 
@@ -217,6 +221,7 @@ impl Server {
             settings: self.settings.clone(),
             counters: Counters::default(),
             tls: self.tls.clone(),
+            proxies: self.proxies.clone(),
         })
     }
 
@@ -252,14 +257,13 @@ impl Server {
             settings,
             counters,
             tls,
+            proxies,
         } = self;
-        let speaks_tls = tls.is_some();
-        let serving = ListenerState::new(&settings, service, counters.clone(), mappings, tls);
+        let serving =
+            ListenerState::new(address, &settings, service, counters.clone(), mappings, tls);
         let serving = Arc::new(serving);
         let mut connections = JoinSet::new();
-        let mut rejector = reject::ConnectionRejector::default();
         let mut bad_request_log = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
-        let peers = peers::PeerLimiter::new(settings.connections_per_peer);
         let (mut closing, mut accepted_while_closing, mut since_yield) = (false, 0, 0);
         loop {
             since_yield += 1;
@@ -276,24 +280,11 @@ impl Server {
                 accepted = accept(&listener, socket.as_ref(), closing), if accepted_while_closing < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         accepted_while_closing += u32::from(closing);
-                        let permit = (connections.len() < settings.connections)
-                            .then(|| peers.try_acquire(peer.ip()))
+                        let admission = (connections.len() < settings.connections)
+                            .then(|| serving.admit(peer, &proxies))
                             .flatten();
-                        let Some(permit) = permit else {
-                            counters.refused.inc();
-                            if let Some(count) = rejector.record(Instant::now()) {
-                                tracing::warn!(
-                                    count,
-                                    listener = %address,
-                                    open = connections.len(),
-                                    last_from = %peer.ip(),
-                                    "rejecting connections: the total or per-client connection limit is reached"
-                                );
-                            }
-                            // With TLS, sending the 503 would require a handshake first, so just close the connection.
-                            if !speaks_tls || peer == LOCAL {
-                                rejector.reject(stream);
-                            }
+                        let Some(admission) = admission else {
+                            serving.reject(stream, peer, peer.ip());
                             continue;
                         };
                         // This can fail if the peer has already disconnected.
@@ -302,11 +293,7 @@ impl Server {
                         }
                         counters.accepted.inc();
                         counters.open.inc();
-                        let serving = Arc::clone(&serving);
-                        connections.spawn(async move {
-                            let _permit = permit;
-                            serving.run(stream, peer).await
-                        });
+                        connections.spawn(Arc::clone(&serving).run(stream, peer, admission));
                     }
                     Err(cause) if closing && cause.kind() == io::ErrorKind::WouldBlock => break,
                     Err(cause) => {
@@ -432,7 +419,10 @@ pub struct ListenError {
 /// Opens the API listener, without TLS.
 pub fn bind_api(config: &Config, metrics: &Metrics) -> Result<Server, ListenError> {
     let (settings, counters) = (Settings::api(&config.limits), Counters::api(metrics));
-    bind("api.listen", &config.api.listen, settings, counters)
+    let mut server = bind("api.listen", &config.api.listen, settings, counters)?;
+    let sources = config.api.proxy_protocol_sources.iter();
+    server.proxies = sources.filter_map(|text| Network::parse(text)).collect();
+    Ok(server)
 }
 
 /// Opens a listener on the address that the configuration gives under `key`.

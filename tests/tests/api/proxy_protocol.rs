@@ -1,0 +1,154 @@
+//! Tests for the PROXY protocol on the API listener. Stage `monitoring` repeats the main cases behind HAProxy.
+
+use glimpse_tests::{Node, RawConnection, Setup, TestCertificate, random_bytes};
+use serde_json::json;
+
+const SOURCES: &str = "api.proxy_protocol_sources";
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+
+fn behind_proxy() -> Setup {
+    Setup::new().set(SOURCES, vec!["127.0.0.0/8"])
+}
+
+fn v1(client: &str) -> Vec<u8> {
+    format!("PROXY TCP4 {client} 192.0.2.200 40000 9292\r\n").into_bytes()
+}
+
+/// Returns a version 2 header for the client 192.0.2.2, with a padding field of the given length.
+fn v2(padding: u16) -> Vec<u8> {
+    let mut header = [V2_SIGNATURE, &[0x21, 0x11]].concat();
+    header.extend((padding + 15).to_be_bytes());
+    header.extend([192, 0, 2, 2, 192, 0, 2, 200, 0x9c, 0x40, 0x24, 0x4c, 0x04]);
+    header.extend(padding.to_be_bytes());
+    header.resize(header.len() + usize::from(padding), 0);
+    header
+}
+
+/// Sends `header` and a request in one write. Returns the status, if there is a response, and the open connection.
+async fn get(node: &Node, header: &[u8], path: &str) -> (Option<u16>, RawConnection) {
+    let mut connection = RawConnection::connect(&node.address()).await;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: images\r\n\r\n");
+    connection.send([header, request.as_bytes()].concat()).await;
+    let head = connection.head().await;
+    (head.map(|head| head[9..12].parse().unwrap()), connection)
+}
+
+async fn wait_for_client(node: &Node, address: &str) {
+    let field = format!("\"client.address\":\"{address}\"");
+    node.wait_for_log(&field).await;
+}
+
+#[tokio::test]
+async fn nodes_and_edges_log_the_client_that_a_header_names() {
+    let upstream = Node::start().await;
+    let data = random_bytes(3 << 20, 1);
+    let client = upstream.client();
+    let id = client.create_active(json!({}), data.clone()).await;
+    let url = format!("http://{}", upstream.address());
+    let edge = behind_proxy().set("edge.upstream", url).start().await;
+    let node = behind_proxy().start().await;
+    let v6 = b"PROXY TCP6 2001:db8::3 2001:db8::200 40000 9292\r\n".to_vec();
+    for (header, address) in [
+        (v1("192.0.2.1"), "192.0.2.1"),
+        (v2(1000), "192.0.2.2"),
+        (v6, "2001:db8::3"),
+    ] {
+        assert_eq!(get(&node, &header, "/v2/images").await.0, Some(200));
+        wait_for_client(&node, address).await;
+        let (status, mut connection) = get(&edge, &header, &format!("/v2/images/{id}/file")).await;
+        assert_eq!(status, Some(200));
+        assert!(connection.body(data.len()).await == data);
+        wait_for_client(&edge, address).await;
+    }
+}
+
+#[tokio::test]
+async fn an_incomplete_header_delays_no_other_connection_and_can_be_completed() {
+    let setup = behind_proxy().set("limits.header_timeout", "5m");
+    let node = setup.start().await;
+    for header in [v1("192.0.2.1"), v2(0)] {
+        let mut slow = RawConnection::connect(&node.address()).await;
+        for part in header.chunks(7) {
+            slow.send(part).await;
+            assert_eq!(get(&node, &v2(0), "/v2/images").await.0, Some(200));
+        }
+        slow.send("GET /v2/images HTTP/1.1\r\nHost: a\r\n\r\n")
+            .await;
+        assert!(slow.head().await.unwrap().starts_with("HTTP/1.1 200"));
+    }
+}
+
+#[tokio::test]
+async fn a_proxy_must_send_a_valid_header_of_limited_size_in_time() {
+    let setup = behind_proxy().set("limits.header_timeout", "1s");
+    let node = setup.start().await;
+    assert_eq!(get(&node, b"", "/v2/images").await.0, None);
+    node.wait_for_log("does not begin with a valid header")
+        .await;
+    for header in [v1("not-an-address"), v1(&"1".repeat(200)), v2(40_000)] {
+        assert_eq!(get(&node, &header, "/v2/images").await.0, None);
+    }
+    let mut silent = RawConnection::connect(&node.address()).await;
+    silent.send("PROXY TCP4 ").await;
+    assert_eq!(silent.head().await, None);
+}
+
+#[tokio::test]
+async fn a_header_from_another_address_is_a_bad_request() {
+    let node = Setup::new().set(SOURCES, vec!["192.0.2.100"]).start().await;
+    for header in [v1("192.0.2.2"), v2(0)] {
+        let (status, _) = get(&node, &header, "/v2/images").await;
+        assert!(matches!(status, Some(400) | None), "{status:?}");
+    }
+    assert_eq!(get(&node, b"", "/v2/images").await.0, Some(200));
+    node.wait_for_log("\"http.route\":\"/v2/images\"").await;
+    assert!(!node.log().contains("192.0.2.2"), "{}", node.log());
+}
+
+#[tokio::test]
+async fn the_health_check_admits_the_proxy_itself_but_not_its_clients() {
+    let setup = behind_proxy().set("api.healthcheck_allowed_sources", vec!["127.0.0.1"]);
+    let node = setup.start().await;
+    let local = [V2_SIGNATURE, &[0x20, 0, 0, 0]].concat();
+    for (header, status) in [
+        (local, 200),
+        (b"PROXY UNKNOWN\r\n".to_vec(), 200),
+        (v1("192.0.2.1"), 404),
+    ] {
+        assert_eq!(get(&node, &header, "/healthcheck").await.0, Some(status));
+    }
+}
+
+#[tokio::test]
+async fn the_connection_limit_applies_to_each_client_and_not_to_the_proxy() {
+    let setup = behind_proxy().set("limits.connections_per_peer", 1);
+    let node = setup.start().await;
+    let mut open = Vec::new();
+    for (client, expected) in [("192.0.2.1", 200), ("192.0.2.2", 200), ("192.0.2.1", 503)] {
+        let (status, connection) = get(&node, &v1(client), "/v2/images").await;
+        assert_eq!(status, Some(expected), "{client}");
+        open.push(connection);
+    }
+    assert_eq!(node.metric("http_refused_connections_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn a_header_that_names_a_local_client_does_not_turn_tls_off() {
+    let setup = behind_proxy();
+    let (cert, key) = TestCertificate::generate().write(setup.folder());
+    let setup = setup.set("api.tls.cert", cert.to_str().unwrap());
+    let node = setup
+        .set("api.tls.key", key.to_str().unwrap())
+        .start()
+        .await;
+    let header = b"PROXY TCP4 127.0.0.1 127.0.0.1 0 9292\r\n";
+    assert_eq!(get(&node, header, "/v2/images").await.0, None);
+}
+
+#[tokio::test]
+async fn a_source_that_is_no_network_is_refused() {
+    let setup = Setup::new().set(SOURCES, vec!["balancer"]);
+    let failure = setup.start_expecting_failure().await;
+    assert_eq!(failure.code, Some(2));
+    assert!(failure.output.contains(SOURCES), "{}", failure.output);
+}
