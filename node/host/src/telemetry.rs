@@ -1,11 +1,13 @@
 //! Logging. By default, output is human-readable on a terminal and JSON otherwise.
 //!
-//! Logging only appends a line to a memory buffer, which a dedicated thread writes to standard error. A slow log reader
-//! therefore never delays requests. When the buffer (`log.buffer`) is full, lines are dropped and counted in
-//! `log_dropped_lines_total`.
+//! Logging only appends a line to a memory buffer, which a dedicated thread writes to standard error, a file or the
+//! journal. A slow log reader therefore never delays requests. When the buffer (`log.buffer`) is full, lines are
+//! dropped and counted in `log_dropped_lines_total`.
 
 mod access;
 pub mod config;
+mod file;
+mod journal;
 mod targets;
 
 use std::{
@@ -25,6 +27,7 @@ use tracing_subscriber::{filter::Targets, fmt::MakeWriter, layer::SubscriberExt 
 use crate::telemetry::config::{LogConfig, LogFormat};
 
 pub use access::{Access, AccessLog, access_log};
+pub use file::reopen_file;
 
 /// The log target of access log lines.
 pub const ACCESS: &str = "glimpse::access";
@@ -65,22 +68,24 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
 }
 
 /// Sets up logging for the process. Dropping the returned guard flushes the buffer. A second call leaves the first
-/// setup in place.
+/// setup in place. An error begins with the configuration key that caused it.
 pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
+    let is_terminal = !config.journal && config.file.is_none() && io::stderr().is_terminal();
     let human = match config.format {
-        LogFormat::Human => true,
+        // The journal's fields are made from JSON lines.
+        LogFormat::Human => !config.journal,
         LogFormat::Json => false,
-        LogFormat::Auto => io::stderr().is_terminal(),
+        LogFormat::Auto => is_terminal,
     };
-    let filter = filter(config)?;
+    let filter = filter(config).map_err(|cause| format!("log.level: {cause}"))?;
     let accesses = filter.would_enable(ACCESS, &Level::INFO);
-    let (writer, guard) = LogWriter::start(config.buffer, io::stderr());
+    let (writer, guard) = LogWriter::start(config.buffer, open_sink(config)?);
     let shared = Arc::clone(&writer.0);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let (filter, handle) = reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
     let set = if human {
-        let layer = layer.with_ansi(io::stderr().is_terminal());
+        let layer = layer.with_ansi(is_terminal);
         let layer = layer.fmt_fields(crate::terminal::EscapedFields);
         tracing::subscriber::set_global_default(registry.with(layer))
     } else {
@@ -94,6 +99,44 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         let _: Result<(), _> = FILTER.set(handle);
     }
     Ok(guard)
+}
+
+/// Opens the destination of the log.
+fn open_sink(config: &LogConfig) -> Result<Box<dyn Write + Send>, String> {
+    Ok(match &config.file {
+        Some(path) => Box::new(file::FileSink::open(path)?),
+        None if config.journal => Box::new(journal::JournalSink::open(&config.journal_socket)?),
+        None => Box::new(io::stderr()),
+    })
+}
+
+/// Reports on standard error when a destination starts to fail, because the log itself cannot show that.
+struct FailureReporter {
+    /// The configuration key and the path of the destination.
+    destination: String,
+    is_failing: bool,
+}
+
+impl FailureReporter {
+    fn new(key: &str, path: &std::path::Path) -> Self {
+        Self {
+            destination: format!("{key} ({})", path.display()),
+            is_failing: false,
+        }
+    }
+
+    fn record(&mut self, result: &io::Result<usize>) {
+        if let Err(cause) = result
+            && !self.is_failing
+        {
+            let destination = &self.destination;
+            let _ = writeln!(
+                io::stderr(),
+                "{destination}: {cause}; log lines are dropped until a write succeeds"
+            );
+        }
+        self.is_failing = result.is_err();
+    }
 }
 
 /// Builds the event filter from `log.level` and `log.access`.

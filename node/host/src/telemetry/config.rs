@@ -1,10 +1,12 @@
-//! `[log]`: the level and format of the log.
+//! `[log]`: the level, format and destination of the log.
+
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use crate::values;
 
-/// The `[log]` section of the configuration: the level and format of the log.
+/// The `[log]` section of the configuration: the level, format and destination of the log.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogConfig {
@@ -14,10 +16,17 @@ pub struct LogConfig {
     pub format: LogFormat,
     /// Whether to log one line per request.
     pub access: bool,
-    /// Bytes of log lines to buffer while standard error is slow. When the buffer is full, lines are dropped and
+    /// Bytes of log lines to buffer while the destination is slow. When the buffer is full, lines are dropped and
     /// counted.
     #[serde(with = "values::size")]
     pub buffer: usize,
+    /// A file that the log is appended to, instead of standard error.
+    #[serde(with = "values::optional_path")]
+    pub file: Option<PathBuf>,
+    /// Whether to log to systemd's journal instead of standard error.
+    pub journal: bool,
+    /// The socket of the journal's native protocol.
+    pub journal_socket: PathBuf,
 }
 
 impl Default for LogConfig {
@@ -27,6 +36,9 @@ impl Default for LogConfig {
             format: LogFormat::Auto,
             access: true,
             buffer: 4 << 20,
+            file: None,
+            journal: false,
+            journal_socket: "/run/systemd/journal/socket".into(),
         }
     }
 }

@@ -1,0 +1,146 @@
+//! Tests for logging to a file and to the journal. Stage `monitoring` adds a real journal, a full disk and the mount.
+
+use std::{fs, path::Path, time::Duration};
+
+use glimpse_tests::{Node, Setup, Signal, eventually};
+use tokio::{net::UnixDatagram, time::timeout};
+
+async fn send_request(node: &Node, id: &str) {
+    let client = node.client();
+    let call = client.call("GET", "/v2/images");
+    call.header("x-openstack-request-id", id)
+        .send()
+        .await
+        .expect(200);
+}
+
+async fn wait_for_text(path: &Path, text: &str) {
+    eventually(text, async || {
+        fs::read_to_string(path).ok()?.contains(text).then_some(())
+    })
+    .await;
+}
+
+fn with_journal(setup: Setup) -> (Setup, UnixDatagram) {
+    let path = setup.folder().join("journal");
+    let journal = UnixDatagram::bind(&path).unwrap();
+    let setup = setup.set("log.journal_socket", path.to_str().unwrap());
+    (setup.set("log.journal", true), journal)
+}
+
+async fn receive_entry(journal: &UnixDatagram, text: &str) -> String {
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        let received = timeout(Duration::from_secs(60), journal.recv(&mut buffer));
+        let length = received.await.expect(text).unwrap();
+        let entry = String::from_utf8_lossy(&buffer[..length]);
+        if entry.contains(text) {
+            return entry.into_owned();
+        }
+    }
+}
+
+#[tokio::test]
+async fn nodes_and_edges_append_to_a_file_and_reopen_it_on_a_hangup() {
+    let upstream = Node::start().await;
+    let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
+    for setup in [Setup::new(), edge] {
+        let (log, rotated) = (
+            setup.folder().join("api.log"),
+            setup.folder().join("api.log.1"),
+        );
+        fs::write(&log, "earlier\n").unwrap();
+        let node = setup.set("log.file", log.to_str().unwrap()).start().await;
+        send_request(&node, "req-before").await;
+        wait_for_text(&log, "req-before").await;
+
+        fs::rename(&log, &rotated).unwrap();
+        // An invalid configuration must not keep the log in the rotated file.
+        fs::write(node.folder().join("glimpse.toml"), "not TOML").unwrap();
+        node.signal(Signal::HUP);
+        wait_for_text(&log, "cannot reload the configuration").await;
+        send_request(&node, "req-after").await;
+        wait_for_text(&log, "req-after").await;
+        let old = fs::read_to_string(&rotated).unwrap();
+        assert!(
+            old.starts_with("earlier\n{") && !old.contains("req-after"),
+            "{old}"
+        );
+        assert!(!node.log().contains("req-"), "{}", node.log());
+    }
+}
+
+#[tokio::test]
+async fn the_log_stays_in_the_previous_file_if_a_reload_cannot_open_the_path() {
+    let setup = Setup::new();
+    let (log, rotated) = (
+        setup.folder().join("api.log"),
+        setup.folder().join("api.log.1"),
+    );
+    let node = setup.set("log.file", log.to_str().unwrap()).start().await;
+    fs::rename(&log, &rotated).unwrap();
+    fs::create_dir(&log).unwrap();
+    assert_eq!(node.command(&["reload"]).await.code, Some(0));
+    wait_for_text(&rotated, "cannot reopen the log file").await;
+}
+
+#[tokio::test]
+async fn an_unusable_destination_stops_the_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let missing = folder.path().join("missing/log");
+    let missing = missing.to_str().unwrap();
+    let file = || Setup::new().set("log.file", missing);
+    let journal = |setup: Setup| {
+        setup
+            .set("log.journal", true)
+            .set("log.journal_socket", missing)
+    };
+    for (setup, message) in [
+        (file(), "log.file: cannot open"),
+        (journal(Setup::new()), "log.journal: cannot connect"),
+        (journal(file()), "cannot be combined with log.file"),
+    ] {
+        let failure = setup.start_expecting_failure().await;
+        assert_eq!(failure.code, Some(2), "{}", failure.output);
+        assert!(failure.output.contains(message), "{}", failure.output);
+    }
+}
+
+#[tokio::test]
+async fn the_journal_gets_priorities_and_fields_also_after_its_restart() {
+    let (setup, journal) = with_journal(Setup::new().set("log.format", "human"));
+    let node = setup.start().await;
+    send_request(&node, "req-first").await;
+    let entry = receive_entry(&journal, "\nGLIMPSE_REQUEST_ID=req-first\n").await;
+    for field in [
+        "PRIORITY=6\n",
+        "\nGLIMPSE_HTTP_STATUS=200\n",
+        "\nMESSAGE=request ",
+    ] {
+        assert!(entry.contains(field), "{entry}");
+    }
+
+    drop(journal);
+    let path = node.folder().join("journal");
+    fs::remove_file(&path).unwrap();
+    send_request(&node, "req-lost").await;
+    node.wait_for_log("log lines are dropped").await;
+    let journal = UnixDatagram::bind(&path).unwrap();
+    fs::write(node.folder().join("glimpse.toml"), "not TOML").unwrap();
+    node.signal(Signal::HUP);
+    let entry = receive_entry(&journal, "cannot reload the configuration").await;
+    assert!(entry.starts_with("PRIORITY=3\n"), "{entry}");
+}
+
+#[tokio::test]
+async fn a_journal_that_reads_nothing_costs_lines_but_blocks_no_request() {
+    let (setup, _journal) = with_journal(Setup::new().set("log.buffer", "64KiB"));
+    let node = setup.start().await;
+    eventually("lines are dropped", async || {
+        for _ in 0..100 {
+            send_request(&node, "req-unread").await;
+        }
+        (node.metric("log_dropped_lines_total").await > 0.0).then_some(())
+    })
+    .await;
+}
