@@ -1,0 +1,40 @@
+//! Stage `monitoring`: runs the scripts in `tests/monitoring` with a real Prometheus, HAProxy and systemd-journald.
+
+use std::process::Command;
+
+use crate::{
+    command,
+    stage::{Budget, Outcome},
+    tools,
+    workspace::Workspace,
+};
+
+/// The programs that the scenarios need, each with its Debian package.
+const PROGRAMS: [(&str, &str); 8] = [
+    ("fusermount3", "fuse3"),
+    ("haproxy", "haproxy"),
+    ("ip", "iproute2"),
+    ("journalctl", "systemd"),
+    ("openssl", "openssl"),
+    ("prometheus", "prometheus"),
+    ("promtool", "prometheus"),
+    ("python3", "python3"),
+];
+
+/// Tests the alert rules, the dashboards, the PROXY protocol and the destinations of the log.
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(Outcome::gap("monitoring", "its namespaces need root"));
+    }
+    for (program, package) in PROGRAMS {
+        tools::ensure_program(program, package)?;
+    }
+    workspace.build()?;
+    let mut scenarios = Command::new("python3");
+    scenarios.arg("-B");
+    scenarios.arg(workspace.path("tests/monitoring/run.py"));
+    scenarios.arg("--binary").arg(workspace.binary());
+    scenarios.arg("--dir").arg(workspace.folder("monitoring")?);
+    command::run_capturing_stderr(&mut scenarios)?;
+    Ok(Outcome::Passed)
+}
