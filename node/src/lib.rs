@@ -10,6 +10,7 @@ mod migration;
 pub mod node;
 pub mod readiness;
 pub mod reload;
+mod systemd;
 #[cfg(test)]
 mod tests;
 

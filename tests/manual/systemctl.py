@@ -1,7 +1,7 @@
 """A stand-in for `systemctl` on a test machine. It runs `ExecStart` of the installed unit `glimpse`.
 
 It applies the unit's user, group, working directory, state directory, umask and file limit, but neither its sandbox nor
-`Restart`. Like systemd with `Type=exec`, it does not wait until the node is ready.
+`Restart`. Like systemd with `Type=notify`, it waits until the node reports that it has started.
 """
 
 import configparser
@@ -11,12 +11,14 @@ import select
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
 UNIT = Path("/etc/systemd/system/glimpse.service")
 PID_FILE = Path("/run/glimpse.pid")
+NOTIFY_SOCKET = Path("/run/glimpse.notify")
 LOG = Path("/var/log/glimpse.log")
 
 
@@ -44,6 +46,10 @@ def start() -> None:
     shutil.chown(state, unit["User"], unit["Group"])
     files = min(int(unit["LimitNOFILE"]), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    NOTIFY_SOCKET.unlink(missing_ok=True)
+    notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    notifications.bind(str(NOTIFY_SOCKET))
+    NOTIFY_SOCKET.chmod(0o666)
     with LOG.open("ab") as log:
         node = subprocess.Popen(
             shlex.split(unit["ExecStart"]),
@@ -52,13 +58,18 @@ def start() -> None:
             group=unit["Group"],
             extra_groups=[],
             umask=int(unit["UMask"], 8),
-            env={"PATH": os.environ["PATH"]},
+            env={"PATH": os.environ["PATH"], "NOTIFY_SOCKET": str(NOTIFY_SOCKET)},
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
             start_new_session=True,
         )
     PID_FILE.write_text(str(node.pid))
+    process = os.pidfd_open(node.pid)
+    while notifications in select.select([notifications, process], [], [])[0]:
+        if b"READY=1" in notifications.recv(4096).splitlines():
+            return
+    sys.exit("systemctl: the node exited before it had started")
 
 
 def stop(with_signal: signal.Signals = signal.SIGTERM) -> None:

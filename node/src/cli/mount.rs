@@ -13,6 +13,8 @@ use glimpse_mount::{Mount, layout::Layout, mount_api, mount_nova};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::systemd;
+
 /// The threads for reads that wait for a server. Other reads do not use them.
 const RUNTIME_THREADS: usize = 4;
 
@@ -67,6 +69,7 @@ impl MountCommand {
             .server
             .output()
             .print(&report, 0, || format!("Mounted {directory}\n"));
+        systemd::report_ready("Mounted").await;
         let mut is_detached = false;
         loop {
             tokio::select! {
@@ -80,6 +83,7 @@ impl MountCommand {
                     return Err("stopped while files were still open".to_owned().into());
                 },
             }
+            systemd::report_stopping("Serving open files until the last one is closed").await;
             match mount.detach() {
                 Ok(()) => {
                     tracing::info!(%directory, "unmounted; serving open files until the last one is closed")

@@ -227,6 +227,8 @@ pub(crate) async fn wait_for_import(config: &Config) {
         || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);
     if is_under_way() {
         tracing::info!("waiting for `glimpse registry import --cut-over` to end");
+        crate::systemd::report_ready("Waiting for `glimpse registry import --cut-over` to end")
+            .await;
     }
     while is_under_way() {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -19,6 +19,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::StartError;
+use crate::systemd;
 
 /// How often the node checks whether the founding members have agreed on a cluster ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,6 +38,7 @@ pub(super) async fn cluster_id(
         serve_until_bootstrapped("admin.listen", admin, admin_routes(cluster), &stop)?;
     }
     tracing::info!("waiting for a quorum of the nodes in cluster.bootstrap");
+    systemd::report_ready("Waiting for a quorum of the nodes in cluster.bootstrap").await;
     loop {
         let known = registry.read_local().cluster();
         let known = known.map_err(|error| StartError::Home(error.to_string()))?;

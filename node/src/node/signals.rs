@@ -12,7 +12,7 @@ use super::{
     Node,
     error::{RunError, StartError},
 };
-use crate::{migration, reload};
+use crate::{migration, reload, systemd};
 
 /// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
 /// exits immediately. SIGHUP reloads the configuration.
@@ -24,6 +24,7 @@ pub async fn serve(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let hangup = signal(SignalKind::hangup())?;
     open_files::fit_connection_limits(&mut config);
+    systemd::report_status("Starting").await;
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
     tokio::spawn(async move {
@@ -37,6 +38,7 @@ pub async fn serve(
                 log.flush(Duration::from_secs(1));
                 std::process::exit(1);
             }
+            systemd::report_stopping("Stopping").await;
             on_signal.cancel();
         }
     });
@@ -46,6 +48,8 @@ pub async fn serve(
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
         let _hangups = reload_on_hangup(hangup, edge.reloader());
+        stop.run_until_cancelled(systemd::report_ready("Serving"))
+            .await;
         let part = "the cache";
         let stopped = edge.run(stop.cancelled()).await;
         return Ok(stopped.map_err(|cause| RunError::Stop { part, cause })?);
@@ -61,6 +65,12 @@ pub async fn serve(
             started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?
         }
     };
+    let (registry, until) = (node.app.registry.clone(), stop.clone());
+    let _reports = AbortOnDropHandle::new(tokio::spawn(async move {
+        until
+            .run_until_cancelled(systemd::report_node(&registry))
+            .await;
+    }));
     let app = Arc::clone(&node.app);
     let _hangups = reload_on_hangup(hangup, move || drop(reload::reload(&app)));
     Ok(node.run(stop.cancelled()).await?)

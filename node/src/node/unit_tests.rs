@@ -3,6 +3,7 @@
 use glimpse_config::Config;
 
 const UNIT: &str = include_str!("../../../ops/glimpse.service");
+const EDGE_UNIT: &str = include_str!("../../../ops/glimpse-edge.service");
 
 /// System calls that the node makes but that systemd's `@system-service` lacks or the unit removes with `@resources`.
 /// They fail unless the unit allows them explicitly.
@@ -65,4 +66,25 @@ fn a_denied_system_call_does_not_kill_qemu_img() {
 fn the_group_can_read_image_files_but_not_the_data_directory() {
     assert_eq!(values("UMask"), ["0027"]);
     assert_eq!(values("StateDirectoryMode"), ["0700"]);
+}
+
+#[test]
+fn the_unit_waits_for_the_nodes_report_however_long_its_recovery_takes() {
+    assert_eq!(values("Type"), ["notify"]);
+    assert_eq!(values("TimeoutStartSec"), ["infinity"]);
+}
+
+#[test]
+fn the_edges_unit_differs_only_in_its_configuration_and_directories() {
+    let settings = |unit: &str| -> Vec<String> {
+        let ignored = ["#", "Description=", "RuntimeDirectory="];
+        unit.lines()
+            .filter(|line| !ignored.iter().any(|start| line.starts_with(start)))
+            .map(|line| {
+                line.replace("glimpse-edge", "glimpse")
+                    .replace("edge.toml", "glimpse.toml")
+            })
+            .collect()
+    };
+    assert_eq!(settings(EDGE_UNIT), settings(UNIT));
 }

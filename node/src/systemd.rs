@@ -1,0 +1,72 @@
+//! Reports the state of the process to systemd, for units with `Type=notify`. Without `NOTIFY_SOCKET` it sends nothing.
+//!
+//! A node reports that it is ready as soon as it waits only for other processes. Waiting for a quorum instead would
+//! block `systemctl start` on the first node of a cluster, before the operator could start the others.
+
+use std::time::Duration;
+
+use glimpse_registry::Registry;
+use sd_notify::NotifyState;
+
+/// The longest that a report may delay the process if systemd does not read its socket.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a node checks whether its status has changed.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Sets the line that `systemctl status` shows.
+pub(crate) async fn report_status(status: &'static str) {
+    send(vec![NotifyState::Status(status)]).await;
+}
+
+/// Ends the start of the unit.
+pub(crate) async fn report_ready(status: &'static str) {
+    send(vec![NotifyState::Ready, NotifyState::Status(status)]).await;
+}
+
+/// Reports that the process has begun to shut down.
+pub(crate) async fn report_stopping(status: &'static str) {
+    send(vec![NotifyState::Stopping, NotifyState::Status(status)]).await;
+}
+
+/// Reports that a node has started, and then each time that its registry becomes available or unavailable. Never
+/// returns if systemd listens.
+pub(crate) async fn report_node(registry: &Registry) {
+    if !is_listening() {
+        return;
+    }
+    let describe = || {
+        let status = registry.status();
+        match (status.away.is_some(), status.leader) {
+            (true, _) => "Waiting for the database",
+            (false, 0) => "Waiting for the registry to elect a leader",
+            (false, _) => "Serving",
+        }
+    };
+    let mut reported = describe();
+    report_ready(reported).await;
+    loop {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        let current = describe();
+        if current != reported {
+            report_status(current).await;
+            reported = current;
+        }
+    }
+}
+
+fn is_listening() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+async fn send(states: Vec<NotifyState<'static>>) {
+    if !is_listening() {
+        return;
+    }
+    let sending = tokio::task::spawn_blocking(move || {
+        if let Err(cause) = sd_notify::notify(&states) {
+            tracing::warn!(%cause, "cannot report to systemd through NOTIFY_SOCKET");
+        }
+    });
+    drop(tokio::time::timeout(SEND_TIMEOUT, sending).await);
+}
