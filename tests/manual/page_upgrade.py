@@ -26,13 +26,13 @@ def rolling_upgrade(lab: Lab) -> None:
     expect_voters(nodes)
     images = [upload(nodes[0], "before")]
 
-    nodes[0].follow(UPGRADE.block("Upgrade", 0))
+    nodes[0].follow(UPGRADE.block("Upgrade a binary", 0))
     nodes[0].run("glimpse cluster snapshot inspect /backup/before-upgrade.snapshot")
     expect(nodes[0].run("sha256sum < /backup/glimpse.old") == running_binary(nodes[0]), "the old binary is kept")
     new_binary = nodes[0].run("sha256sum < target/dist/glimpse")
     for node in nodes:
         for step in (1, 2, 3):
-            node.follow(UPGRADE.block("Upgrade", step))
+            node.follow(UPGRADE.block("Upgrade a binary", step))
         expect(running_binary(node) == new_binary, f"{node.name} runs the new binary")
         images.append(upload(node, f"after-{node.name}"))
     expect_voters(nodes)

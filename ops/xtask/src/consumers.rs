@@ -56,7 +56,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     workspace.build()?;
     tools::ensure_program("qemu-img", "qemu-utils")?;
     tools::ensure_program("haproxy", "haproxy")?;
-    let conda = install_conda_packages(workspace)?;
+    let conda = install_conda_packages(workspace, "conda-consumers", CONDA)?;
     let python = conda.join("bin/python3");
     let automation = tools::venv_from(workspace, &python, "venv-automation", AUTOMATION)?;
     let services = tools::venv_from(workspace, Path::new("python3"), SERVICES_VENV, SERVICES)?;
@@ -96,11 +96,15 @@ pub(crate) fn nova_python(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(venv.join("bin/python"))
 }
 
-/// Installs [`CONDA`] under the target directory unless it is already installed, and returns the installation prefix.
-fn install_conda_packages(workspace: &Workspace) -> Result<PathBuf, String> {
-    let _lock = workspace.lock("conda-consumers")?;
-    let prefix = workspace.target.join("conda-consumers");
-    let (installed, wanted) = (prefix.join("installed"), CONDA.join("\n"));
+/// Installs `packages` from conda-forge under the target directory unless they are there, and returns their prefix.
+pub(crate) fn install_conda_packages(
+    workspace: &Workspace,
+    name: &str,
+    packages: &[&str],
+) -> Result<PathBuf, String> {
+    let _lock = workspace.lock(name)?;
+    let prefix = workspace.target.join(name);
+    let (installed, wanted) = (prefix.join("installed"), packages.join("\n"));
     if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(prefix);
     }
@@ -114,7 +118,7 @@ fn install_conda_packages(workspace: &Workspace) -> Result<PathBuf, String> {
         .arg(workspace.folder("tools/mamba")?)
         .arg("--prefix")
         .arg(&prefix)
-        .args(CONDA);
+        .args(packages);
     command::run(&mut create)?;
     std::fs::write(&installed, wanted)
         .map_err(|error| format!("{}: {error}", installed.display()))?;

@@ -1,0 +1,34 @@
+#!/bin/bash
+# Usage: base.sh TREE
+#
+# Installs the Debian packages of the container image into TREE, with their security updates, unless this version of
+# the script has already done so. Needs root and mmdebstrap.
+set -euo pipefail
+
+SUITE=bookworm
+# qemu-utils converts images, and librbd1 is for RBD stores. kolla_start needs python3 and sudo.
+PACKAGES=ca-certificates,libgcc-s1,qemu-utils,librbd1,python3,sudo,passwd
+# The ID of the user "glance" in the images of kolla, so that this image can take over its volumes.
+USER_ID=42415
+
+tree=$1
+cmp -s "$0" "$tree.script" && exit
+rm -rf --one-file-system "$tree" "$tree.script"
+mkdir -p "$(dirname "$tree")"
+mmdebstrap --quiet --variant=essential --include="$PACKAGES" \
+    --dpkgopt=force-unsafe-io \
+    --dpkgopt='path-exclude=/usr/share/man/*' \
+    --dpkgopt='path-exclude=/usr/share/locale/*' \
+    --dpkgopt='path-exclude=/usr/share/doc/*' \
+    --dpkgopt='path-include=/usr/share/doc/*/copyright' \
+    "$SUITE" "$tree"
+chroot "$tree" groupadd --gid "$USER_ID" glimpse
+chroot "$tree" useradd --uid "$USER_ID" --gid glimpse --home-dir /var/lib/glimpse --shell /usr/sbin/nologin glimpse
+chroot "$tree" install -d -o glimpse -g glimpse -m 0700 /var/lib/glimpse
+chroot "$tree" install -d /etc/glimpse /var/lib/kolla/config_files /var/log/kolla
+# The container runtime provides these. The copies describe the build machine.
+: >"$tree/etc/hostname"
+: >"$tree/etc/resolv.conf"
+find "$tree/dev" -mindepth 1 -delete
+find "$tree" -xdev -type f -perm /6000 ! -name sudo -exec chmod ug-s {} +
+cp "$0" "$tree.script"

@@ -1,0 +1,120 @@
+//! `cargo xtask package` and stage `package`. This module installs the tools. The scripts in `ops/package` build the
+//! packages, and those in `tests/package` test them.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use clap::Args;
+
+use crate::{
+    command, consumers,
+    stage::{Budget, Outcome},
+    tools,
+    workspace::Workspace,
+};
+
+const FORMATS: [&str; 4] = ["deb", "rpm", "tarball", "image"];
+
+/// The programs that building needs: the format that needs it (empty for all), its name, and its Debian package.
+const BUILD_PROGRAMS: [(&str, &str, &str); 6] = [
+    ("", "python3", "python3"),
+    ("", "strip", "binutils"),
+    ("deb", "dpkg-shlibdeps", "dpkg-dev"),
+    ("rpm", "rpmbuild", "rpm"),
+    ("image", "mmdebstrap", "mmdebstrap"),
+    ("image", "umoci", "umoci"),
+];
+
+/// The further programs that the stage needs, each with its Debian package.
+const TEST_PROGRAMS: [(&str, &str); 8] = [
+    ("debootstrap", "debootstrap"),
+    ("eatmydata", "eatmydata"),
+    ("ip", "iproute2"),
+    ("lintian", "lintian"),
+    ("pgrep", "procps"),
+    ("qemu-img", "qemu-utils"),
+    ("runc", "runc"),
+    ("systemd-nspawn", "systemd-container"),
+];
+
+#[derive(Args)]
+pub(crate) struct Package {
+    /// Pack this binary instead of building one with profile `dist`
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Build only this format (can be repeated). The image needs root
+    #[arg(long, value_name = "NAME", value_parser = FORMATS)]
+    format: Vec<String>,
+    /// The revision of the deb and the rpm
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    revision: u32,
+    /// The packager, as "NAME <ADDRESS>"
+    #[arg(long, value_name = "TEXT")]
+    maintainer: Option<String>,
+}
+
+/// Builds the packages in `packages` under the target directory.
+pub(crate) fn build(options: &Package) -> Result<(), String> {
+    let workspace = Workspace::find()?;
+    let is_wanted =
+        |format: &str| options.format.is_empty() || options.format.iter().any(|it| it == format);
+    // The script checks this too, but only after the long build.
+    if is_wanted("image") && !rustix::process::geteuid().is_root() {
+        return Err("building the image needs root; select other formats with --format".to_owned());
+    }
+    for (format, program, package) in BUILD_PROGRAMS {
+        if format.is_empty() || is_wanted(format) {
+            tools::ensure_program(program, package)?;
+        }
+    }
+    if options.binary.is_none() {
+        workspace.build_dist()?;
+    }
+    let built = workspace.dist_binary();
+    let mut script = Command::new("python3");
+    script.arg(workspace.path("ops/package/build.py"));
+    script.arg("--binary");
+    script.arg(options.binary.as_ref().unwrap_or(&built));
+    script.arg("--output").arg(workspace.folder("packages")?);
+    script.arg("--revision").arg(options.revision.to_string());
+    for format in &options.format {
+        script.arg("--format").arg(format);
+    }
+    if let Some(maintainer) = &options.maintainer {
+        script.arg("--maintainer").arg(maintainer);
+    }
+    command::run(&mut script)
+}
+
+/// Packs the debug binary in every format, and tests the packages and the Helm chart.
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    let can_boot = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
+    if !can_boot || !command::succeeds(Command::new("micromamba").arg("--version")) {
+        let reason = "it needs root, FUSE, and micromamba on the PATH";
+        return Ok(Outcome::gap("package", reason));
+    }
+    let for_building = BUILD_PROGRAMS.map(|(_, program, package)| (program, package));
+    for (program, package) in for_building.into_iter().chain(TEST_PROGRAMS) {
+        tools::ensure_program(program, package)?;
+    }
+    let helm =
+        consumers::install_conda_packages(workspace, "conda-helm", &["kubernetes-helm=4.2.0"])?;
+    let venv = tools::venv_from(
+        workspace,
+        Path::new("python3"),
+        "venv-package",
+        &["pyyaml==6.0.3"],
+    )?;
+    workspace.build()?;
+    let _lock = workspace.lock("package")?;
+    let mut tests = Command::new(venv.join("bin/python"));
+    tests.arg("-B").arg(workspace.path("tests/package/run.py"));
+    tests.arg("--binary").arg(workspace.binary());
+    tests.arg("--helm").arg(helm.join("bin/helm"));
+    tests.arg("--dir").arg(workspace.folder("tools/package")?);
+    tests.env("PYTHONPATH", workspace.path("tests/manual"));
+    command::run_capturing_stderr(&mut tests)?;
+    Ok(Outcome::Passed)
+}

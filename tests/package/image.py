@@ -1,0 +1,97 @@
+"""Starts the container image on its own, and as kolla does."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+from common import Packages
+from container import USER, Container
+from machine import expect
+from markdown import read_page
+
+KOLLA_FILES = "/var/lib/kolla/config_files"
+KOLLA_EXAMPLE = read_page("docs/containers.md").block("Kolla", language="json").text
+ONCE, ALWAYS = ({"KOLLA_CONFIG_STRATEGY": strategy} for strategy in ("COPY_ONCE", "COPY_ALWAYS"))
+
+
+def the_image_starts_without_kolla_and_converts(packages: Packages) -> None:
+    data = packages.directory / "plain-data"
+    data.mkdir()
+    os.chown(data, USER, USER)
+    with Container(packages, {"/var/lib/glimpse": data}, is_confined=True) as container:
+        container.start({"GLIMPSE_IMPORT__PLUGINS": "image_conversion"})
+        container.wait_until("glimpse status")
+        expect(container.run("stat --format=%u /proc/1; cat /proc/1/comm") == f"{USER}\nglimpse", "it is not root")
+        container.run("""
+            test -s /etc/ssl/certs/ca-certificates.crt
+            python3 -c 'import ctypes; ctypes.CDLL("librbd.so.1")'
+            yes | head -c 1M > disk.raw
+            qemu-img convert -O qcow2 disk.raw disk.qcow2
+            glimpse image create --name converted --disk-format qcow2
+            glimpse image import converted --file disk.qcow2 --wait
+            glimpse image download converted - | cmp - disk.raw
+        """)
+        expect(container.stop() == 0, "SIGTERM stops the node")
+
+
+def write_kolla_files(directory: Path, name: str) -> None:
+    """Writes the files so that only root can read them, as kolla-ansible does."""
+    directory.mkdir(mode=0o770, exist_ok=True)
+    (directory / "ceph").mkdir(exist_ok=True)
+    (directory / "ceph/ceph.conf").write_text("[global]\n")
+    (directory / "config.json").write_text(KOLLA_EXAMPLE)
+    (directory / "glimpse.toml").write_text(f'node.name = "{name}"\n')
+
+
+def the_image_follows_kollas_convention(packages: Packages) -> None:
+    files, data = packages.directory / "kolla-files", packages.directory / "kolla-data"
+    (data / "old").mkdir(parents=True)
+    (data / "old/link").symlink_to("/etc/passwd")
+    with Container(packages, {KOLLA_FILES: files, "/var/lib/glimpse": data}) as container:
+
+        def serve(environment: dict[str, str]) -> str:
+            container.start(environment)
+            container.wait_until("glimpse status")
+            expect(container.run("stat --format=%u /proc/1") == str(USER), "the node does not run as root")
+            return str(json.loads(container.run("glimpse status -o json"))["name"])
+
+        def expect_refusal(environment: dict[str, str], reason: str) -> None:
+            container.start(environment)
+            expect(container.wait() != 0 and reason in container.log.read_text(), f"the start fails: {reason}")
+
+        write_kolla_files(files, "first")
+        expect_refusal({}, "KOLLA_CONFIG_STRATEGY must be")
+        container.start(ONCE | {"KOLLA_BOOTSTRAP": ""})
+        expect(container.wait() == 0 and not (data / "glimpse-data").exists(), "a bootstrap exits without serving")
+
+        write_kolla_files(files, "second")
+        expect(serve(ONCE) == "first", "COPY_ONCE keeps the first copy")
+        modes = container.run("stat --format='%U %a' /etc/glimpse/glimpse.toml /etc/ceph /etc/ceph/* old /etc/passwd")
+        expect(modes.splitlines() == ["glimpse 600", "glimpse 700", "glimpse 600", "glimpse 755", "root 644"], modes)
+        container.run("sudo -n kolla_set_configs --check", code=1)
+        container.run("sudo -n true", code=1)
+        expect(container.stop() == 0, "SIGTERM stops the node")
+
+        shutil.rmtree(data / "glimpse-data")
+        expect(serve(ALWAYS) == "second", "COPY_ALWAYS copies again")
+        container.run("sudo -n kolla_set_configs --check")
+        container.stop()
+
+        merge = {"source": f"{KOLLA_FILES}/c*h", "dest": "/etc/glimpse", "merge": True, "preserve_properties": True}
+        optional = {"source": f"{KOLLA_FILES}/absent", "dest": "/etc/absent", "optional": True}
+        permissions = {"path": "/etc/glimpse", "owner": "glimpse", "recurse": True, "exclude": [r"\.conf$"]}
+        command = "stat --format=%U:%a /etc/glimpse/ceph.conf /etc/glimpse/edge.toml"
+        config = {"command": command, "config_files": [merge, optional], "permissions": [permissions]}
+        (files / "config.json").write_text(json.dumps(config))
+        container.start(ALWAYS)
+        expect(container.wait() == 0, "another command runs")
+        expect(container.log.read_text().split() == ["root:644", "glimpse:644"], "the entries' options apply")
+
+        write_kolla_files(files, "third")
+        (files / "glimpse.toml").write_text("unknown = 1\n")
+        expect_refusal(ALWAYS | {"KOLLA_BOOTSTRAP": ""}, "unknown")
+        (files / "glimpse.toml").unlink()
+        expect_refusal(ALWAYS, "glimpse.toml does not exist")
+        (files / "config.json").write_text("{")
+        expect_refusal(ALWAYS, "cannot apply")

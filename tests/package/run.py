@@ -1,0 +1,93 @@
+"""Stage `package`: builds the packages, and tests them and the Helm chart. Needs root, and tests/manual in PYTHONPATH.
+
+The tests run as the first process of new PID, mount and network namespaces, so they reach no other host, and their
+processes, mounts and links disappear when they end.
+"""
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import archives
+import chart
+import image
+import service
+from common import Packages, run
+from markdown import ROOT
+
+Test = Callable[[Packages], None]
+
+# The groups run in parallel, and the tests of a group in order.
+GROUPS: list[list[Test]] = [
+    [
+        service.the_deb_installs_serves_upgrades_and_keeps_its_data,
+        archives.the_deb_is_complete_and_passes_lintian,
+    ],
+    [
+        archives.the_rpm_is_complete_and_installs,
+        archives.the_tarball_is_complete_and_its_binary_runs,
+        image.the_image_starts_without_kolla_and_converts,
+        image.the_image_follows_kollas_convention,
+        chart.the_charts_default_configurations_are_valid,
+        chart.the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume,
+    ],
+]
+
+
+def passes(test: Test, packages: Packages) -> bool:
+    started = time.monotonic()
+    try:
+        test(packages)
+    except Exception:
+        print(f"{test.__name__} FAILED:\n{traceback.format_exc()}", file=sys.stderr, flush=True)
+        return False
+    print(f"{test.__name__} passed in {time.monotonic() - started:.0f} s", flush=True)
+    return True
+
+
+def run_inside(packages: Packages, words: str) -> int:
+    if os.getpid() != 1:
+        sys.exit("--inside is only for the script's own use")
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+
+    def run_group(tests: list[Test]) -> list[bool]:
+        return [passes(test, packages) for test in tests if words in test.__name__]
+
+    with ThreadPoolExecutor() as pool:
+        results = [result for group in pool.map(run_group, GROUPS) for result in group]
+    return 0 if results and all(results) else 1
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for option, meaning in (
+        ("--binary", "the glimpse binary"),
+        ("--helm", "the helm binary"),
+        ("--dir", "a directory on a disk, in which the Debian trees are kept"),
+    ):
+        parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
+    parser.add_argument("--only", default="", help="run only the tests whose names contain this")
+    parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    os.umask(0o022)
+    if options.inside:
+        return run_inside(Packages(options.binary, options.dir, options.inside, options.helm), options.only)
+
+    with ThreadPoolExecutor() as pool:
+        trees = {"debian": "tests/package/root.sh", "base": "ops/package/image/base.sh"}
+        list(pool.map(lambda tree: subprocess.run([ROOT / trees[tree], options.dir / tree], check=True), trees))
+    with tempfile.TemporaryDirectory(dir=options.dir) as directory:
+        Packages(options.binary, options.dir, Path(directory), options.helm).build()
+        command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--kill-child", "--mount-proc", "--net"]
+        return subprocess.run([*command, sys.executable, "-B", *sys.argv, "--inside", directory]).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

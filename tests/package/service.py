@@ -1,0 +1,186 @@
+"""Installs, uses, upgrades and removes the deb as the manual describes, on a clean Debian with its own systemd."""
+
+import json
+import shutil
+import subprocess
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from common import Packages, overlay, run
+from machine import PATH, TIMEOUT, Failure, expect, wait_until
+from markdown import read_page
+
+INSTALL = read_page("docs/install.md")
+UPGRADE = read_page("docs/upgrade.md")
+CONFIG = "/etc/glimpse/glimpse.toml"
+EDGE = "http://127.0.0.1:9392"
+EDGE_CONFIG = """
+node.data_dir = "/var/lib/glimpse-edge/glimpse-data"
+api.listen = "127.0.0.1:9392"
+admin.listen = "127.0.0.1:9395"
+edge.upstream = "http://127.0.0.1:9292"
+"""
+NOVA_CONFIG = """
+[edge.nova]
+instances_path = "/var/lib/nova/instances"
+credentials = "/etc/clouds.yaml"
+cloud = "host"
+"""
+CLOUDS = json.dumps({"clouds": {"host": {"auth_type": "none", "auth": {"endpoint": "http://127.0.0.1:9292"}}}})
+CONVERSION = '[import]\nplugins = ["image_conversion"]\n'
+
+
+class Debian:
+    def __init__(self, root: Path, init: int) -> None:
+        self.root, self.init = root, init
+
+    def run(self, script: str, code: int = 0) -> str:
+        environment = ["env", "-i", f"PATH={PATH}", "HOME=/root", "DEBIAN_FRONTEND=noninteractive"]
+        shell = ["bash", "-euo", "pipefail", "-c", f"cd /srv\n{script}"]
+        return run("nsenter", "--all", f"--target={self.init}", *environment, *shell, code=code).strip()
+
+    def show(self, unit: str, name: str) -> str:
+        return self.run(f"systemctl show --value --property={name} {unit}")
+
+    def expect_image(self, name: str, file: str, options: str = "") -> None:
+        self.run(f"glimpse image download {name} - {options} | cmp - {file}")
+
+
+@contextmanager
+def own_cgroups() -> Iterator[list[Path]]:
+    """Creates a cgroup in each hierarchy that systemd uses, so that the guest's systemd manages nothing else."""
+    top = Path("/sys/fs/cgroup")
+    hierarchies = [path for path in (top, top / "systemd", top / "unified") if (path / "cgroup.procs").exists()]
+    name = f"glimpse-package-{uuid.uuid4().hex}"
+    groups = [hierarchy / name for hierarchy in hierarchies]
+    for group in groups:
+        group.mkdir()
+    try:
+        yield groups
+    finally:
+        subprocess.run(["find", *groups, "-depth", "-type", "d", "-delete"])
+
+
+@contextmanager
+def boot(packages: Packages) -> Iterator[Debian]:
+    root = overlay(packages.cache / "debian", packages.directory / "debian")
+    console = packages.directory / "console.log"
+    with own_cgroups() as groups, console.open("w") as log:
+        enter = "".join(f"echo 0 > {group}/cgroup.procs; " for group in groups)
+        options = "--boot --private-network --register=no --keep-unit --link-journal=no --console=pipe --bind=/dev/fuse"
+        nspawn = subprocess.Popen(
+            ["sh", "-ec", f'{enter} exec systemd-nspawn {options} --machine=debian --directory="$0"', root],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+        )
+
+        def find_init() -> int | None:
+            if nspawn.poll() is not None:
+                raise RuntimeError(f"systemd-nspawn has ended:\n{console.read_text()}")
+            children = subprocess.run(["pgrep", "-x", "systemd", "-P", str(nspawn.pid)], capture_output=True).stdout
+            return int(children) if children else None
+
+        try:
+            wait_until(find_init, "systemd starts")
+            debian = Debian(root, find_init() or 0)
+            wait_until(lambda: debian.show("multi-user.target", "ActiveState") == "active", "Debian has booted")
+            try:
+                yield debian
+            except (Failure, subprocess.TimeoutExpired):
+                print(debian.run("journalctl --no-pager --lines=40 --output=cat | cut -c-300"))
+                raise
+        finally:
+            nspawn.terminate()
+            nspawn.wait(TIMEOUT)
+
+
+def install(debian: Debian) -> None:
+    commands = INSTALL.block("Install a package").text.splitlines()
+    expect(len(commands) == 3 and not set("&;|") & set("".join(commands)), "the first image takes three commands")
+    # The test's apt installs no recommended packages, so this also shows that the dependencies are enough.
+    debian.run(f"{commands[0]} -y")
+    state = debian.show("glimpse", "ActiveState"), debian.show("glimpse", "UnitFileState")
+    expect(state == ("inactive", "disabled"), "a new node waits, so that it can still join a cluster")
+    debian.run("\n".join(commands[1:]))
+    wait_until(lambda: debian.show("glimpse", "StatusText") == "Serving", "the node has reported its status")
+    expect(debian.run(f"ps -o user= {debian.show('glimpse', 'MainPID')}") == "glimpse", "the node runs as its user")
+    debian.expect_image("first", "disk.qcow2")
+    debian.run("systemctl reload glimpse; systemd-analyze verify --man=no /lib/systemd/system/glimpse*.service")
+
+
+def convert(debian: Debian) -> None:
+    debian.run(f"apt install -y qemu-utils; echo '{CONVERSION}' >> {CONFIG}; systemctl restart glimpse")
+    debian.run("glimpse image create --name converted --disk-format qcow2")
+    debian.run("glimpse image import converted --file disk.qcow2 --wait")
+    expect(json.loads(debian.run("glimpse image show converted -o json"))["disk_format"] == "raw", "it is converted")
+    debian.expect_image("converted", "disk.raw")
+
+
+def start_edge_and_mount(debian: Debian) -> None:
+    debian.run("systemctl start glimpse-edge", code=1)
+    expect(debian.show("glimpse-edge", "ActiveState") == "failed", "an edge without an upstream is not restarted")
+    config = debian.root / "etc/glimpse/edge.toml"
+    config.write_text(EDGE_CONFIG)
+    debian.run("systemctl enable --now glimpse-edge")
+    debian.expect_image("first", "disk.qcow2", f"--endpoint {EDGE}")
+
+    config.write_text(EDGE_CONFIG + NOVA_CONFIG)
+    (debian.root / "etc/clouds.yaml").write_text(CLOUDS)
+    drop_in = debian.root / "etc/systemd/system/glimpse-edge.service.d/override.conf"
+    drop_in.parent.mkdir()
+    drop_in.write_text(read_page("docs/mount.md").block("Mount for Nova", language="ini").text)
+    debian.run("""
+        useradd --system --user-group nova
+        install -d -o nova -g nova /var/lib/nova/instances
+        chgrp nova /etc/glimpse/edge.toml
+        systemctl daemon-reload
+        systemctl enable --now glimpse-mount
+        findmnt /var/lib/nova/instances/.glimpse/view
+        systemctl restart glimpse-edge
+        glimpse image upload disk.raw --name lazy --disk-format raw --visibility public
+    """)
+    read_cache = "cmp /var/lib/nova/instances/_base/*[0-9a-f] disk.raw"
+    wait_until(lambda: debian.run(read_cache) == "", "Nova's image cache has the image, through the mount")
+
+
+def upgrade(debian: Debian, packages: Packages) -> None:
+    packages.build("--format", "deb", "--revision", "2", output="newer")
+    debian.run("rm glimpse_*.deb")
+    shutil.copy(packages.find("*.deb", "newer"), debian.root / "srv")
+    before = {unit: debian.show(unit, "MainPID") for unit in ("glimpse", "glimpse-edge", "glimpse-mount")}
+    configuration = debian.run("cat /etc/glimpse/*; stat --format='%U:%G %a' /etc/glimpse/*")
+    debian.run(UPGRADE.block("Upgrade a package").text)
+    expect(debian.run("dpkg-query --show glimpse").endswith("-2"), "the newer package is installed")
+    for unit, process in before.items():
+        expect(debian.show(unit, "ActiveState") == "active", f"{unit} runs")
+        is_restarted = debian.show(unit, "MainPID") != process
+        expect(is_restarted == (unit != "glimpse-mount"), f"only the node and the edge are restarted: {unit}")
+    kept = debian.run("cat /etc/glimpse/*; stat --format='%U:%G %a' /etc/glimpse/*")
+    expect(kept == configuration, "the edited configurations are kept")
+    debian.expect_image("converted", "disk.raw")
+
+
+def remove(debian: Debian) -> None:
+    debian.run(f"apt remove -y glimpse; test ! -e /usr/bin/glimpse; grep -q image_conversion {CONFIG}")
+    debian.run("pgrep -x glimpse", code=1)
+    debian.run("apt purge -y glimpse; test ! -e /etc/glimpse")
+    expect(not debian.run("find /etc/systemd -type l -name 'glimpse*'"), "no unit is left enabled")
+    debian.run("apt install -y ./glimpse_*.deb; systemctl start glimpse")
+    debian.expect_image("first", "disk.qcow2")
+    debian.expect_image("converted", "disk.raw")
+
+
+def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> None:
+    with boot(packages) as debian:
+        files = debian.root / "srv"
+        shutil.copy(packages.find("*.deb"), files)
+        (files / "disk.raw").write_bytes(b"glimpse\n" * 2**18)
+        run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "disk.raw", "disk.qcow2", cwd=files)
+        install(debian)
+        convert(debian)
+        start_edge_and_mount(debian)
+        upgrade(debian, packages)
+        remove(debian)
