@@ -26,10 +26,8 @@ Test = Callable[[Packages], None]
 
 # The groups run in parallel, and the tests of a group in order.
 GROUPS: list[list[Test]] = [
-    [
-        service.the_deb_installs_serves_upgrades_and_keeps_its_data,
-        archives.the_deb_is_complete_and_passes_lintian,
-    ],
+    [service.the_deb_installs_serves_upgrades_and_keeps_its_data],
+    [archives.the_deb_is_complete_and_passes_lintian],
     [
         archives.the_rpm_is_complete_and_installs,
         archives.the_tarball_is_complete_and_its_binary_runs,
