@@ -19,8 +19,13 @@ use crate::{Options, row::format_number};
 /// The line that a child process prints when it pauses to let the other build run.
 const PAUSE: &str = "-- pause --";
 
-/// The fraction by which the new build may be worse than the baseline.
-const TOLERANCE: f64 = 0.05;
+/// The ID of the row that compares a build whose tracing is off with a baseline that has no tracing.
+pub(crate) const TRACING_OFF: &str = "tracing-off";
+
+/// Returns the fraction by which the new build may be worse than the baseline in the row `id`.
+fn tolerance(id: &str) -> f64 {
+    if id == TRACING_OFF { 0.02 } else { 0.05 }
+}
 
 /// Pauses this child process so that the other build can run, and returns when the parent resumes it.
 pub(crate) fn wait_for_turn() {
@@ -146,7 +151,7 @@ struct Comparison {
     new: Option<f64>,
     /// The new measurement divided by the baseline's.
     ratio: Option<f64>,
-    /// Whether the new build is worse by more than `TOLERANCE`, or `None` if a build has no result.
+    /// Whether the new build is worse by more than the row's tolerance, or `None` if a build has no result.
     is_worse: Option<bool>,
 }
 
@@ -174,7 +179,7 @@ fn merge(baseline: &[Measurement], new: &[Measurement]) -> Vec<Comparison> {
             baseline,
             new,
             ratio: both.map(|(old, new)| new / old),
-            is_worse: both.map(|(old, new)| sign * (new - old) > TOLERANCE * old.abs()),
+            is_worse: both.map(|(old, new)| sign * (new - old) > tolerance(id) * old.abs()),
         });
     }
     rows
@@ -209,7 +214,7 @@ fn print_table(rows: &[Comparison]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Measurement, merge};
+    use super::{Measurement, TRACING_OFF, merge};
 
     fn measured(what: &str, unit: &str, median: f64) -> Measurement {
         Measurement {
@@ -232,6 +237,20 @@ mod tests {
         ] {
             let rows = merge(&[measured("a", unit, 100.0)], &[measured("a", unit, new)]);
             assert_eq!(rows[0].is_worse, Some(is_worse), "{new} {unit}");
+        }
+    }
+
+    #[test]
+    fn tracing_off_is_worse_beyond_two_percent() {
+        let row = |median| Measurement {
+            id: TRACING_OFF.to_owned(),
+            ..measured("a", "1/s", median)
+        };
+        for (new, is_worse) in [(97.0, true), (99.0, false)] {
+            assert_eq!(
+                merge(&[row(100.0)], &[row(new)])[0].is_worse,
+                Some(is_worse)
+            );
         }
     }
 

@@ -1,11 +1,12 @@
-//! The admin listener, which serves `/metrics`, `/live`, `/ready`, `/status`, `/workers`, `/doctor`, `POST /reload` and
-//! `POST /snapshot`. A reload reads only the operator's own files, and a snapshot is written only to the data
-//! directory, so neither lets a caller supply or extract data.
+//! The admin listener, which serves `/metrics`, `/live`, `/ready`, `/status`, `/workers`, `/doctor`, `/console/`,
+//! `POST /reload` and `POST /snapshot`. A reload reads only the operator's own files, and a snapshot is written only to
+//! the data directory, so neither lets a caller supply or extract data.
 //!
 //! The listener is separate from the API and binds to loopback by default. It has its own connections, so it keeps
 //! responding while the API is at its limits or draining.
 
 mod cluster;
+mod console;
 pub(crate) mod doctor;
 mod scrape;
 mod workers;
@@ -253,9 +254,9 @@ impl Admin {
         }
     }
 
-    /// Builds the router for the admin listener.
+    /// Builds the router for the admin listener. It must be called inside a Tokio runtime.
     pub fn router(self) -> Router {
-        let routes = Router::new()
+        let routes = console::router(&self.app)
             .route("/reload", post(reload))
             .route("/snapshot", post(snapshot))
             .route("/doctor", get(doctor::list))
@@ -274,6 +275,9 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     admin.app.metrics.node_ready.set(ready.into());
     let pool_lost = !admin.pool_problems(warnings).is_empty();
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
+    let metrics = Arc::clone(&admin.app.metrics);
+    let keep_free = admin.app.config.node.keep_free;
+    admin.disks.observe_space(metrics, keep_free).await;
     // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
     blocking(move || {
         let app = &admin.app;

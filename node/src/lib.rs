@@ -13,6 +13,7 @@ pub mod reload;
 mod systemd;
 #[cfg(test)]
 mod tests;
+mod trace_export;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -92,7 +92,7 @@ impl Node {
         if let Some(certificate) = &certificate {
             api = api.with_tls(Arc::clone(certificate), config.api.tls.handshake_timeout);
         }
-        let token = glimpse_http::admin::required_token(&config, &data_dir)?;
+        let token = glimpse_http::admin::listener_token(&config, &data_dir)?;
         let admin = glimpse_http::admin::bind(&config, token)?;
         let mut listener = match config.cluster.listen.as_str() {
             "" => None,

@@ -5,6 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use glimpse_config::Config;
 use glimpse_data::stores::named::Stores;
+use glimpse_host::metrics::Metrics;
 use rustix::fs::{Access, StatVfsMountFlags};
 use tokio::sync::Semaphore;
 
@@ -81,6 +82,22 @@ impl Disks {
     pub fn and(mut self, stores: &Stores) -> Self {
         self.stores = stores.clone();
         self
+    }
+
+    /// Copies the free space of the required directories into the metrics. A hung disk leaves them as they are.
+    pub(crate) async fn observe_space(&self, metrics: Arc<Metrics>, keep_free: u64) {
+        let (watched, limiter) = (Arc::clone(&self.watched), Arc::clone(&self.check_limiter));
+        let observe = async move {
+            let permit = limiter.acquire_owned().await;
+            tokio::task::spawn_blocking(move || {
+                let required = watched.iter().filter(|dir| dir.is_required);
+                let paths: Vec<_> = required.map(|dir| dir.path.as_path()).collect();
+                metrics.observe_disks(&paths, keep_free);
+                drop(permit);
+            })
+            .await
+        };
+        drop(tokio::time::timeout(CHECK_TIMEOUT, observe).await);
     }
 
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it

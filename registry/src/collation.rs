@@ -59,25 +59,57 @@ pub(crate) fn distinct(names: &[String]) -> BTreeSet<String> {
 
 /// Returns the index keys (postings) of all image names that equal `wanted` under the collation.
 pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
-    let end = [Kind::Name as u8 + 1];
     let mut found = Vec::new();
     let mut next = Some(String::new());
     while let Some(from) = next {
-        let start = Posting::text(TextColumn::Name, &from).chunk_key(0);
-        let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
-        let mut sets = view.state().bitmaps(span, Direction::Ascending)?;
-        let Some((key, _)) = sets.next().transpose()? else {
+        let Some(name) = first_name_from(view, &from)? else {
             break;
         };
-        // A damaged key that sorts before `from` would make the scan loop forever.
-        let name = Posting::text_from_key(&key).filter(|name| *name >= from);
-        let name = name.ok_or_else(|| fault("reading an index key")("it contains no name"))?;
         if names_equal(&name, wanted) {
             found.push(Posting::text(TextColumn::Name, &name));
         }
         next = next_prefix(&name, wanted);
     }
     Ok(found)
+}
+
+impl View {
+    /// Returns up to `limit` image names that begin with `prefix` under the collation. The names are in byte order, and
+    /// none sorts before `from`.
+    pub fn names_with_prefix(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<String>> {
+        let weight = |character: char| equivalents(character).next();
+        let length = prefix.chars().count();
+        let mut found = Vec::new();
+        let mut next = Some(from.to_owned());
+        while let Some(from) = next.filter(|_| found.len() < limit) {
+            let Some(name) = first_name_from(self, &from)? else {
+                break;
+            };
+            let start = name.chars().take(length).map(weight);
+            if start.eq(prefix.chars().map(weight)) {
+                next = Some(format!("{name}\0"));
+                found.push(name);
+            } else {
+                next = next_prefix(&name, prefix);
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Returns the lowest image name that does not sort before `from`.
+fn first_name_from(view: &View, from: &str) -> Result<Option<String>> {
+    let start = Posting::text(TextColumn::Name, from).chunk_key(0);
+    let end = [Kind::Name as u8 + 1];
+    let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
+    let mut sets = view.state().bitmaps(span, Direction::Ascending)?;
+    let Some((key, _)) = sets.next().transpose()? else {
+        return Ok(None);
+    };
+    // A damaged key that sorts before `from` would make a scan loop forever.
+    let name = Posting::text_from_key(&key).filter(|name| name.as_str() >= from);
+    let name = name.ok_or_else(|| fault("reading an index key")("it contains no name"))?;
+    Ok(Some(name))
 }
 
 /// Returns where the skip scan seeks next: the lowest string after `name` that is a prefix of a name equal to `wanted`

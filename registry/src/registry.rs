@@ -21,6 +21,7 @@ use std::{
 use glimpse_replication::{
     Clock, Handle, LogIndex, MemberChange, Syncs, Unavailable, transport::Message,
 };
+use glimpse_trace::Span;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -138,7 +139,9 @@ impl Registry {
             bounds,
             only_at,
         };
-        let outcome = self.backend.apply(envelope).await?;
+        let mut span = write_span(&envelope.command);
+        let applied = self.backend.apply(envelope).await;
+        let outcome = span.record(applied)?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(match rejection == Rejection::Closed {
                 true => closed_error(self.closed()).into(),
@@ -224,6 +227,17 @@ impl Proposer {
 /// Returns the error that callers of a closed registry receive.
 fn closed_error(why: Option<Arc<str>>) -> Unavailable {
     Unavailable::Away(why.unwrap_or_else(|| Rejection::Closed.to_string().into()))
+}
+
+/// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.
+fn write_span(command: &Command) -> Span {
+    let mut span = Span::child("registry write");
+    if span.is_sampled() {
+        let text = format!("{command:?}");
+        let name = text.split([' ', '(']).next();
+        span.set_text("registry.command", name.unwrap_or_default());
+    }
+    span
 }
 
 fn micros(duration: Duration) -> u64 {

@@ -10,6 +10,14 @@ use crate::{
     row::{PassCriterion, Row},
 };
 
+/// Returns the request that creates an image.
+pub(super) fn request() -> RequestPattern {
+    RequestPattern::Post {
+        path: "/v2/images".to_owned(),
+        body: r#"{"name":"bench","disk_format":"raw","container_format":"bare"}"#.to_owned(),
+    }
+}
+
 pub(super) fn run(
     options: &Options,
     ours: &Glimpse,
@@ -19,10 +27,7 @@ pub(super) fn run(
     if !options.wants("create") {
         return Ok(());
     }
-    let ask = RequestPattern::Post {
-        path: "/v2/images".to_owned(),
-        body: r#"{"name":"bench","disk_format":"raw","container_format":"bare"}"#.to_owned(),
-    };
+    let ask = request();
     for (clients, bar) in [(1, 3.0), (64, 30.0)] {
         let (mut we, mut they) = (Vec::new(), Vec::new());
         for _ in options.each_round() {

@@ -14,12 +14,14 @@ mod list_flat;
 mod memory;
 mod migration;
 mod nodes;
+mod notifications;
 mod reconnect;
 mod restart;
 mod serve;
 mod show_list;
 mod side;
 mod stores;
+mod traces;
 mod two_copies;
 mod upload;
 mod workers;
@@ -38,7 +40,7 @@ use std::{path::PathBuf, time::Instant};
 
 use anyhow::Result;
 
-use crate::{Options, api::Api, glance::Glance, glimpse::Glimpse, row::Row};
+use crate::{Options, api::Api, baseline::TRACING_OFF, glance::Glance, glimpse::Glimpse, row::Row};
 
 /// The CPU that the server and the client share in the serving benchmarks. On loopback, two CPUs would contend for one
 /// socket, which can reverse the ranking.
@@ -58,6 +60,9 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         "restart",
         "reconnect",
         "keep-alive",
+        notifications::ROW,
+        TRACING_OFF,
+        traces::SAMPLED,
     ])?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     let needs_reference = ["show", "list", "create", "upload", "download", "memory"]
@@ -95,6 +100,9 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     record("memory", memory::run(options, &reference_memory, &mut rows));
     record("restart", restart::run(options, &mut rows));
     record("reconnect", reconnect::run(options, &mut rows));
+    record(notifications::ROW, notifications::run(options, &mut rows));
+    record(TRACING_OFF, traces::off(options, &mut rows));
+    record(traces::SAMPLED, traces::sampled(options, &mut rows));
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }

@@ -13,8 +13,8 @@ use crate::{
     web::HttpServer,
 };
 
-const RANGE: u64 = 64 << 10;
-const RANGE_CONNECTIONS: usize = 32;
+pub(super) const RANGE: u64 = 64 << 10;
+pub(super) const RANGE_CONNECTIONS: usize = 32;
 
 pub(super) fn run(
     options: &Options,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     AdminConfig, ApiConfig, AuthConfig, CacheConfig, ClusterConfig, EdgeConfig, ImportConfig,
-    KeyManagerConfig, KeystoneConfig, Limits, LocationsConfig, NodeConfig, OutboundConfig,
-    Placement, RegistryConfig, SiteConfig, StoreConfig, WorkersConfig,
+    KeyManagerConfig, KeystoneConfig, Limits, LocationsConfig, NodeConfig, NotificationsConfig, OutboundConfig,
+    Placement, RegistryConfig, SiteConfig, StoreConfig, TracingConfig, WorkersConfig,
 };
 
 /// The whole configuration.
@@ -53,8 +53,12 @@ pub struct Config {
     pub outbound: OutboundConfig,
     /// The `[workers]` section of the configuration: the background workers.
     pub workers: WorkersConfig,
+    /// The `[notifications]` section of the configuration: the broker and the webhooks that receive events.
+    pub notifications: NotificationsConfig,
     /// The `[log]` section of the configuration: the level and format of the log.
     pub log: LogConfig,
+    /// The `[tracing]` section of the configuration: OpenTelemetry traces.
+    pub tracing: TracingConfig,
     /// The keys that were set by environment variables.
     #[serde(skip)]
     pub overrides: Vec<Override>,
@@ -87,7 +91,9 @@ impl Default for Config {
             locations: LocationsConfig::default(),
             outbound: OutboundConfig::default(),
             workers: WorkersConfig::default(),
+            notifications: NotificationsConfig::default(),
             log: LogConfig::default(),
+            tracing: TracingConfig::default(),
             overrides: Vec::new(),
             file: None,
         }

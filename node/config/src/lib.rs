@@ -22,6 +22,7 @@ mod schema;
 pub mod sections;
 #[cfg(test)]
 mod tests;
+mod transport_url;
 mod validate;
 mod warnings;
 
@@ -52,6 +53,7 @@ pub use self::{
         maintenance::{PurgerConfig, RegistryAuditorConfig, SnapshotterConfig, UpdaterConfig},
         nbd::{NbdConfig, NbdLimits},
         node::{AdminAuth, AdminConfig, NodeConfig},
+        notifications::{AmqpConfig, AmqpDriver, NotificationsConfig, WebhookConfig},
         nova::{NovaConfig, NovaMode, NovaRule},
         outbound::{LocationsConfig, OutboundConfig},
         placement::Placement,
@@ -59,10 +61,12 @@ pub use self::{
         remote::{RemoteConfig, RemoteContent},
         sites::{SiteConfig, SiteReplicatorConfig, load_site_cloud},
         store::{StoreCache, StoreConfig},
+        tracing::TracingConfig,
         uri_filter::UriFilter,
         workers::{
             CleanerConfig, PrefetcherConfig, ReaperConfig, ReplicatorConfig, StoreAuditorConfig,
             WorkersConfig,
         },
     },
+    transport_url::Broker,
 };

@@ -14,6 +14,7 @@ mod nova;
 mod placement;
 mod sites;
 mod stores;
+mod tracing;
 
 use glimpse_host::telemetry::parse_level;
 
@@ -50,7 +51,11 @@ impl Config {
         self.check_cors_and_healthcheck(&mut found);
         self.check_plugins(&mut found);
         self.check_bounds(&mut found);
+        self.check_tracing(&mut found);
         found.require_ok("log.level", parse_level(&self.log.level));
+        if self.log.journal && self.log.file.is_some() {
+            found.add("log.journal", "cannot be combined with log.file");
+        }
         found.0
     }
 

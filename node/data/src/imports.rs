@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -39,6 +40,10 @@ pub struct RunningImport {
     pub is_rolling_back: bool,
     /// Cancelled to interrupt the job.
     pub lost: CancellationToken,
+    /// The bytes that the job has transferred in its current step: fetching the data, or writing it to the stores.
+    pub bytes: Arc<AtomicU64>,
+    /// The bytes that the current step will transfer, or 0 if that is unknown.
+    pub expected_bytes: Arc<AtomicU64>,
 }
 
 impl ImportJobs {

@@ -1,4 +1,7 @@
-//! The admin listener of an edge: `/live`, `/ready`, `/metrics`, `/status`, `/boot-sets`, `/doctor` and `/reload`.
+//! The admin listener of an edge: `/live`, `/ready`, `/metrics`, `/status`, `/boot-sets`, `/doctor`, `/reload` and
+//! `/console/`.
+
+mod console;
 
 use std::sync::Arc;
 
@@ -27,7 +30,7 @@ struct Admin {
 pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
     let status = get(async |State(admin)| blocking_json_response(admin, Admin::status).await);
     let sets = get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await);
-    let routes = Router::new()
+    let routes = console::router(&edge)
         .fallback(async || error_response(StatusCode::NOT_FOUND, NO_SUCH_ROUTE))
         .route("/reload", post(reload_configuration))
         .route("/doctor", get(list_checks))
@@ -51,6 +54,12 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         let edge = &admin.edge;
         let (metrics, upstream) = (&edge.metrics, &edge.upstream);
         metrics.observe_cache(&edge.cache);
+        metrics.observe_disks(&[edge.config.node.data_dir.as_path()], 0);
+        let dropped = metrics.log_dropped_lines.inner();
+        dropped.store(
+            glimpse_host::telemetry::dropped_lines(),
+            std::sync::atomic::Ordering::Relaxed,
+        );
         metrics.observe_process(&edge.overload);
         metrics
             .node_ready

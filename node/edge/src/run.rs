@@ -119,7 +119,7 @@ impl RunningEdge {
                 cause,
             })?);
         }
-        let token = glimpse_http::admin::required_token(config, &data_dir)?;
+        let token = glimpse_http::admin::listener_token(config, &data_dir)?;
         let admin = glimpse_http::admin::bind(config, token)?.map(|server| {
             glimpse_http::admin::spawn(server, admin::router(Arc::clone(&edge), stopping.clone()))
         });

@@ -5,6 +5,7 @@
 //! are copied in by [`Metrics::observe`] on each scrape. A test checks that `docs/reference/metrics.md` matches
 //! [`Metrics::document`].
 
+mod disks;
 mod labels;
 mod observed;
 mod recording;
@@ -18,8 +19,9 @@ use prometheus_client::{
     registry::Registry,
 };
 
+pub use self::disks::DiskLabel;
 pub use self::labels::{
-    BuildLabel, CallLabels, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel,
+    BuildLabel, CallLabels, DestinationLabel, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel,
     StateLabel, StoreLabel, WorkerLabels,
 };
 pub use self::registration::Description;
@@ -48,8 +50,19 @@ metrics! {
     process_lateness: Gauge = "process_lateness_milliseconds",
         "Latest scheduling delay: how long work waited for a CPU. New downloads are rejected above \
          limits.max_scheduling_delay";
+    trace_exported_spans: Counter = "trace_exported_spans_total",
+        "Spans that the OpenTelemetry collector has accepted";
+    trace_dropped_spans: Counter = "trace_dropped_spans_total",
+        "Spans dropped because the export queue was full or the export failed";
+    disk_free: Family<DiskLabel, Gauge> = "disk_free_bytes",
+        "Free space of each file system that holds the data directory or a file store";
+    disk_size: Family<DiskLabel, Gauge> = "disk_size_bytes",
+        "Size of each file system that holds the data directory or a file store";
+    disk_reserved: Family<DiskLabel, Gauge> = "disk_reserved_bytes",
+        "Free space that uploads leave unused: node.keep_free on the file system of a node's data directory, \
+         otherwise 0";
     log_dropped_lines: Counter = "log_dropped_lines_total",
-        "Log lines dropped because the log reader was too slow or had exited";
+        "Log lines dropped because the log reader was too slow or had exited, or the log file was not writable";
 
     policy_reloads: Counter = "policy_reloads_total",
         "Policy reloads, after a file change or on request";
@@ -210,6 +223,17 @@ metrics! {
     purger_left_keys: Counter = "purger_left_keys_total",
         "Encryption keys of deleted images that were left behind because they may belong to another project, the key \
          manager refused, or the purger gave up";
+
+    notifications_backlog: Family<DestinationLabel, Gauge> = "notifications_backlog",
+        "Events that wait for delivery to a destination. Every node reports the same value";
+    notifications_backlog_age: Family<DestinationLabel, Gauge> = "notifications_backlog_age_seconds",
+        "Age of the oldest event that waits for delivery to a destination. Every node reports the same value";
+    notifications_dropped: Family<DestinationLabel, Counter> = "notifications_dropped_total",
+        "Events that a destination will never get because the backlog was full. Every node reports the same value";
+    notifications_sent: Family<DestinationLabel, Counter> = "notifications_sent_total",
+        "Events that this node has delivered to a destination";
+    notifications_failures: Family<DestinationLabel, Counter> = "notifications_failures_total",
+        "Failed attempts of this node to deliver events to a destination";
 
     worker_steps: Family<WorkerLabels, Counter> = "worker_steps_total",
         "Successful steps of a worker";
@@ -466,7 +490,7 @@ impl Metrics {
         let mut out = String::from(
             "# Metrics\n\n\
              The admin listener (`admin.listen`) serves these metrics at `/metrics`, in OpenMetrics text format.\n\
-             [monitoring.md](../monitoring.md) suggests alerts.\n\n\
+             [monitoring.md](../monitoring.md) describes the alerts and dashboards.\n\n\
              This page is generated from `node/host/src/metrics.rs`. Do not edit it by hand.\n\n\
              | Name | Type | Meaning |\n| --- | --- | --- |\n",
         );

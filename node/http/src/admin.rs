@@ -1,7 +1,8 @@
 //! The parts of the admin listener that nodes and edges share: binding it, the token check, the monitoring routes, the
-//! middleware around every route, and the response formats.
+//! web console, the middleware around every route, and the response formats.
 
 mod auth;
+pub mod console;
 pub mod doctor;
 
 use std::{any::Any, sync::Arc};
@@ -26,7 +27,7 @@ use tower_http::{
     catch_panic::CatchPanicLayer, compression::CompressionLayer, limit::RequestBodyLimitLayer,
 };
 
-pub use self::auth::{RequiredToken, required_token};
+pub use self::auth::{ListenerToken, listener_token};
 use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
 
 /// Maximum size of a request body. It is not configurable, because no admin route reads a body.
@@ -36,13 +37,13 @@ const MAX_BODY_BYTES: usize = 64 << 10;
 pub struct AdminServer {
     /// The bound socket.
     pub server: Server,
-    token: Option<RequiredToken>,
+    token: Option<ListenerToken>,
 }
 
-/// Binds the admin listener, or returns `None` if `admin.listen` is empty. `token` is the result of [`required_token`].
+/// Binds the admin listener, or returns `None` if `admin.listen` is empty. `token` is the result of [`listener_token`].
 pub fn bind(
     config: &Config,
-    token: Option<RequiredToken>,
+    token: Option<ListenerToken>,
 ) -> Result<Option<AdminServer>, ListenError> {
     let listen = config.admin.listen.as_str();
     if listen.is_empty() {

@@ -194,6 +194,11 @@ fn unknown_worker(admin: &Admin, name: &str) -> Response {
 }
 
 fn status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
+    json(StatusCode::OK, &describe(admin, workers))
+}
+
+/// Returns the status and the settings of each worker.
+pub(super) fn describe(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
     let entries = workers.iter().map(|worker| {
         let (status, set) = (worker.status(), notes::settings(registry, worker.name));
@@ -210,7 +215,7 @@ fn status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
         entry["paused"] = json!(notes::is_paused(registry, worker.name));
         entry
     });
-    json(StatusCode::OK, &Value::from_iter(entries))
+    entries.collect()
 }
 
 #[cfg(test)]

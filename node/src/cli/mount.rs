@@ -39,8 +39,7 @@ pub(super) struct MountCommand {
 impl MountCommand {
     pub(super) fn run(&self) -> CommandResult {
         let config = self.server.config_file().load()?;
-        let _log = telemetry::start(&config.log)
-            .map_err(|cause| CommandError::Usage(format!("log.level: {cause}")))?;
+        let _log = telemetry::start(&config.log).map_err(CommandError::Usage)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(RUNTIME_THREADS)
             .enable_all()
@@ -56,7 +55,12 @@ impl MountCommand {
         let mut terminate = listen(SignalKind::terminate())?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         // A closed terminal must not take the disks from running guests.
-        let _ignored = listen(SignalKind::hangup())?;
+        let mut hangup = listen(SignalKind::hangup())?;
+        tokio::spawn(async move {
+            while hangup.recv().await.is_some() {
+                drop(tokio::task::spawn_blocking(telemetry::reopen_file).await);
+            }
+        });
         let mut mount = tokio::select! {
             mount = self.mount(config) => mount?,
             _ = terminate.recv() => return Ok(ExitCode::SUCCESS),

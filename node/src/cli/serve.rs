@@ -12,7 +12,12 @@ use crate::node::{self, StartError};
 pub(super) fn serve(config: Config) -> ExitCode {
     let log = match telemetry::start(&config.log) {
         Ok(guard) => Arc::new(guard),
-        Err(cause) => return fail(EXIT_USAGE, &format!("log.level: {cause}")),
+        Err(cause) => return fail(EXIT_USAGE, &cause),
+    };
+    // Dropped after the runtime has stopped, so that the spans of the last requests are sent.
+    let _traces = match crate::trace_export::TraceExport::start(&config) {
+        Ok(export) => export,
+        Err(cause) => return fail(EXIT_USAGE, &cause),
     };
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .thread_name("serve")

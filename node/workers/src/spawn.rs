@@ -114,6 +114,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn(prefetcher::Prefetcher::from_services(shared()));
     let plane = Arc::clone(&services.plane);
     spawner.spawn_task(glimpse_data::cached::save_periodically(plane));
+    spawner.spawn_task(services.registry.clone().write_reports());
     spawner.spawn(cleaner::Cleaner::from_services(shared()));
     if let Some(auditor) = cache_auditor::CacheAuditor::from_services(shared()) {
         spawner.spawn(auditor);

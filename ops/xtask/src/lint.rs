@@ -1,7 +1,7 @@
 //! Stages `lint-code`, `lint-docs` and `lint-deny`: checks that do not run the product.
 
 use crate::{
-    command, scripts,
+    command, console, scripts,
     stage::{ADVISORIES, Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -11,6 +11,7 @@ use crate::{
 pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run(workspace.cargo().args(["fmt", "--all", "--check"]))?;
     scripts::lint(workspace)?;
+    console::lint(workspace)?;
     command::run(workspace.cargo().args([
         "clippy",
         "--workspace",

@@ -14,7 +14,9 @@ mod install;
 mod leaks;
 mod lint;
 mod manual;
+mod monitoring;
 mod openapi;
+mod package;
 mod released;
 mod runner;
 mod rust_tests;
@@ -82,6 +84,8 @@ enum Task {
     },
     /// Run one table of measurements beside its peers
     Bench(Bench),
+    /// Build the deb, the rpm, the tarball and the container image
+    Package(package::Package),
 }
 
 #[derive(Args)]
@@ -153,6 +157,7 @@ fn main() -> ExitCode {
             .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing, disk_loss))
             .map(|()| true),
         Task::Bench(options) => bench(&options),
+        Task::Package(options) => package::build(&options).map(|()| true),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,

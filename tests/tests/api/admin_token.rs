@@ -62,7 +62,7 @@ async fn pause(options: &[&str], environment: &[(&str, &str)]) -> Output {
 }
 
 /// Makes `FORMAT` of a stopped node look as release 8c8fe7e writes it, and removes the token.
-fn make_data_dir_old(node: &Node) {
+pub(crate) fn make_data_dir_old(node: &Node) {
     let path = node.data().join("FORMAT");
     let text = fs::read_to_string(&path).unwrap();
     let is_old = |line: &&str| !line.starts_with('#') && !line.starts_with("requires_admin_token");

@@ -2,6 +2,7 @@
 
 mod configuration;
 mod receiver;
+mod transfers;
 
 use glimpse_tests::{Database, Node, Setup, eventually};
 use serde_json::json;

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use glimpse_auth::Context;
-use glimpse_cache::{ChunkRef, ManifestName, Whereabouts};
 use glimpse_cluster::wire::Relayed;
-use glimpse_data::download::locations::Locations;
+use glimpse_data::cached::{ChunkStateRun, chunk_runs};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::chunk_use::ChunkRun;
 use glimpse_registry::image::ImageId;
@@ -15,9 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{check, contents::epoch_seconds, fan_out::PeerResponses};
 use crate::{ApiResult, authorize, concurrency, resource::Resource, state::ApiState};
-
-/// Maximum number of runs (consecutive chunks in the same state) that the response lists for one image.
-const MAX_RUNS: usize = 10_000;
 
 #[derive(Default, Serialize, Deserialize)]
 struct ExplainResponse {
@@ -44,27 +40,12 @@ struct Explanation {
     chunks: Vec<ChunkStateRun>,
 }
 
-/// A run of consecutive chunks with the same state.
-#[derive(PartialEq, Serialize, Deserialize)]
-struct ChunkStateRun {
-    first: u32,
-    count: u32,
-    /// For an image: `memory`, `disk`, `store` (a local store), `zero`, `evicted` or `absent`. For a download: where
-    /// the hit was (`memory`, `disk`, `zero`), the miss reason as it appears in the log, or `trusted`.
-    state: String,
-    /// The store or peer that supplied the chunks.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    from: Option<String>,
-}
-
-impl From<ChunkRun> for ChunkStateRun {
-    fn from(run: ChunkRun) -> Self {
-        Self {
-            first: run.first,
-            count: run.count,
-            state: run.way.to_owned(),
-            from: run.from,
-        }
+fn download_run(run: ChunkRun) -> ChunkStateRun {
+    ChunkStateRun {
+        first: run.first,
+        count: run.count,
+        state: run.way.to_owned(),
+        from: run.from,
     }
 }
 
@@ -116,7 +97,7 @@ async fn explain_downloads(
         held: Some(recent.chunks.held()),
         missed: recent.chunks.seen().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
-        chunks: recent.chunks.runs().into_iter().map(Into::into).collect(),
+        chunks: recent.chunks.runs().into_iter().map(download_run).collect(),
     });
     Ok(explanations.collect())
 }
@@ -124,38 +105,9 @@ async fn explain_downloads(
 /// Reports where each chunk of an image is on this node.
 async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult<Explanation> {
     let image = authorize::find_current(app, context, id).await?;
-    let is_local = Locations::of(&image, &app.stores, &[]).are_near();
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
-        let mut chunks: Vec<ChunkStateRun> = Vec::new();
-        let name = image.manifest.as_ref().map(|known| known.name);
-        let manifest = name.and_then(|name| app.manifests.get(ManifestName(name)).ok()?);
-        let all = manifest.iter().flat_map(|manifest| {
-            (0..manifest.chunk_count()).map(|index| (index, manifest.chunk(index)))
-        });
-        for (index, chunk) in all {
-            let state = match chunk {
-                ChunkRef::Zero => "zero",
-                ChunkRef::Data(name) => match app.cache.whereabouts(name) {
-                    Whereabouts::Memory => "memory",
-                    Whereabouts::Disk => "disk",
-                    _ if is_local => "store",
-                    Whereabouts::Evicted => "evicted",
-                    Whereabouts::Absent => "absent",
-                },
-            };
-            let known = chunks.len();
-            match chunks.last_mut() {
-                Some(last) if last.state == state => last.count += 1,
-                _ if known == MAX_RUNS => break,
-                _ => chunks.push(ChunkStateRun {
-                    first: index,
-                    count: 1,
-                    state: state.to_owned(),
-                    from: None,
-                }),
-            }
-        }
+        let runs = chunk_runs(&app, &image);
         let unknown = match image.locations.is_empty() {
             true => "the image has no data",
             false => {
@@ -163,12 +115,12 @@ async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiR
                  full yet"
             }
         };
-        let error = manifest.is_none().then(|| unknown.to_owned());
+        let error = runs.is_none().then(|| unknown.to_owned());
         Explanation {
             node: app.config.node.name.clone(),
             image_id: image.id.to_string(),
             error,
-            chunks,
+            chunks: runs.unwrap_or_default(),
             ..Explanation::default()
         }
     })

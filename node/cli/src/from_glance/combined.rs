@@ -134,6 +134,23 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
     if options.is_true(DEFAULT, "use_json") {
         draft.set("log.format", "json", &option_label(DEFAULT, "use_json"));
     }
+    let uses_journal = options.is_true(DEFAULT, "use_journal");
+    if uses_journal {
+        draft.set("log.journal", true, &option_label(DEFAULT, "use_journal"));
+    }
+    let [directory, file] = ["log_dir", "log_file"].map(|name| options.non_empty(DEFAULT, name));
+    let source = match (&directory, &file) {
+        (None, None) => return,
+        (Some(_), None) => option_label(DEFAULT, "log_dir"),
+        (_, Some(_)) => option_label(DEFAULT, "log_file"),
+    };
+    if uses_journal {
+        draft.dropped(source, "Glimpse logs to one destination, and use_journal is set");
+        return;
+    }
+    let path = PathBuf::from(directory.unwrap_or_default()).join(file.as_deref().unwrap_or("glance-api.log"));
+    draft.set("log.file", path.display().to_string(), &source);
+    draft.note(source, "the node must be able to write this file; under systemd, add its directory to ReadWritePaths=");
 }
 
 /// Converts the policy and property protection files, which are looked up next to the main file. As in Glance, a

@@ -177,7 +177,7 @@ const RENAMED: &[(OptionName, OptionName)] = &[
 
 const REMOVED: &str = "is no longer an option, and Glance ignores it too";
 const LOG: Conversion =
-    Dropped("Glimpse logs to standard error; use the service manager to store the log");
+    Dropped("Glimpse has only the keys of [log]; use logrotate to rotate log.file");
 const SCRUB: Conversion = Dropped("data of deleted images is removed by [workers.reaper]");
 const TOKENS: Conversion = Dropped("each node caches tokens in its own memory");
 const POOL: Conversion = Dropped("Glimpse manages its own chunk cache, limited by cache.size");
@@ -192,7 +192,7 @@ const CATALOG: Conversion = Dropped("the catalog is read from auth.keystone.auth
 pub(super) const RABBIT: &str = "oslo_messaging_rabbit";
 
 /// Glance's logging options that have no default.
-const LOG_OPTIONS: &str = "log_config_append log_config log_file logfile log_dir logdir use_stderr log_color log_date_format \
+const LOG_OPTIONS: &str = "log_config_append log_config logfile logdir use_stderr log_color log_date_format \
     log_format logging_* default_log_levels instance_* rate_limit_*";
 
 /// The options that older releases of Glance had in `[DEFAULT]`.
@@ -308,7 +308,9 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "watch_log_file", "false", LOG),
     row("DEFAULT", "use_syslog", "false", LOG),
     row("DEFAULT", "syslog_log_facility", "LOG_USER", LOG),
-    row("DEFAULT", "use_journal", "false", LOG),
+    row("DEFAULT", "use_journal", "false", Combined),
+    row("DEFAULT", "log_file", "", Combined),
+    row("DEFAULT", "log_dir", "", Combined),
     row("DEFAULT", "use_eventlog", "false", LOG),
     row("DEFAULT", "log_rotate_interval", "1", LOG),
     row("DEFAULT", "log_rotate_interval_type", "days", LOG),

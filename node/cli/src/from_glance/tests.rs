@@ -65,6 +65,21 @@ fn every_option_of_the_inventory_has_a_row() {
 }
 
 #[test]
+fn the_destination_of_the_log_is_carried() {
+    for (text, file, has_journal) in [
+        ("log_dir = /logs", Some("/logs/glance-api.log"), false),
+        ("log_dir = /logs\nlog_file = a.log", Some("/logs/a.log"), false),
+        ("log_dir = /logs\nlog_file = /a.log", Some("/a.log"), false),
+        ("log_file = /a.log\nuse_journal = true", None, true),
+    ] {
+        let (table, ..) = run_conversion(text);
+        let carried = value(&table, "log.file").and_then(toml::Value::as_str);
+        assert_eq!(carried, file, "{text}");
+        assert_eq!(value(&table, "log.journal").is_some(), has_journal);
+    }
+}
+
+#[test]
 fn no_option_has_two_rows() {
     let mut names: Vec<_> = table::all().map(|row| (row.group, row.name)).collect();
     let all = names.len();
@@ -148,7 +163,7 @@ fn deleted_data_is_kept_until_the_scrubber_would_come() {
 #[test]
 fn what_changes_something_is_told_before_what_does_not() {
     let (_, said, lost) = run_conversion(
-        "[glance_store]\nstores = file\n[DEFAULT]\nca_file = /secret/path\nlog_file = /secret/path\n\
+        "[glance_store]\nstores = file\n[DEFAULT]\nca_file = /secret/path\nlog_config_append = /secret/path\n\
          workers = 4\nno_such_option = 1\nimage_tag_quota = hunter2\n",
     );
     assert!(lost);

@@ -1,6 +1,7 @@
 //! Tracks, pins and evicts the images in this node's cache. `tracker` holds the per-image statistics, pins and prefetch
 //! queue. The other modules save that state, or use it to inspect and change the chunk cache.
 
+mod chunk_map;
 mod contents;
 mod local_copies;
 mod pins;
@@ -8,6 +9,7 @@ mod saving;
 pub(crate) mod tracker;
 
 pub use self::{
+    chunk_map::{ChunkStateRun, chunk_runs},
     contents::{
         CacheSurvey, CachedImage, evict_images, image_with_data, survey, unreadable_images,
     },

@@ -220,6 +220,11 @@ impl CachedImageTracker {
         all
     }
 
+    /// Returns the statistics of one image, if it is tracked.
+    pub fn stats_of(&self, image: ImageId) -> Option<AccessStats> {
+        self.state.lock().stats.get(&image).cloned()
+    }
+
     /// Returns whether the image is tracked, queued or pinned.
     pub fn knows(&self, image: ImageId) -> bool {
         let state = self.state.lock();

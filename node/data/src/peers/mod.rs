@@ -13,5 +13,6 @@ mod filter_exchange;
 pub(crate) mod hedge;
 pub(crate) mod inventories;
 pub mod peer_server;
+pub mod reports;
 pub(crate) mod requests;
 pub mod sole_data;

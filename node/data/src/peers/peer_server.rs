@@ -1,4 +1,5 @@
-//! Answers the requests of other nodes for chunks, manifests and the objects in this node's stores, and to store copies.
+//! Answers the requests of other nodes for chunks, manifests, reports and the objects in this node's stores, and to
+//! store copies.
 
 use std::sync::Arc;
 
@@ -7,12 +8,13 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use glimpse_cache::ManifestName;
+use glimpse_http::admin::json;
 use glimpse_registry::{View, image::ImageId};
 use glimpse_store::StoreError;
-use http::{Method, Request, header, request::Parts};
+use http::{Method, Request, StatusCode, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
-use super::{chunk_server, chunks::ChunkRequest, digest_stream::serve_digests};
+use super::{chunk_server, chunks::ChunkRequest, digest_stream::serve_digests, reports};
 use crate::{
     copies::{protocol::CopyRequest, writer},
     plane::DataPlane,
@@ -43,8 +45,16 @@ async fn serve_data(
         let filter = plane.data.peer_inventories.local_filter(plane).await;
         return Ok(Response::new(filter.into()));
     }
+    if kind == "import-report" {
+        return Ok(json(StatusCode::OK, &reports::local_imports(plane)));
+    }
     let name = next().ok_or_else(unknown)?;
     match kind.as_str() {
+        "image-reports" => {
+            let image = name.parse().map_err(|_| unknown())?;
+            let report = reports::local_image(plane, image).await;
+            return Ok(json(StatusCode::OK, &report));
+        }
         "manifests" => return serve_manifest(plane, &name).await,
         "readings" => {
             let image = name.parse().map_err(|_| unknown())?;

@@ -141,7 +141,7 @@ pub async fn begin(
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
     let begun =
-        tasks.spawn(async move { claim_image(&plane, &registry, &image, store, length).await });
+        tasks.spawn(glimpse_trace::propagate(async move { claim_image(&plane, &registry, &image, store, length).await }));
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
 
@@ -159,7 +159,7 @@ pub async fn append(
         upload: part,
         request,
     };
-    let outcome = tasks.spawn(task.run(body, slot));
+    let outcome = tasks.spawn(glimpse_trace::propagate(task.run(body, slot)));
     outcome.await.map_err(|_| UploadError::Unknown)
 }
 

@@ -235,6 +235,22 @@ fn pin(plane: &DataPlane) {
     plane.cache.pin(names);
 }
 
+/// Returns a JSON description of each boot that is being recorded, newest first.
+pub(crate) fn list_recordings(plane: &DataPlane) -> Vec<Value> {
+    let recordings = plane.boots.recordings.lock();
+    let mut boots = Vec::from_iter(recordings.iter());
+    boots.sort_by_key(|(_, boot)| std::cmp::Reverse(boot.started_at));
+    let rows = boots.into_iter().map(|((image, client, _), boot)| {
+        json!({
+            "image": image.to_string(),
+            "client": client.to_string(),
+            "seconds": boot.started_at.elapsed().as_secs(),
+            "chunks": boot.order.len(),
+        })
+    });
+    rows.collect()
+}
+
 /// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
 pub(crate) fn list(plane: &DataPlane) -> Vec<(Value, bool)> {
     let pinned = plane.boots.pinned.lock().clone();

@@ -73,6 +73,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_http::serve", "glimpse_node::serve"),
     ("glimpse_http::serve::running", "glimpse_node::node"),
     ("glimpse_node::migration", "glimpse_node::moving"),
+    ("glimpse_notify", "glimpse_node::notify"),
     ("glimpse_protocol", "glimpse_node::data"),
     ("glimpse_sql::backend", "glimpse_sql::home"),
     ("glimpse_store::file::free_space", "glimpse_store::file::room"),

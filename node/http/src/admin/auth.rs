@@ -1,4 +1,5 @@
-//! Requires the admin token for every request to an admin listener whose method is not safe (RFC 9110 9.2.1).
+//! Requires the admin token for every request to an admin listener whose method is not safe (RFC 9110 9.2.1), and marks
+//! the requests that have it, for the routes of the console that show tenants' data.
 //!
 //! The 401 response names the token's file, so that a command that knows only the listener's address can find it. It
 //! also answers the command's challenge, because a command sends the token only to a listener that already has it.
@@ -22,49 +23,72 @@ use http::{
 
 use super::json;
 
-/// The token that an admin listener requires, and its file.
+/// The token of an admin listener, and its file.
 #[derive(Debug)]
-pub struct RequiredToken {
+pub struct ListenerToken {
     token: AdminToken,
     path: PathBuf,
+    /// Whether commands need the token (`admin.auth`). Tenants' data in the console always needs it.
+    is_required: bool,
 }
 
-/// Returns the token that the admin listener must require, and creates it if necessary. Returns `None` if the listener
-/// is disabled or requires no token.
-pub fn required_token(
+/// The extension of a request that carries the listener's token.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HasToken;
+
+/// Returns the token of the admin listener, and creates it if necessary. Returns `None` if the listener is disabled, or
+/// if commands need no token and none can be created.
+pub fn listener_token(
     config: &Config,
     data_dir: &DataDir,
-) -> Result<Option<RequiredToken>, DataDirError> {
-    if !config.admin.requires_token(data_dir.identity()) {
+) -> Result<Option<ListenerToken>, DataDirError> {
+    if config.admin.listen.is_empty() {
         return Ok(None);
     }
+    let is_required = config.admin.requires_token(data_dir.identity());
+    let token = match AdminToken::read_or_create(data_dir.root()) {
+        Ok(token) => token,
+        Err(error) if is_required => return Err(error),
+        Err(error) => {
+            tracing::warn!(%error, "there is no admin token, so the console cannot show tenants' data");
+            return Ok(None);
+        }
+    };
     let path = data_dir.root().join(FILE_NAME);
-    Ok(Some(RequiredToken {
-        token: AdminToken::read_or_create(data_dir.root())?,
+    Ok(Some(ListenerToken {
+        token,
         path: std::path::absolute(&path).unwrap_or(path),
+        is_required,
     }))
 }
 
 /// The middleware that checks the token. `listen` is the address that the listener is bound to.
 pub(super) async fn check_token(
-    State((required, listen)): State<(Arc<RequiredToken>, SocketAddr)>,
-    request: Request,
+    State((own, listen)): State<(Arc<ListenerToken>, SocketAddr)>,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    if request.method().is_safe()
-        || bearer_token(request.headers()).as_ref() == Some(&required.token)
-    {
+    let has_token = bearer_token(request.headers()).as_ref() == Some(&own.token);
+    if has_token {
+        request.extensions_mut().insert(HasToken);
+    }
+    if has_token || request.method().is_safe() || !own.is_required {
         return next.run(request).await;
     }
-    let path = required.path.to_string_lossy();
+    let path = own.path.to_string_lossy();
     let challenge = request.headers().get(CHALLENGE_HEADER);
     let body = serde_json::json!({
         "error": format!("this request needs the token in {path}, sent as `Authorization: Bearer TOKEN`"),
         "token_file": path,
         "listen": listen.to_string(),
-        "proof": challenge.map(|challenge| required.token.proof(challenge.as_bytes(), listen)),
+        "proof": challenge.map(|challenge| own.token.proof(challenge.as_bytes(), listen)),
     });
-    let mut response = json(StatusCode::UNAUTHORIZED, &body);
+    unauthorized(&body)
+}
+
+/// Builds a 401 response that asks for the token.
+pub(super) fn unauthorized(body: &serde_json::Value) -> Response {
+    let mut response = json(StatusCode::UNAUTHORIZED, body);
     let scheme = HeaderValue::from_static("Bearer realm=\"glimpse-admin\"");
     response.headers_mut().insert(WWW_AUTHENTICATE, scheme);
     response

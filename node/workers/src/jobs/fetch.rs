@@ -259,6 +259,8 @@ impl ImportJob {
     fn body<'a>(&'a self, fetch: &'a mut Fetch) -> Result<(Body<'a>, Option<u64>), JobFailure> {
         let codecs = codecs_to_remove(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
+        self.expected_bytes
+            .store(size.unwrap_or(0), Ordering::Relaxed);
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
             let next = Fetch::next(&mut *fetch).await;
             let next = next.inspect_err(|error| self.log_fetch_error(error));

@@ -138,7 +138,9 @@ pub(crate) struct ImportJob {
     /// Cancelled when the job should stop.
     lost: CancellationToken,
     /// The bytes that this job has transferred, for its progress message.
-    job_bytes: AtomicU64,
+    job_bytes: Arc<AtomicU64>,
+    /// The value that `job_bytes` will reach in the current step, or 0 if that is unknown.
+    expected_bytes: Arc<AtomicU64>,
     /// The metric of the bytes that all jobs have transferred.
     total_bytes: Counter,
 }
@@ -151,12 +153,15 @@ impl ImportJob {
         if live.contains_key(&task.id) {
             return None;
         }
+        let (job_bytes, expected_bytes) = (Arc::default(), Arc::default());
         let job = RunningImport {
             image: task.image,
             owner: task.made.owner.clone(),
             transfers_data: transfers_data(task.made.kind),
             is_rolling_back: false,
             lost: lost.clone(),
+            bytes: Arc::clone(&job_bytes),
+            expected_bytes: Arc::clone(&expected_bytes),
         };
         live.insert(task.id, job);
         Some(Self {
@@ -165,7 +170,8 @@ impl ImportJob {
             image: task.image,
             transfers_data: transfers_data(task.made.kind),
             lost,
-            job_bytes: AtomicU64::new(0),
+            job_bytes,
+            expected_bytes,
             total_bytes: services.metrics.task_bytes.clone(),
         })
     }

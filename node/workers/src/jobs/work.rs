@@ -134,6 +134,12 @@ impl ImportJob {
         let signature = signature(&task)?;
         let signature = signature.as_ref();
         let stores: Vec<String> = task.remaining().cloned().collect();
+        let size = match origin {
+            DataOrigin::Image(image) => image.size.unwrap_or(0),
+            DataOrigin::Staged(_, staged) => staged.manifest.length,
+        };
+        let expected = size.saturating_mul(stores.len() as u64);
+        self.expected_bytes.store(expected, Ordering::Relaxed);
         let has_hashes = matches!(origin, DataOrigin::Image(_)) || !task.run.done.is_empty();
         let hashed = &AtomicBool::new(has_hashes);
         let mut filled = stream::iter(stores)
