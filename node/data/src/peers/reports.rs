@@ -1,0 +1,138 @@
+//! What only one node knows and the web console shows for all of them: where an image's chunks are, and how far the
+//! imports have got. Each report is available locally, and to peers as JSON.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use axum::body::to_bytes;
+use futures_util::future::join_all;
+use glimpse_cluster::{Cluster, Peer, RequestPurpose};
+use glimpse_registry::image::ImageId;
+use http::StatusCode;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::requests;
+use crate::{
+    cached::{ChunkStateRun, chunk_runs},
+    plane::DataPlane,
+};
+
+/// How long a peer may take to send a report. It is short because an operator is waiting for the page.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum size of a report in bytes. The longest chunk map is about half of this.
+const MAX_REPORT_BYTES: usize = 1 << 20;
+
+const NO_RESPONSE: &str = "the node does not respond";
+
+/// What one node has of an image.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageReport {
+    /// `None` if the node does not have the image's manifest.
+    runs: Option<Vec<ChunkStateRun>>,
+    /// In seconds since the Unix epoch.
+    last_download: Option<u64>,
+    /// The number of downloads that needed no store.
+    hits: u64,
+}
+
+/// How far an import has got with its current step.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ImportProgress {
+    bytes: u64,
+    /// 0 if the size is unknown.
+    expected: u64,
+}
+
+/// The progress of imports, by task ID.
+pub type ImportReport = BTreeMap<String, ImportProgress>;
+
+/// A node's name, and its report or the reason why there is none.
+pub type NodeReport<T> = (String, Result<T, &'static str>);
+
+/// Returns each node's report on an image, sorted by node name.
+pub async fn image_on_all_nodes(
+    plane: &Arc<DataPlane>,
+    id: ImageId,
+) -> Vec<NodeReport<ImageReport>> {
+    let path = format!("/image-reports/{id}");
+    let peers = ask_peers::<ImageReport>(plane, &path);
+    let (own, mut all) = tokio::join!(local_image(plane, id), peers);
+    all.push((plane.config.node.name.clone(), Ok(own)));
+    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all
+}
+
+/// Returns the progress of the imports on this node and on the peers that respond.
+pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
+    let peers = ask_peers::<ImportReport>(plane, "/import-report").await;
+    let reports = peers.into_iter().filter_map(|(_, report)| report.ok());
+    reports.flatten().chain(local_imports(plane)).collect()
+}
+
+pub(super) async fn local_image(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
+    let stats = plane.data.cached.stats_of(id);
+    let plane = Arc::clone(plane);
+    let runs = tokio::task::spawn_blocking(move || {
+        let image = plane.registry.image_local(id).ok()??;
+        chunk_runs(&plane, &image)
+    });
+    ImageReport {
+        runs: runs.await.unwrap_or_default(),
+        last_download: stats.as_ref().map(|stats| stats.accessed / 1_000_000),
+        hits: stats.map_or(0, |stats| stats.hits),
+    }
+}
+
+pub(super) fn local_imports(plane: &DataPlane) -> ImportReport {
+    let running = plane.data.jobs.running.lock();
+    let entries = running.iter().map(|(id, job)| {
+        let progress = ImportProgress {
+            bytes: job.bytes.load(Ordering::Relaxed),
+            expected: job.expected_bytes.load(Ordering::Relaxed),
+        };
+        (id.to_string(), progress)
+    });
+    entries.collect()
+}
+
+async fn ask_peers<T: DeserializeOwned>(plane: &DataPlane, path: &str) -> Vec<NodeReport<T>> {
+    let Some(cluster) = &plane.cluster else {
+        return Vec::new();
+    };
+    let peers = cluster.others(None).into_iter();
+    join_all(peers.map(|peer| ask_peer(cluster, peer, path))).await
+}
+
+async fn ask_peer<T: DeserializeOwned>(
+    cluster: &Arc<Cluster>,
+    peer: Peer,
+    path: &str,
+) -> NodeReport<T> {
+    let report = tokio::time::timeout(TIMEOUT, fetch_report(cluster, &peer, path)).await;
+    (peer.name, report.unwrap_or(Err(NO_RESPONSE)))
+}
+
+async fn fetch_report<T: DeserializeOwned>(
+    cluster: &Arc<Cluster>,
+    peer: &Peer,
+    path: &str,
+) -> Result<T, &'static str> {
+    let response = requests::get(cluster, peer, RequestPurpose::Data, path).await;
+    let response = response.map_err(|_| NO_RESPONSE)?;
+    match response.status() {
+        StatusCode::OK => {}
+        // An earlier version does not know the path.
+        StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => {
+            return Err("the node runs an earlier version");
+        }
+        _ => return Err("the node is not serving"),
+    }
+    let body = to_bytes(response.into_body(), MAX_REPORT_BYTES).await;
+    let body = body.map_err(|_| NO_RESPONSE)?;
+    serde_json::from_slice(&body).map_err(|_| "the node's response is invalid")
+}

@@ -1,0 +1,93 @@
+//! The routes that the web console reads on an edge. Times are seconds since the Unix epoch.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    response::Response,
+    routing::get,
+};
+use glimpse_http::admin::console::{self, History, MAX_ROWS, Totals, cache_summary, has_token};
+use serde_json::{Value, json};
+
+use super::{Admin, blocking_json_response};
+use crate::{Edge, clock, data::boots};
+
+/// The fields of the edge's status that are shown without the token. Others, such as `transfers`, name images.
+const PUBLIC_FIELDS: [&str; 9] = [
+    "upstream",
+    "offline_seconds",
+    "link",
+    "site",
+    "served_bytes",
+    "saved_bytes",
+    "images",
+    "boot_sets",
+    "boot_sets_held",
+];
+
+pub(super) fn router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
+    let cache = get(async |State(admin)| blocking_json_response(admin, cached_images).await);
+    let boots = get(async |State(admin)| blocking_json_response(admin, describe_boots).await);
+    let public = Router::new().route("/console/api/summary", get(summary));
+    let tenant_data = Router::new()
+        .route("/console/api/cache", cache)
+        .route("/console/api/boots", boots);
+    console::router(public, tenant_data, History::start(edge, totals))
+}
+
+fn totals(edge: &Edge) -> Totals {
+    let (hits, sent) = (edge.metrics.edge_hit.get(), edge.metrics.edge_served.get());
+    Totals {
+        hits,
+        misses: sent.saturating_sub(hits),
+        sent,
+        fetched: edge.metrics.edge_link.get(),
+    }
+}
+
+async fn summary(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    let authorized = has_token(&request);
+    blocking_json_response(admin, move |admin| {
+        let mut status = admin.status();
+        if let Some(fields) = status["edge"].as_object_mut() {
+            fields.retain(|key, _| PUBLIC_FIELDS.contains(&key.as_str()));
+        }
+        json!({
+            "kind": "edge",
+            "authorized": authorized,
+            "now": clock::now().0 / 1_000_000,
+            "status": status,
+            "cache": cache_summary(&admin.edge.cache),
+        })
+    })
+    .await
+}
+
+/// Lists the images that the edge knows, most recently used first.
+fn cached_images(admin: &Admin) -> Value {
+    let images = admin.edge.images.all();
+    let rows = images.iter().take(MAX_ROWS).map(|image| {
+        json!({
+            "id": image.id.to_string(),
+            "size": image.size(),
+            "chunks": image.chunk_count(),
+            "cached": admin.edge.count_cached(image, 0..image.chunk_count()),
+            "last_used": image.last_used(),
+        })
+    });
+    json!({"images": Value::from_iter(rows), "total": images.len()})
+}
+
+fn describe_boots(admin: &Admin) -> Value {
+    let sets = boots::list(&admin.edge).into_iter().map(|(mut set, _)| {
+        set["chunks"] = set["chunks"].as_array().map_or(0, Vec::len).into();
+        set
+    });
+    json!({
+        "recordings": boots::list_recordings(&admin.edge),
+        "boot_sets": Value::from_iter(sets),
+        "nova": admin.edge.nova.as_ref().map(|nova| nova.status()),
+    })
+}

@@ -1,0 +1,50 @@
+// The first page of an edge: the link to its upstream, its traffic, and the other edges of its site.
+
+import { count, duration, percent, plural, rate, size } from "../format.js";
+import { rangeLinks, trafficPlots } from "../traffic.js";
+import {
+  badge, code, columns, facts, heading, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
+} from "../widgets.js";
+
+/** @import { EdgeSummary, Endpoint, Page } from "../types.js" */
+
+/** @type {(endpoints: Endpoint[], whenEmpty: string) => Element} */
+const endpointTable = (endpoints, whenEmpty) => table(endpoints, whenEmpty, [
+  ["Address", ({ url }) => code(url)],
+  ["State", ({ up, cause }) => (up ? badge("up", "good") : [badge("down", "bad"), " ", cause]), "prose"],
+]);
+
+/** @type {Page<EdgeSummary>} */
+export const link = {
+  title: "Overview",
+  async render(view) {
+    const { status, cache } = view.summary;
+    const { edge } = status;
+    const { offline_seconds: offline, served_bytes: served, saved_bytes: saved, site } = edge;
+    return [
+      heading("Overview", readiness(status), warningCount(status), rangeLinks("overview", view)),
+      notReadyReasons(status),
+      tiles([
+        offline === null
+          ? ["Upstream", "Online", `${size(edge.link.bytes)} received`]
+          : ["Upstream", "Offline", badge(`for ${duration(offline)}`, "bad")],
+        ["Served", size(served), "since the start"],
+        ["Saved on the link", size(saved), served > 0 ? `${percent(saved / served)} of served data` : "nothing served"],
+        ["Disk cache", size(cache.disk_used), `of ${size(cache.disk_size)}, ${plural(edge.images, "image")}`],
+        ["Boot sets", count(edge.boot_sets), `${count(edge.boot_sets_held)} fully cached`],
+      ]),
+      await trafficPlots(view),
+      columns(
+        panel("Link to the upstream", "", facts([
+          ["Rate limit", edge.link.rate > 0 ? rate(edge.link.rate) : "none"],
+          ["Requests in flight", `${edge.link.in_flight} of ${edge.link.parallel}`],
+          ["Requests waiting", count(edge.link.waiting)],
+        ]), endpointTable(edge.upstream, "")),
+        panel("Other edges of the site", "", facts([
+          ["Received from them", size(site.received_bytes)],
+          ["Sent to them", size(site.sent_bytes)],
+        ]), endpointTable(site.peers, "This edge knows no other edges."))),
+      warningPanel(status),
+    ];
+  },
+};

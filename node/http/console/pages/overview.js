@@ -1,0 +1,80 @@
+// The first page of a node: readiness, quorum, traffic and the members of the cluster.
+
+import { MISSING, count, duration, plural, size } from "../format.js";
+import { rangeLinks, trafficPlots } from "../traffic.js";
+import {
+  badge, clipped, code, heading, muted, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
+} from "../widgets.js";
+
+/** @import { Child, Member, NodeSummary, Page } from "../types.js" */
+/** @typedef {NodeSummary["status"]} Status */
+
+/** @type {(summary: NodeSummary) => [string, string, Child]} */
+function quorumTile({ status: { cluster }, members }) {
+  if (!cluster) return ["Cluster", "1 node", "standalone"];
+  if (!cluster.quorum) return ["Cluster", plural(members.length, "node"), "no quorum reported"];
+  const { voters, reachable, margin } = cluster.quorum;
+  const detail = margin < 0 ? badge("quorum lost", "bad")
+    : margin === 0 ? badge("no voter may fail", reachable < voters ? "warn" : "plain")
+    : `${plural(margin, "voter")} may fail`;
+  return ["Quorum", `${reachable} of ${voters}`, detail];
+}
+
+/** @param {Status["images"]} images */
+function copyHealth({ lost, short_of_reachable_copies: short }) {
+  if (lost > 0) return badge(`${count(lost)} lost`, "bad");
+  return short > 0 ? badge(`${count(short)} short of copies`, "warn") : "none short of copies";
+}
+
+/** @type {(member: Member, status: Status) => Child} */
+function memberState({ name }, status) {
+  if (name === status.name) return readiness(status);
+  const peer = status.cluster?.peers[name];
+  if (!peer) return badge("unknown", "plain");
+  if (!peer.reachable) return badge("unreachable", "bad");
+  if (peer.not_serving) return badge("not serving", "bad");
+  return peer.far_behind ? badge("far behind", "warn") : badge("reachable", "good");
+}
+
+/** @param {NodeSummary} summary */
+function memberTable({ status, members }) {
+  const { cluster } = status;
+  const note = cluster && `as seen from ${status.name}${cluster.quorum ? `, term ${status.registry.term}` : ""}`;
+  return panel("Members", note, table(members, "This node is not in a cluster.", [
+    ["Name", ({ name }) => [clipped(name), name === status.name && muted(" (this node)")]],
+    ["State", (member) => [
+      memberState(member, status),
+      cluster?.draining.includes(member.name) && badge("draining", "warn"),
+    ]],
+    ["Role", ({ role }) => (role === "leader" ? badge(role, "busy") : role)],
+    ["Address", ({ address }) => code(address)],
+    ["Zone", ({ zone }) => clipped(zone)],
+    ["Version", ({ version }) => version || MISSING],
+    ["Log entries behind", ({ name }) => count(cluster?.peers[name]?.behind), "number"],
+  ]));
+}
+
+/** @type {Page<NodeSummary>} */
+export const overview = {
+  title: "Overview",
+  async render(view) {
+    const { status, stores, cache } = view.summary;
+    const { downloads, uploads, connections } = status.load;
+    const failing = stores.filter(({ error }) => error).length;
+    const uptime = muted(`up ${duration(status.uptime_seconds)}`);
+    return [
+      heading("Overview", readiness(status), warningCount(status), uptime, rangeLinks("overview", view)),
+      notReadyReasons(status),
+      tiles([
+        quorumTile(view.summary),
+        ["Images", count(status.registry.images), copyHealth(status.images)],
+        ["Stores", count(stores.length), failing > 0 ? badge(`${failing} unavailable`, "bad") : "all available"],
+        ["Disk cache", size(cache.disk_used), `of ${size(cache.disk_size)}`],
+        ["Downloads", count(downloads), `${plural(uploads, "upload")}, ${plural(connections, "connection")}`],
+      ]),
+      await trafficPlots(view),
+      memberTable(view.summary),
+      warningPanel(status),
+    ];
+  },
+};

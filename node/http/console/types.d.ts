@@ -1,0 +1,189 @@
+// The responses of /console/api, and the interface of a page. Times are Unix seconds unless they are strings.
+
+export type Child = Node | string | false | null | undefined | Child[];
+export type Tone = "good" | "warn" | "bad" | "busy" | "plain";
+
+export interface View<S = Summary> {
+  summary: S;
+  /** The parameters in the page's address, after `#/page?`. */
+  parameters: URLSearchParams;
+}
+
+export interface Page<S> {
+  title: string;
+  render(view: View<S>): Child | Promise<Child>;
+  needsToken?: boolean;
+  /** The path of the menu entry that the page belongs to. A page without it has its own entry. */
+  parent?: string;
+  /** The time between updates, for a page that is expensive to compute. */
+  refreshSeconds?: number;
+}
+
+export type Summary = NodeSummary | EdgeSummary;
+
+interface CommonSummary {
+  authorized: boolean;
+  now: number;
+  cache: { disk_used: number; disk_size: number; memory_used: number; memory_size: number; evictions: number };
+}
+
+interface CommonStatus {
+  name: string;
+  version: string;
+  not_ready: string[];
+  warnings: { key: string; message: string }[];
+}
+
+export interface NodeSummary extends CommonSummary {
+  kind: "node";
+  status: CommonStatus & {
+    uptime_seconds: number;
+    registry: { images: number; term: number };
+    images: { lost: number; short_of_reachable_copies: number };
+    load: { connections: number; uploads: number; downloads: number };
+    cluster?: {
+      peers: Record<string, Peer | undefined>;
+      quorum?: { voters: number; reachable: number; margin: number };
+      draining: string[];
+    };
+  };
+  members: Member[];
+  stores: Store[];
+}
+
+export interface Member {
+  name: string;
+  address: string;
+  version: string;
+  role: string;
+  zone: string;
+  full_stores: string[];
+}
+
+export interface Peer {
+  reachable: boolean;
+  error?: string;
+  not_serving?: string;
+  behind?: number;
+  far_behind: boolean;
+}
+
+export interface Store {
+  name: string;
+  type: string;
+  description: string;
+  default: boolean;
+  writable: boolean;
+  error: string | null;
+  reads: number;
+  max_reads: number;
+  operations: { name: string; calls: number; failures: number; bytes: number; seconds: number }[];
+}
+
+export interface Endpoint { url: string; up: boolean; cause: string | null }
+
+export interface EdgeSummary extends CommonSummary {
+  kind: "edge";
+  status: CommonStatus & {
+    edge: {
+      upstream: Endpoint[];
+      offline_seconds: number | null;
+      link: { bytes: number; parallel: number; in_flight: number; waiting: number; rate: number };
+      site: { peers: Endpoint[]; received_bytes: number; sent_bytes: number };
+      served_bytes: number;
+      saved_bytes: number;
+      images: number;
+      boot_sets: number;
+      boot_sets_held: number;
+    };
+  };
+}
+
+/** Totals since the process started. */
+export interface Sample { time: number; hits: number; misses: number; sent: number; fetched: number }
+
+export interface CacheContents {
+  total: number;
+  images: {
+    id: string;
+    name?: string | null;
+    size: number | null;
+    chunks: number;
+    cached: number;
+    hits?: number;
+    pinned?: boolean;
+    last_used: number | null;
+  }[];
+}
+
+export interface Image {
+  id: string;
+  name: string | null;
+  owner: string | null;
+  status: string;
+  visibility: string;
+  hidden: boolean;
+  disk_format: string | null;
+  size: number | null;
+  created_at: number;
+  copies: { store: string; node: string | null; defect: string | null }[];
+}
+
+export interface ImageList { images: (Image & { last_download: number | null })[]; next: string | null }
+export interface ChunkRun { first: number; count: number; state: string }
+export interface CacheMap { runs: ChunkRun[] | null; last_download: number | null; hits: number }
+export interface NodeMap { node: string; map?: CacheMap; error?: string }
+
+export interface ImageDetail extends Image {
+  virtual_size: number | null;
+  checksum: string | null;
+  tags: string[];
+  chunks: number;
+  nodes: NodeMap[];
+}
+
+export interface Worker {
+  name: string;
+  store: string | null;
+  activity: string;
+  paused: boolean;
+  dry_run: boolean;
+  failures: number;
+  done: { bytes: number; items: number };
+  finding_count: number;
+  last_error?: string | null;
+  report: {
+    last_pass: string | null;
+    found: number;
+    healed: number;
+    backlog: number;
+    findings?: { subject: string; wrong: string; remedy: string }[];
+  };
+}
+
+export interface Task {
+  id: string;
+  method: string;
+  status: string;
+  message: string;
+  image: string;
+  image_name: string | null;
+  node: string | null;
+  stores: string[];
+  created_at: number;
+  updated_at: number;
+  progress: { bytes: number; expected: number } | null;
+}
+
+export interface Tasks { open: Task[]; total_open: number; ended: Task[] }
+
+export interface Boots {
+  recordings: { image: string; client: string; seconds: number; chunks: number }[];
+  boot_sets: { image: string; boots: number; chunks: number; held: number; pinned: boolean }[];
+  nova: null | {
+    disk_bytes: number;
+    problems: string[];
+    images: { id: string; name: string; state: string; reason: string | null; disk_bytes: number }[];
+    boots: { image: string; started_at: number; waited_seconds: number; waited_bytes: number }[];
+  };
+}

@@ -1,0 +1,111 @@
+//! Samples the traffic counters in the background, so that the console can plot the last hour as soon as it opens.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_host::clock::SystemClock;
+use glimpse_replication::Clock as _;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+const INTERVAL_SECONDS: usize = 2;
+
+/// The samples of one hour. Not configurable, because Prometheus is the place for a longer history.
+const MAX_SAMPLES: usize = 3600 / INTERVAL_SECONDS + 1;
+
+/// Maximum number of intervals in a response. Longer periods get longer intervals.
+const MAX_INTERVALS: usize = 150;
+
+/// The traffic since the process started.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Totals {
+    /// What the cache served at once: chunks on a node, and bytes on an edge.
+    pub hits: u64,
+    /// What the cache had to fetch, in the unit of `hits`.
+    pub misses: u64,
+    /// Bytes of image data sent to clients.
+    pub sent: u64,
+    /// Bytes of image data fetched from stores and peers, or from the upstream.
+    pub fetched: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Sample {
+    /// Seconds since the Unix epoch.
+    time: f64,
+    #[serde(flatten)]
+    totals: Totals,
+}
+
+/// The most recent samples, oldest first, each with its sequence number. Times are monotonic, so that a step of the
+/// wall clock does not distort the rates.
+#[derive(Default)]
+pub struct History(Mutex<VecDeque<(usize, Instant, Totals)>>);
+
+impl History {
+    /// Samples `source` with `read` until either it or the history is dropped. `read` must not block.
+    pub fn start<S: Send + Sync + 'static>(source: &Arc<S>, read: fn(&S) -> Totals) -> Arc<Self> {
+        let history = Arc::new(Self::default());
+        history.push(read(source));
+        let (weak_history, source) = (Arc::downgrade(&history), Arc::downgrade(source));
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_secs(INTERVAL_SECONDS as u64)).await;
+                match weak_history.upgrade().zip(source.upgrade()) {
+                    Some((history, source)) => history.push(read(&source)),
+                    None => return,
+                }
+            }
+        });
+        history
+    }
+
+    fn push(&self, totals: Totals) {
+        let mut samples = self.0.lock();
+        let number = samples.back().map_or(0, |(last, ..)| last + 1);
+        if samples.len() == MAX_SAMPLES {
+            samples.pop_front();
+        }
+        samples.push_back((number, Instant::now(), totals));
+    }
+
+    /// Returns the samples of the last `seconds`. They are thinned by sequence number, so that the same ones are chosen
+    /// each time and a plot does not change its shape as it moves.
+    pub(super) fn last(&self, seconds: usize) -> Vec<Sample> {
+        let intervals = (seconds / INTERVAL_SECONDS).clamp(1, MAX_SAMPLES - 1);
+        let step = intervals.div_ceil(MAX_INTERVALS);
+        let (samples, now) = (self.0.lock(), SystemClock::default().wall());
+        let recent = samples
+            .iter()
+            .skip(samples.len().saturating_sub(intervals + 1));
+        let chosen = recent.filter(|(number, ..)| number.is_multiple_of(step));
+        let sample = |&(_, taken, totals): &(usize, Instant, Totals)| Sample {
+            time: now.saturating_sub(taken.elapsed()).as_secs_f64(),
+            totals,
+        };
+        chosen.map(sample).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_history_and_its_responses_are_bounded() {
+        let history = History::default();
+        for sent in 0..=6000 {
+            history.push(Totals {
+                sent,
+                ..Totals::default()
+            });
+        }
+        assert_eq!(history.0.lock().len(), MAX_SAMPLES);
+        let sent = |seconds| Vec::from_iter(history.last(seconds).iter().map(|it| it.totals.sent));
+        assert_eq!(sent(4), [5998, 5999, 6000]);
+        assert_eq!(sent(usize::MAX), Vec::from_iter((4200..=6000).step_by(12)));
+    }
+}

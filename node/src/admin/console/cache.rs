@@ -1,0 +1,44 @@
+//! `GET /console/api/cache`: the images that have chunks in this node's cache, most recently used first.
+
+use std::{cmp::Reverse, collections::HashSet, sync::Arc};
+
+use axum::{extract::State, response::Response};
+use glimpse_data::cached::{self, CacheSurvey};
+use glimpse_http::admin::{blocking, console::MAX_ROWS};
+use serde_json::{Value, json};
+
+use super::respond;
+use crate::admin::{Admin, unavailable};
+
+pub(super) async fn contents(State(admin): State<Arc<Admin>>) -> Response {
+    let turn = Arc::clone(&admin.app.data.cached.survey_limiter).acquire_owned();
+    let Ok(Ok(permit)) = tokio::time::timeout(admin.app.config.cluster.timeout, turn).await else {
+        return unavailable("other requests are scanning the cache");
+    };
+    blocking(move || {
+        let _permit = permit;
+        let view = admin.app.registry.read_local();
+        // An image in a local store is not counted as cached here, unlike in the cache API.
+        respond(cached::survey(&admin.app, &view, &HashSet::new()).map(describe))
+    })
+    .await
+}
+
+fn describe(survey: CacheSurvey) -> Value {
+    let mut images = survey.cached;
+    images.extend(survey.partial);
+    images.sort_by_key(|entry| Reverse(entry.account.accessed));
+    let rows = images.iter().take(MAX_ROWS).map(|entry| {
+        json!({
+            "id": entry.image.id.to_string(),
+            "name": entry.image.attributes.name,
+            "size": entry.image.size,
+            "chunks": entry.chunks,
+            "cached": entry.held,
+            "hits": entry.account.hits,
+            "pinned": entry.pinned,
+            "last_used": entry.account.accessed / 1_000_000,
+        })
+    });
+    json!({"images": Value::from_iter(rows), "total": images.len() + survey.left_out})
+}

@@ -1,0 +1,136 @@
+//! The console's routes that need no token: the node with its members and stores, and the workers.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Request, State},
+    response::Response,
+};
+use glimpse_data::copies::roster;
+use glimpse_http::admin::{
+    blocking,
+    console::{cache_summary, has_token},
+    json,
+};
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use super::seconds;
+use crate::{
+    admin::{Admin, workers::describe},
+    app::App,
+    readiness::Found,
+};
+
+/// The fields of a worker that are shown without the token. Others, such as errors and cursors, may name images.
+const PUBLIC_FIELDS: [&str; 8] = [
+    "name", "store", "activity", "paused", "dry_run", "failures", "done", "report",
+];
+
+/// The fields of a worker's report that are shown without the token.
+const PUBLIC_REPORT_FIELDS: [&str; 4] = ["last_pass", "found", "healed", "backlog"];
+
+/// `GET /console/api/summary`
+pub(super) async fn node(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    let authorized = has_token(&request);
+    let Found { reasons, warnings } = admin.disks.look().await;
+    blocking(move || {
+        let app = &admin.app;
+        let status = admin.status(
+            admin.not_ready_reasons(reasons),
+            admin.pool_problems(warnings),
+        );
+        let body = json!({
+            "kind": "node",
+            "authorized": authorized,
+            "now": seconds(app.registry.clock()),
+            "status": status,
+            "cache": cache_summary(&app.cache),
+            "members": members(app),
+            "stores": stores(app),
+        });
+        json(StatusCode::OK, &body)
+    })
+    .await
+}
+
+/// `GET /console/api/workers`
+pub(super) async fn workers(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    let authorized = has_token(&request);
+    blocking(move || {
+        let mut workers = describe(&admin, &admin.workers);
+        for worker in &mut workers {
+            let findings = worker["report"]["findings"].as_array().map_or(0, Vec::len);
+            if !authorized {
+                keep_only(worker, &PUBLIC_FIELDS);
+                keep_only(&mut worker["report"], &PUBLIC_REPORT_FIELDS);
+            }
+            worker["finding_count"] = findings.into();
+        }
+        json(StatusCode::OK, &workers)
+    })
+    .await
+}
+
+fn keep_only(object: &mut Value, keys: &[&str]) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|key, _| keys.contains(&key.as_str()));
+    }
+}
+
+/// Lists the members by name. The list is empty on a standalone node, or if the registry cannot be read, which the
+/// node's status reports.
+fn members(app: &App) -> Vec<Value> {
+    let (view, raft) = (app.registry.read_local(), app.registry.status());
+    let Some(cluster) = view.cluster().ok().filter(|_| app.cluster.is_some()) else {
+        return Vec::new();
+    };
+    let mut nodes = Vec::from_iter(cluster.live());
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let members = nodes.into_iter().map(|node| {
+        let role = match raft.members.iter().find(|it| it.raft_id == node.raft_id) {
+            _ if app.config.registry.is_database() => "member",
+            _ if raft.leader == node.raft_id => "leader",
+            Some(member) if member.votes => "voter",
+            Some(_) | None => "learner",
+        };
+        let heartbeat = roster::read_heartbeat(&view, node.raft_id).unwrap_or_default();
+        json!({
+            "name": node.name,
+            "address": node.address,
+            "version": node.version,
+            "role": role,
+            "zone": heartbeat.zone,
+            "full_stores": heartbeat.full,
+        })
+    });
+    members.collect()
+}
+
+fn stores(app: &App) -> Vec<Value> {
+    let stores = app.stores.by_name.iter().map(|(name, named)| {
+        let configured = app.config.stores.iter().find(|store| store.name == *name);
+        let (max_reads, reads) = named.reads.usage();
+        let operations = named.meter.readings().map(|(operation, reading)| {
+            json!({
+                "name": operation,
+                "calls": reading.calls,
+                "failures": reading.failures,
+                "bytes": reading.bytes,
+                "seconds": reading.time.as_secs_f64(),
+            })
+        });
+        json!({
+            "name": name,
+            "type": configured.map(|store| &store.kind),
+            "description": named.description,
+            "default": *name == app.stores.default,
+            "writable": named.store.capabilities().writable,
+            "error": named.health.check().err().map(|error| error.to_string()),
+            "reads": reads,
+            "max_reads": max_reads,
+            "operations": Value::from_iter(operations),
+        })
+    });
+    stores.collect()
+}

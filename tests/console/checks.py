@@ -1,0 +1,225 @@
+"""What the console must do. The checks run in the order of `CHECKS`, and later ones use what earlier ones set up."""
+
+import re
+from dataclasses import dataclass
+
+import samples
+from browser import Browser
+from cloud import Server, until
+from samples import DEBIAN, HOSTILE_NAMES, IMPORTED, MARKUP, PLATFORM, RESEARCH
+from selenium.webdriver.common.keys import Keys
+
+NAMES = "tbody td:first-child"
+
+
+@dataclass
+class Scene:
+    browser: Browser
+    nodes: list[Server]
+    edge: Server
+    images: dict[str, str]
+    """The IDs of the sample images, by name."""
+    bulk_images: int
+    bulk_seconds: float
+
+    def pages(self) -> list[tuple[Server, str, list[str]]]:
+        """Returns each page, with texts that it shows once it is unlocked."""
+        node, debian = self.nodes[0], self.images[DEBIAN]
+        return [
+            (node, "overview", ["3 of 3", "1 voter may fail", "leader", "node-3", "rack-b", "/s average"]),
+            (node, "stores", ["available", "(default)", "write"]),
+            (node, "cache", ["Cached images", "rocky-9.6-base", "% average"]),
+            (node, "images", [DEBIAN, RESEARCH]),
+            (node, f"image?id={debian}", [debian, "healthy", "48 chunks"]),
+            (node, "workers", ["reaper", "store-auditor", "Findings"]),
+            (node, "tasks", ["Running", "Ended"]),
+            (self.edge, "overview", ["Online", "Link to the upstream", "/s average"]),
+            (self.edge, "cache", [debian]),
+            (self.edge, "boots", [debian, "cirros-0.6.3-x86_64", "seeded", "127.0.0.1"]),
+        ]
+
+
+def damage_a_copy(scene: Scene) -> str:
+    """Damages a copy on the first node, whose auditor only reports it. Returns the image's ID."""
+    node = scene.nodes[0]
+    for worker in ("store-auditor", "replicator"):
+        node.admin("POST", f"/workers/{worker}/set?dry_run=true")
+    image = samples.create(node, "damaged-on-purpose", 1)
+    next((node.folder / "data" / "images").rglob(image)).write_bytes(b"damaged")
+    node.admin("POST", "/workers/store-auditor/run")
+    until("the auditor reports the copy", lambda: image in str(node.admin("GET", "/workers/store-auditor")))
+    return image
+
+
+def findings_and_other_tenant_data_need_the_token(scene: Scene) -> None:
+    browser, node, damaged = scene.browser, scene.nodes[0], damage_a_copy(scene)
+    secrets = [*scene.images, *scene.images.values(), damaged, PLATFORM, RESEARCH]
+    for server, page, _ in scene.pages():
+        browser.open(server, page, "Enter admin token")
+        received = browser.texts("body")[0] + "".join(browser.run("return responses"))
+        assert not [secret for secret in secrets if secret in received], page
+    browser.open(node, "images", "Admin token required")
+    browser.screenshot("locked")
+    for wrong, message in [("short", "64 hexadecimal digits"), (scene.nodes[1].token, "this server has another one")]:
+        browser.tab_to("token")
+        browser.press(wrong, Keys.ENTER)
+        browser.wait_for(message)
+    browser.unlock(node)
+    browser.open(node, "workers", damaged)
+    assert node.token not in browser.run("return JSON.stringify(localStorage) + document.cookie + location.href")
+    browser.tab_to("lock")
+    browser.press(Keys.ENTER)
+    browser.wait_for("Admin token required")
+    assert damaged not in browser.texts("body")[0] and browser.run("return sessionStorage.length") == 0
+
+
+def every_page_works_in_light_dark_and_narrow_windows(scene: Scene) -> None:
+    browser = scene.browser
+    browser.unlock(scene.nodes[0])
+    browser.unlock(scene.edge)
+    background = "return getComputedStyle(document.body).backgroundColor"
+    for server, page, expected in scene.pages():
+        browser.open(server, page, *expected)
+        for scheme, width in [("dark", 1360), ("light", 380), ("light", 1360)]:
+            browser.prefer(scheme)
+            browser.resize(width, 860)
+            assert (int(re.findall(r"\d+", browser.run(background))[0]) < 64) == (scheme == "dark")
+            browser.assert_fits()
+            browser.screenshot(f"{server.name}-{page.split('?')[0]}-{scheme}-{width}")
+    light = browser.run(background)
+    browser.tab_to("theme")
+    browser.press(Keys.ENTER, Keys.ENTER)
+    assert browser.run(background) != light
+    browser.press(Keys.ENTER)
+
+
+def plots_have_axes_and_the_traffic_from_before_the_page_opened(scene: Scene) -> None:
+    browser = scene.browser
+    for server in (scene.nodes[0], scene.edge):
+        browser.open(server, "overview?minutes=15")
+        assert all(re.search(r"[1-9].* average", text) for text in browser.texts("figcaption"))
+        assert {"0 B/s", "100%"} <= set(browser.texts(".plot text"))
+        assert browser.run("return [...document.querySelectorAll('.curve')].every((it) => it.getTotalLength() > 0)")
+
+
+def the_chunk_map_shows_what_each_node_has_read(scene: Scene) -> None:
+    browser, image = scene.browser, scene.images[DEBIAN]
+    browser.open(scene.nodes[0], f"image?id={image}")
+    maps = browser.run("return [...document.querySelectorAll('.chunk-map svg')].map((it) => it.ariaLabel)")
+    assert maps and all("Zeros: 10 chunks" in text for text in maps), maps
+    assert any(re.search(r"cache: [1-9]", text) for text in maps), maps
+    assert re.search(r"Last download\s+\d+ (s|min) ago", browser.texts(".facts")[0])
+
+
+def a_task_on_another_node_shows_its_progress_and_its_end(scene: Scene) -> None:
+    browser = scene.browser
+    browser.open(scene.nodes[0], "tasks", "No task is running.")
+    with samples.running_import(scene.nodes[1]):
+        browser.wait_for(IMPORTED, "web-download", "node-2", "of 40 MiB")
+        until("the bar shows 40 %", lambda: 0.39 < browser.run("return document.querySelector('progress').value") < 0.5)
+        browser.screenshot("running-task")
+    browser.wait_for("No task is running.", "success")
+
+
+def the_keyboard_is_enough(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    browser.open(node, "overview")
+    browser.press(Keys.TAB)
+    assert browser.focused() == "skip"
+    browser.press(Keys.ENTER)
+    assert browser.focused() == "main"
+    browser.tab_to("Workers")
+    browser.press(Keys.ENTER)
+    until("the focus is on the new page", lambda: browser.texts("h1") == ["Workers"] and browser.focused() == "main")
+    browser.press("/")
+    until("the search has the focus", lambda: browser.focused() == "search")
+    browser.press("ubu")
+    browser.wait_for_update()
+    browser.press("ntu-2", Keys.ENTER)
+    until("both spellings match", lambda: browser.texts(NAMES) == ["Ubuntu-24.04-server", "ubuntu-22.04-server"])
+    browser.tab_to("ubuntu-22.04-server")
+    samples.create(node, "ubuntu-20.04-server")
+    browser.wait_for("ubuntu-20.04-server")
+    assert browser.focused() == "ubuntu-22.04-server"
+    browser.press(Keys.ENTER)
+    browser.wait_for(scene.images["ubuntu-22.04-server"])
+    browser.tab_to(PLATFORM)
+    browser.press(Keys.ENTER)
+    browser.wait_for("Matching images", DEBIAN)
+    assert RESEARCH not in browser.texts("main")[0]
+
+
+def hostile_names_stay_text(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    hostile = samples.create_hostile(node)
+    escaped = "invoice\\u{202e}gpj.exe\\u{2066}\\u{1b}[31m\\u{a}second line"
+    pages = [(node, page, [MARKUP, escaped]) for page in ("images", "cache")]
+    pages += [(scene.edge, "boots", [MARKUP, escaped])]
+    pages += [(node, f"image?id={hostile[name]}", [MARKUP]) for name in HOSTILE_NAMES]
+    for number, (server, page, expected) in enumerate(pages):
+        browser.open(server, page, *expected)
+        assert not browser.texts("main img, main script") and "taken" not in browser.driver.title
+        assert not re.search("[\u202e\u2066\x1b]", browser.run("return document.body.outerHTML"))
+        for width in (380, 1360):
+            browser.resize(width, 860)
+            browser.assert_fits()
+        browser.screenshot(f"hostile-{number}")
+    assert "TrustedHTML" in browser.run("try { document.body.innerHTML = '<b>' } catch (error) { return `${error}` }")
+    until("the policy reports the attempt", lambda: "CSP violation" in str(browser.driver.get_log("browser")))
+
+
+def many_images_are_searched_and_paged(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    count = samples.create_many(node, scene.bulk_images, scene.bulk_seconds)
+    print(f"created {count} images", flush=True)
+    assert count > 100
+    browser.open(node, "images?by=name&q=BULK-")
+    assert browser.texts(NAMES) == [f"bulk-{number:07}" for number in range(50)]
+    browser.tab_to("Next page")
+    browser.press(Keys.ENTER)
+    until("the next page is there", lambda: browser.texts(NAMES) == [f"bulk-{number:07}" for number in range(50, 100)])
+    assert browser.focused() == "Next page"
+    browser.screenshot("many-images")
+    for query, expected in [(f"bulk-{count - 1:07}", f"bulk-{count - 1:07}"), (scene.images[DEBIAN], DEBIAN)]:
+        browser.open(node, f"images?q={query}")
+        assert browser.texts(NAMES) == [expected]
+    browser.open(node, "images?q=bulk-x", "No image matches.")
+    browser.open(node, "images", "bulk-")
+    assert max(map(len, browser.run("return responses"))) < 100_000
+
+
+def errors_dead_nodes_and_a_lost_connection_are_shown(scene: Scene) -> None:
+    browser, (node, second, third) = scene.browser, scene.nodes
+    browser.open(node, "nowhere", "no such page")
+    browser.open(node, "image?id=00000000-0000-4000-8000-000000000000", "there is no such image")
+    browser.check_logs(allow_failed_requests=True)
+    third.kill()
+    browser.open(node, "overview", "2 of 3", "unreachable", "no voter may fail")
+    browser.screenshot("dead-node")
+    browser.open(node, f"image?id={scene.images[DEBIAN]}", "Unknown: the node does not respond")
+    second.kill()
+    browser.open(node, "images?q=debian", DEBIAN)
+    browser.open(node, "overview", "quorum lost")
+    node.kill()
+    browser.wait_for("Connection lost.", "Members")
+    browser.screenshot("connection-lost")
+    for server in (node, second):
+        server.start()
+    until("the page has reconnected", lambda: browser.texts("#connection") == [""])
+    browser.check_logs(allow_failed_requests=True)
+    for server in (node, second):
+        server.kill()
+    browser.open(scene.edge, "overview", "Offline")
+
+
+CHECKS = [
+    findings_and_other_tenant_data_need_the_token,
+    every_page_works_in_light_dark_and_narrow_windows,
+    plots_have_axes_and_the_traffic_from_before_the_page_opened,
+    the_chunk_map_shows_what_each_node_has_read,
+    a_task_on_another_node_shows_its_progress_and_its_end,
+    the_keyboard_is_enough,
+    hostile_names_stay_text,
+    many_images_are_searched_and_paged,
+    errors_dead_nodes_and_a_lost_connection_are_shown,
+]

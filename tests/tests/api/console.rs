@@ -1,0 +1,310 @@
+//! Tests for the routes of the web console. Stage `console` tests its pages in a browser.
+
+use std::{fs, path::Path};
+
+use glimpse_tests::{Client, Node, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+
+use crate::cluster::{start_each, with_long_election_timeout};
+
+const MIB: usize = 1 << 20;
+
+fn anonymous(node: &Node) -> Client {
+    Client::new(&format!("http://{}", node.admin_address()))
+}
+
+async fn read(client: &Client, route: &str) -> Value {
+    let response = client.get(&format!("/console/api/{route}")).await;
+    response.expect(200).json()
+}
+
+async fn start_edge(upstream: &Node) -> Node {
+    let url = format!("http://{}", upstream.address());
+    Setup::new().set("edge.upstream", url).start().await
+}
+
+/// Follows the pages of a search, and returns the IDs of the images.
+async fn search(node: &Node, query: &str) -> Vec<String> {
+    let (admin, mut ids, mut marker) = (node.admin(), Vec::new(), String::new());
+    loop {
+        let page = read(&admin, &format!("images?{query}{marker}")).await;
+        let images = page["images"].as_array().unwrap();
+        assert!(images.len() <= 50);
+        ids.extend(
+            images
+                .iter()
+                .map(|it| it["id"].as_str().unwrap().to_owned()),
+        );
+        match page["next"].as_str() {
+            Some(next) => marker = format!("&marker={next}"),
+            None => return ids,
+        }
+    }
+}
+
+/// Waits until the console of `node` says of `count` nodes that they are too old to report on the image.
+pub(crate) async fn wait_for_earlier_versions(node: &Node, id: &str, count: usize) {
+    eventually("the console names the earlier versions", async || {
+        let image = node
+            .admin()
+            .get(&format!("/console/api/image?id={id}"))
+            .await;
+        let found = image.text().matches("runs an earlier version").count();
+        (image.status == 200 && found == count).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn nodes_and_edges_serve_every_file_under_a_strict_policy() {
+    let node = Node::start().await;
+    let edge = start_edge(&node).await;
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/http/console");
+    let mut files = vec![(String::new(), source.join("index.html"))];
+    for folder in ["", "pages/"] {
+        for entry in source.join(folder).read_dir().unwrap().flatten() {
+            let name = format!("{folder}{}", entry.file_name().display());
+            if [".js", ".css", ".svg"]
+                .iter()
+                .any(|end| name.ends_with(end))
+            {
+                files.push((name, entry.path()));
+            }
+        }
+    }
+    for client in [anonymous(&node), anonymous(&edge)] {
+        for (name, path) in &files {
+            let response = client.get(&format!("/console/{name}")).await.expect(200);
+            assert_eq!(response.text(), fs::read_to_string(path).unwrap());
+            assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
+            let policy = response.header("content-security-policy").unwrap();
+            assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"));
+            assert!(policy.contains("frame-ancestors 'none'; require-trusted-types-for 'script'"));
+        }
+        let redirect = client.get("/console").await.expect(308);
+        assert_eq!(redirect.header("location"), Some("console/"));
+        client.get("/console/tsconfig.json").await.expect(404);
+    }
+    let write = node.admin().call("POST", "/console/api/images");
+    write.send().await.expect(405);
+}
+
+#[tokio::test]
+async fn tenant_data_needs_the_token_even_where_commands_do_not() {
+    for auth in ["token", "none"] {
+        let node = Setup::new().set("admin.auth", auth).start().await;
+        let edge = start_edge(&node).await;
+        let id = node.client().create_active(json!({}), "data").await;
+        edge.client().download(&id).await.expect(200);
+        let image = format!("image?id={id}");
+        for (server, route) in [
+            (&node, "images"),
+            (&node, image.as_str()),
+            (&node, "cache"),
+            (&node, "tasks"),
+            (&edge, "cache"),
+            (&edge, "boots"),
+        ] {
+            let path = format!("/console/api/{route}");
+            let wrong = format!("Bearer {}", "0".repeat(64));
+            anonymous(server).get(&path).await.expect(401);
+            let impostor = anonymous(server).with_header("authorization", &wrong);
+            impostor.get(&path).await.expect(401);
+            let response = server.admin().get(&path).await.expect(200);
+            assert_eq!(response.header("cache-control"), Some("no-store"));
+        }
+        assert_eq!(read(&edge.admin(), "cache").await["images"][0]["id"], id);
+        for server in [&node, &edge] {
+            let summary = read(&anonymous(server), "summary").await;
+            assert_eq!(summary["authorized"], false);
+            assert!(!summary.to_string().contains(&id));
+            assert_eq!(read(&server.admin(), "summary").await["authorized"], true);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_old_data_directory_gets_a_token_for_the_console() {
+    let mut node = Node::start().await;
+    node.stop().await;
+    crate::admin_token::make_data_dir_old(&node);
+    node.restart().await;
+    let client = anonymous(&node);
+    client.call("POST", "/reload").send().await.expect(200);
+    client.get("/console/api/images").await.expect(401);
+    read(&node.admin(), "images").await;
+}
+
+#[tokio::test]
+async fn without_the_token_findings_are_only_counted() {
+    let node = Node::start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    fs::write(&node.stored_files()[0], "damaged").unwrap();
+    let run = node.admin().call("POST", "/workers/store-auditor/run");
+    run.send().await.expect(200);
+    eventually("a finding that is counted but not shown", async || {
+        let full = read(&node.admin(), "workers").await;
+        let public = read(&anonymous(&node), "workers").await;
+        assert!(!public.to_string().contains(&id), "{public}");
+        let is_counted = |it: &Value| it["name"] == "store-auditor" && it["finding_count"] != 0;
+        let is_counted = public.as_array()?.iter().any(is_counted);
+        (is_counted && full.to_string().contains(&id)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn under_a_host_name_all_data_needs_the_token() {
+    let node = Node::start().await;
+    for (host, status) in [
+        ("localhost:9295", 200),
+        ("[::1]:9295", 200),
+        ("127.0.0.1", 200),
+        ("rebound.example:9295", 401),
+        ("127.0.0.1.example", 401),
+        ("localhost.example", 401),
+    ] {
+        let client = anonymous(&node).with_header("host", host);
+        client.get("/console/").await.expect(200);
+        for route in ["summary", "workers", "history?seconds=60"] {
+            let path = format!("/console/api/{route}");
+            client.get(&path).await.expect(status);
+            read(&node.admin().with_header("host", host), route).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_search_pages_through_hidden_and_other_images_exactly_once() {
+    let node = Node::start().await;
+    let (client, mut created) = (node.client(), Vec::new());
+    for number in 0..130_usize {
+        // The first name fills more than a page, and the others together do too.
+        let name = match number {
+            0..60 => "Debian".to_owned(),
+            60..120 => format!("débian {number:03}"),
+            _ => format!("dea{number}"),
+        };
+        let (owner, hidden) = (format!("p{}", number % 2), number.is_multiple_of(3));
+        let tags = [format!("t{number}")];
+        let image = json!({"name": name, "owner": owner, "os_hidden": hidden, "tags": tags});
+        created.push(client.create_queued(image).await);
+    }
+    let newest_first = Vec::from_iter(created.iter().rev().cloned());
+    assert_eq!(search(&node, "").await, newest_first);
+    assert_eq!(search(&node, "by=status&q=queued").await, newest_first);
+    let by_name = [&newest_first[70..], &created[60..120]].concat();
+    assert_eq!(search(&node, "q=DEB").await, by_name);
+    assert_eq!(search(&node, "q=debian+07").await, &created[70..80]);
+    let odd = Vec::from_iter(newest_first.iter().step_by(2).cloned());
+    assert_eq!(search(&node, "by=owner&q=p1").await, odd);
+    assert_eq!(search(&node, "by=tag&q=t3").await, &created[3..4]);
+    let by_id = format!("q={}", created[9]);
+    assert_eq!(search(&node, &by_id).await, &created[9..10]);
+    for query in ["q=ebian", "q=Debians", "q=%00%ff", "by=status&q=none"] {
+        assert!(search(&node, query).await.is_empty(), "{query}");
+    }
+
+    client.remove(&created[1]).await.expect(204);
+    for (route, status) in [
+        ("images?by=size&q=1".to_owned(), 400),
+        (format!("images?q={}", "x".repeat(256)), 400),
+        ("images?marker=x".to_owned(), 400),
+        (format!("images?marker={}", created[1]), 404),
+        ("image?id=x".to_owned(), 400),
+        ("history?seconds=-1".to_owned(), 400),
+    ] {
+        let path = format!("/console/api/{route}");
+        node.admin().get(&path).await.expect(status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_shows_its_copies_and_what_each_node_has_read() {
+    let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
+    let data = [&random_bytes(2 * MIB, 1)[..], &vec![0; 2 * MIB][..]].concat();
+    let id = nodes[0].client().create_active(json!({}), data).await;
+    nodes[1].client().download(&id).await.expect(200);
+    let (admin, route) = (nodes[0].admin(), format!("image?id={id}"));
+    let image = eventually("the download is recorded", async || {
+        let image = read(&admin, &route).await;
+        let is_recorded = image["nodes"][1]["map"]["last_download"].is_u64();
+        is_recorded.then_some(image)
+    })
+    .await;
+    assert_eq!(image["chunks"], 4);
+    assert!(image["copies"].as_array().unwrap().len() >= 2, "{image}");
+    assert_eq!(image["nodes"][1]["node"], "node-1");
+    let runs = image["nodes"][1]["map"]["runs"].as_array().unwrap();
+    let zeros = json!({"first": 2, "count": 2, "state": "zero"});
+    assert_eq!(runs.last(), Some(&zeros));
+    assert!(
+        runs[0]["state"] == "memory" || runs[0]["state"] == "disk",
+        "{image}"
+    );
+
+    let reads = async || {
+        let status = nodes[1].admin().get("/status").await.expect(200).json();
+        [
+            status["cache"]["hits"].clone(),
+            status["cache"]["misses"].clone(),
+        ]
+    };
+    let before = reads().await;
+    read(&admin, &route).await;
+    assert_eq!(reads().await, before);
+
+    nodes[2].kill();
+    let image = read(&admin, &route).await;
+    assert_eq!(image["nodes"][2]["error"], "the node does not respond");
+    let summary = read(&admin, "summary").await;
+    assert_eq!(summary["members"][2]["name"], "node-2");
+    assert_eq!(summary["stores"][0]["type"], "file");
+}
+
+#[tokio::test]
+async fn the_history_has_the_traffic_from_before_it_was_asked_for() {
+    let node = Node::start().await;
+    let edge = start_edge(&node).await;
+    let data = random_bytes(MIB, 2);
+    let id = node.client().create_active(json!({}), data).await;
+    for server in [&node, &node, &edge, &edge] {
+        server.client().download(&id).await.expect(200);
+    }
+    for server in [&node, &edge] {
+        eventually("a sample with the downloads", async || {
+            let history = read(&anonymous(server), "history?seconds=300").await;
+            assert_eq!(history[0]["sent"], 0);
+            let last = history.as_array()?.last()?;
+            (last["sent"].as_u64()? >= 2 * MIB as u64 && last["hits"] != 0).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_task_is_listed_while_it_is_open_and_after_it_has_ended() {
+    let node = Node::start().await;
+    let (client, admin) = (node.client(), node.admin());
+    let id = client.create_queued(json!({"name": "staged"})).await;
+    client.stage(&id, "data").await.expect(204);
+    admin
+        .post("/workers/importer/pause", json!({}))
+        .await
+        .expect(200);
+    node.worker("importer", |it| it["activity"] == "paused")
+        .await;
+    let method = json!({"method": {"name": "glance-direct"}});
+    client.import(&id, method).await.expect(202);
+    let tasks = read(&admin, "tasks").await;
+    assert_eq!(tasks["open"][0]["image_name"], "staged");
+    assert_eq!(tasks["open"][0]["method"], "glance-direct");
+    admin
+        .post("/workers/importer/resume", json!({}))
+        .await
+        .expect(200);
+    client.wait_for_task(&id).await;
+    let tasks = read(&admin, "tasks").await;
+    assert_eq!(tasks["total_open"], 0);
+    assert_eq!(tasks["ended"][0]["status"], "success");
+}
