@@ -182,10 +182,12 @@ impl Worker for Notifier {
         }
     }
 
-    /// Limits the runner's backoff to `notifications.max_backoff`.
+    /// Limits the runner's backoff to `notifications.max_backoff`, and to the duration of the lease. After a longer
+    /// time without a renewal, [`stop_recording`] on another node would conclude that no node publishes.
     async fn woken(&mut self) {
         let config = &self.services.config;
-        let limit = config.notifications.max_backoff;
+        let lease = self.lease.duration().unwrap_or(Duration::MAX);
+        let limit = config.notifications.max_backoff.min(lease);
         // The runner calls this after it has waited for `workers.first_backoff`.
         sleep(limit.saturating_sub(config.workers.first_backoff)).await;
     }

@@ -1,5 +1,6 @@
 //! Tests for the delivery of notifications, with webhooks as the destinations. Stage `notifications` tests RabbitMQ.
 
+mod broker;
 mod configuration;
 mod receiver;
 mod transfers;
