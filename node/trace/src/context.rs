@@ -53,3 +53,15 @@ impl TraceContext {
 pub fn propagate<F: Future>(future: F) -> Scoped<F> {
     TraceContext::current().scope(future)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scoped_future_is_hardly_larger_than_the_future() {
+        let future = std::future::ready([0_u8; 4096]);
+        let size = size_of_val(&future);
+        assert!(size_of_val(&propagate(future)) <= size + 16);
+    }
+}

@@ -383,6 +383,18 @@ async fn a_collector_that_never_responds_delays_neither_requests_nor_the_shutdow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_sent_again_if_the_collector_is_busy() {
+    let collector = Collector::start_busy().await;
+    let node = collector.attach(Setup::new(), 1.0).start().await;
+    node.client().list("").await.expect(200);
+    wait_for_count(&node, "trace_exported_spans_total").await;
+    let requests = collector.0.requests();
+    assert_eq!(requests[0].body, requests[1].body);
+    assert_eq!(node.metric("trace_dropped_spans_total").await, 0.0);
+    node.wait_for_log("the collector accepts spans again").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_failed_export_is_counted_and_its_cause_is_logged() {
     // This node stands in for a collector with TLS that rejects spans.
     let setup = Setup::new();

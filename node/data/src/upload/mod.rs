@@ -88,7 +88,10 @@ pub enum UploadError {
 pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<(), UploadError> {
     let (sender, outcome) = oneshot::channel();
     let task = UploadTask::new(Arc::clone(&plane), job, sender);
-    plane.data.tasks.spawn(glimpse_trace::propagate(task.run(slot)));
+    plane
+        .data
+        .tasks
+        .spawn(glimpse_trace::propagate(task.run(slot)));
     // The sender is dropped unused only if the task panicked or the runtime is shutting down.
     outcome.await.unwrap_or(Err(UploadError::Unknown))
 }

@@ -140,8 +140,9 @@ pub async fn begin(
 ) -> Result<Arc<ResumableUpload>, UploadError> {
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
-    let begun =
-        tasks.spawn(glimpse_trace::propagate(async move { claim_image(&plane, &registry, &image, store, length).await }));
+    let begun = tasks.spawn(glimpse_trace::propagate(async move {
+        claim_image(&plane, &registry, &image, store, length).await
+    }));
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
 

@@ -1,7 +1,11 @@
 //! A layer that records a store's operations as spans of the current trace. A whole read or upload is one span.
 //! Location URLs are not recorded, because they may contain credentials.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::Arc,
+    task::{Poll, ready},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -64,13 +68,23 @@ impl Layer for Trace {
     async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
         let mut span = self.start_span("store read");
         span.set_number("offset", range.start);
-        span.set_number("length", range.end.saturating_sub(range.start));
+        let mut remaining = range.end.saturating_sub(range.start);
+        span.set_number("length", remaining);
         let opened = span.scope(open(range)).await;
         let mut pieces = record_lookup(&mut span, opened)?;
         // The stream needs the context too, because it may send further requests.
         let pieces = stream::poll_fn(move |cx| {
             let polled = span.context().sync_scope(|| pieces.poll_next_unpin(cx));
-            polled.map(|piece| piece.map(|piece| span.record(piece)))
+            let piece = ready!(polled).map(|piece| span.record(piece));
+            remaining = match &piece {
+                Some(Ok(bytes)) => remaining.saturating_sub(bytes.len() as u64),
+                Some(Err(_)) | None => 0,
+            };
+            if remaining == 0 {
+                // End the span now, because a shared read keeps its stream long after the last byte.
+                span = Span::default();
+            }
+            Poll::Ready(piece)
         });
         Ok(pieces.boxed())
     }

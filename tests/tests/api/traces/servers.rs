@@ -172,6 +172,15 @@ impl Collector {
         Self(Server::start(|_, _| (200, String::new(), Vec::new())).await)
     }
 
+    /// Starts a collector that responds to its first request with 503.
+    pub(crate) async fn start_busy() -> Self {
+        let server = Server::start(|_, earlier| {
+            let status = if earlier.is_empty() { 503 } else { 200 };
+            (status, String::new(), Vec::new())
+        });
+        Self(server.await)
+    }
+
     /// Makes a node or edge sample this share of its requests and export them here.
     pub(crate) fn attach(&self, setup: Setup, ratio: f64) -> Setup {
         setup
