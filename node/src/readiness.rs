@@ -84,20 +84,15 @@ impl Disks {
         self
     }
 
-    /// Copies the free space of the required directories into the metrics. A hung disk leaves them as they are.
+    /// Copies the free space of the required directories into the metrics.
     pub(crate) async fn observe_space(&self, metrics: Arc<Metrics>, keep_free: u64) {
-        let (watched, limiter) = (Arc::clone(&self.watched), Arc::clone(&self.check_limiter));
-        let observe = async move {
-            let permit = limiter.acquire_owned().await;
-            tokio::task::spawn_blocking(move || {
-                let required = watched.iter().filter(|dir| dir.is_required);
-                let paths: Vec<_> = required.map(|dir| dir.path.as_path()).collect();
-                metrics.observe_disks(&paths, keep_free);
-                drop(permit);
-            })
-            .await
-        };
-        drop(tokio::time::timeout(CHECK_TIMEOUT, observe).await);
+        let paths: Vec<_> = self
+            .watched
+            .iter()
+            .filter(|dir| dir.is_required)
+            .map(|dir| dir.path.clone())
+            .collect();
+        metrics.observe_disks(paths, keep_free).await;
     }
 
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it

@@ -88,6 +88,14 @@ def the_image_follows_kollas_convention(packages: Packages) -> None:
         expect(container.wait() == 0, "another command runs")
         expect(container.log.read_text().split() == ["root:644", "glimpse:644"], "the entries' options apply")
 
+        (data / "linked").symlink_to("/etc")
+        permissions = {"path": "/var/lib/glimpse/linked/passwd", "owner": "glimpse"}
+        (files / "config.json").write_text(json.dumps({"command": "true", "permissions": [permissions]}))
+        expect_refusal(ALWAYS, "Not a directory: 'linked'")
+        os.chown(files / "config.json", USER, USER)
+        expect_refusal(ALWAYS, "mount it read-only")
+        os.chown(files / "config.json", 0, 0)
+
         write_kolla_files(files, "third")
         (files / "glimpse.toml").write_text("unknown = 1\n")
         expect_refusal(ALWAYS | {"KOLLA_BOOTSTRAP": ""}, "unknown")

@@ -127,7 +127,8 @@ def start_edge_and_mount(debian: Debian) -> None:
     debian.run("systemctl enable --now glimpse-edge")
     debian.expect_image("first", "disk.qcow2", f"--endpoint {EDGE}")
 
-    config.write_text(EDGE_CONFIG + NOVA_CONFIG)
+    # The mount runs as root and starts first, so it must not create the edge's log file.
+    config.write_text(EDGE_CONFIG + 'log.file = "/var/lib/nova/instances/edge.log"\n' + NOVA_CONFIG)
     (debian.root / "etc/clouds.yaml").write_text(CLOUDS)
     drop_in = debian.root / "etc/systemd/system/glimpse-edge.service.d/override.conf"
     drop_in.parent.mkdir()

@@ -7,7 +7,6 @@ use glimpse_data::stores::named::Stores;
 use glimpse_host::{
     clock::clock_lag,
     metrics::{BuildLabel, CallLabels, Metrics, MetricsSource, StoreLabel, WorkerLabels, millis},
-    telemetry,
 };
 use glimpse_registry::{Registry, task::TaskKind};
 use glimpse_workers::{WorkerControl, framework::notes};
@@ -46,7 +45,6 @@ impl MetricsSource for App {
             (&metrics.http_refused_memory, self.memory.refused()),
             (&metrics.registry_syncs, syncs.count()),
             (&metrics.registry_sync_time, millis(syncs.total())),
-            (&metrics.log_dropped_lines, telemetry::dropped_lines()),
         ] {
             counter.inner().store(value, Ordering::Relaxed);
         }

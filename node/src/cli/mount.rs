@@ -38,7 +38,11 @@ pub(super) struct MountCommand {
 
 impl MountCommand {
     pub(super) fn run(&self) -> CommandResult {
-        let config = self.server.config_file().load()?;
+        let mut config = self.server.config_file().load()?;
+        if self.nova {
+            // The file is the edge's. If root created it, the edge could not open it.
+            config.log.file = None;
+        }
         let _log = telemetry::start(&config.log).map_err(CommandError::Usage)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(RUNTIME_THREADS)

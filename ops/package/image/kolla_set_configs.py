@@ -3,6 +3,9 @@
 
 The format is described at https://docs.openstack.org/kolla/latest/admin/kolla_api.html. With `--check`, nothing is
 changed, and the exit code is 1 if a copied file differs from its source.
+
+The container's user can run this at any time, and can put symbolic links into its own directories meanwhile. So no
+change follows a link, in any part of a path.
 """
 
 import filecmp
@@ -41,34 +44,49 @@ def walk(path: Path) -> Iterator[Path]:
 
 def find_copies(entry: Entry) -> Iterator[tuple[Path, Path]]:
     """Yields each source that an entry of `config_files` matches, with its destination."""
-    sources = sorted(glob.glob(entry["source"]))
+    sources = sorted(glob.glob(os.path.join("/", entry["source"])))
     if not sources and not entry.get("optional"):
         raise FileNotFoundError(f"{entry['source']} does not exist, and is not optional")
     for source in map(Path, sources):
-        yield source, Path(entry["dest"], source.name if entry["dest"].endswith("/") else "")
+        yield source, Path("/", entry["dest"], source.name if entry["dest"].endswith("/") else "")
+
+
+def enter_parent(path: Path, create: bool = False) -> Path:
+    """Changes to the directory of `path`, and returns the name in it. Fails if the way there has a symbolic link."""
+    os.chdir("/")
+    for name in path.parent.parts:
+        if create and not os.path.lexists(name):
+            os.mkdir(name)
+        directory = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        os.fchdir(directory)
+        os.close(directory)
+    return Path(path.name)
 
 
 def set_properties(path: Path, owner: tuple[int, int], mode: int | None) -> None:
-    # The container's user can create links in its volumes, and must not gain their targets.
-    os.chown(path, *owner, follow_symlinks=False)
-    if mode is not None and not path.is_symlink():
-        # A directory that can be read must also be searchable.
-        path.chmod(mode | (mode & 0o444) >> 2 if path.is_dir() else mode)
+    descriptor = os.open(enter_parent(path), os.O_PATH | os.O_NOFOLLOW)
+    opened, kind = Path(f"/proc/self/fd/{descriptor}"), os.fstat(descriptor).st_mode
+    if not stat.S_ISLNK(kind):
+        os.chown(opened, *owner)
+        if mode is not None:
+            # A directory that can be read must also be searchable.
+            opened.chmod(mode | (mode & 0o444) >> 2 if stat.S_ISDIR(kind) else mode)
+    os.close(descriptor)
 
 
 def copy(source: Path, destination: Path, entry: Entry) -> None:
-    if destination.is_symlink() or destination.is_file():
-        destination.unlink()
-    elif destination.is_dir() and not (source.is_dir() and entry.get("merge")):
-        shutil.rmtree(destination)
+    name = enter_parent(destination, create=True)
+    if name.is_symlink() or name.is_file():
+        name.unlink()
+    elif name.is_dir() and not (source.is_dir() and entry.get("merge")):
+        shutil.rmtree(name)
     if source.is_dir():
-        destination.mkdir(parents=True, exist_ok=True)
+        name.mkdir(exist_ok=True)
         for child in source.iterdir():
             copy(child, destination / child.name, entry)
     else:
-        destination.parent.mkdir(parents=True, exist_ok=True)
-        destination.touch(0o600, exist_ok=False)
-        shutil.copyfile(source, destination)
+        with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(source.read_bytes())
     if entry.get("preserve_properties"):
         status = source.stat()
         set_properties(destination, (status.st_uid, status.st_gid), stat.S_IMODE(status.st_mode))
@@ -78,7 +96,7 @@ def copy(source: Path, destination: Path, entry: Entry) -> None:
 
 def set_permissions(entry: Entry) -> None:
     owner, mode = look_up(entry["owner"]), int(entry["perm"], 8) if "perm" in entry else None
-    for top in map(Path, glob.glob(entry["path"])):
+    for top in map(Path, glob.glob(os.path.join("/", entry["path"]))):
         for path in walk(top) if entry.get("recurse") else [top]:
             if not any(re.search(pattern, str(path)) for pattern in entry.get("exclude", [])):
                 set_properties(path, owner, mode)
@@ -90,8 +108,19 @@ def is_current(source: Path, destination: Path) -> bool:
     return destination.is_file() and filecmp.cmp(source, destination, shallow=False)
 
 
+def require_protected(path: Path) -> None:
+    """Fails if the user who called sudo could change `path`, and so choose what root does."""
+    user, group = (int(os.environ.get(name, "0")) for name in ("SUDO_UID", "SUDO_GID"))
+    status = path.stat()
+    write_bits = stat.S_IWOTH | (stat.S_IWGRP if status.st_gid == group else 0)
+    if user and (status.st_uid == user or status.st_mode & write_bits) and not os.statvfs(path).f_flag & os.ST_RDONLY:
+        raise PermissionError(f"the container's user can change {path}; mount it read-only")
+
+
 def main() -> None:
     os.umask(0o022)
+    for path in walk(CONFIG.parent):
+        require_protected(path)
     config = json.loads(CONFIG.read_text())
     entries = config.get("config_files", [])
     if sys.argv[1:] == ["--check"]:

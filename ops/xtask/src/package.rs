@@ -50,7 +50,7 @@ pub(crate) struct Package {
     /// The revision of the deb and the rpm
     #[arg(long, value_name = "N", default_value_t = 1)]
     revision: u32,
-    /// The packager, as "NAME <ADDRESS>"
+    /// The packager, as `NAME <ADDRESS>`
     #[arg(long, value_name = "TEXT")]
     maintainer: Option<String>,
 }

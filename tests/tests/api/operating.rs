@@ -348,6 +348,19 @@ async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
             instances.path().to_str().unwrap(),
         );
     shown.extend(shown_metrics(&edge.start().await).await);
+    // Metrics of notifications appear only with a destination. It does not have to be reachable.
+    let mut webhook = toml::toml! { name = "billing" };
+    let url = format!("http://127.0.0.1:{}/", glimpse_tests::free_port());
+    webhook.insert("url".to_owned(), url.into());
+    webhook.insert(
+        "secret".to_owned(),
+        format!("whsec_{}", "A".repeat(32)).into(),
+    );
+    let notifying = Setup::new()
+        .set("notifications.webhooks", vec![webhook])
+        .set("notifications.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("notifications.uri_filter.allowed_ports", Vec::<i64>::new());
+    shown.extend(shown_metrics(&notifying.start().await).await);
     assert_eq!(shown, documented_metrics());
 }
 

@@ -1,10 +1,23 @@
 //! Measures the free space of the file systems that a node or an edge writes to.
 
-use std::{io, os::unix::fs::MetadataExt as _, path::Path};
+use std::{
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use prometheus_client::encoding::EncodeLabelSet;
+use tokio::sync::Semaphore;
 
 use super::Metrics;
+
+/// The longest that a scrape waits for the disks.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Allows one measurement at a time, so that a hung disk blocks one thread rather than one per scrape.
+static LIMITER: Semaphore = Semaphore::const_new(1);
 
 /// The label of metrics about a file system.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -15,8 +28,21 @@ pub struct DiskLabel {
 
 impl Metrics {
     /// Measures each file system once, so that one full disk raises one alert. The first directory must be the data
-    /// directory, on whose file system `keep_free` bytes are reserved. Blocks on disk I/O.
-    pub fn observe_disks(&self, directories: &[&Path], keep_free: u64) {
+    /// directory, on whose file system `keep_free` bytes are reserved. A hung disk leaves the metrics as they are.
+    pub async fn observe_disks(self: &Arc<Self>, directories: Vec<PathBuf>, keep_free: u64) {
+        let metrics = Arc::clone(self);
+        let observe = async move {
+            let permit = LIMITER.acquire().await;
+            tokio::task::spawn_blocking(move || {
+                metrics.measure_disks(&directories, keep_free);
+                drop(permit);
+            })
+            .await
+        };
+        drop(tokio::time::timeout(TIMEOUT, observe).await);
+    }
+
+    fn measure_disks(&self, directories: &[PathBuf], keep_free: u64) {
         let mut devices = Vec::new();
         for (index, directory) in directories.iter().enumerate() {
             if directories[..index].contains(directory) {
@@ -51,4 +77,23 @@ fn measure(directory: &Path) -> io::Result<(u64, u64, u64)> {
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
     let device = directory.metadata()?.dev();
     Ok((device, bytes(system.f_bavail), bytes(system.f_blocks)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hung_disk_does_not_hang_a_scrape_and_a_file_system_is_measured_once() {
+        let (metrics, temp) = (Arc::new(Metrics::new()), tempfile::tempdir().unwrap());
+        let directories = vec![temp.path().to_owned(), temp.path().join("images")];
+        std::fs::create_dir(&directories[1]).unwrap();
+        let count_series = || metrics.encode().matches("\ndisk_free_bytes{").count();
+        let hung = LIMITER.acquire().await.unwrap();
+        metrics.observe_disks(directories.clone(), 0).await;
+        assert_eq!(count_series(), 0);
+        drop(hung);
+        metrics.measure_disks(&directories, 0);
+        assert_eq!(count_series(), 1);
+    }
 }

@@ -6,7 +6,7 @@ use glimpse_cache::Cache;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{Metrics, millis};
-use crate::overload::OverloadDetector;
+use crate::{overload::OverloadDetector, telemetry};
 
 impl Metrics {
     /// Copies the cache's statistics into the metrics.
@@ -45,9 +45,11 @@ impl Metrics {
         }
     }
 
-    /// Copies the kernel's statistics for this process, and its span counts, into the metrics. Reads files under
-    /// `/proc`.
+    /// Copies the kernel's statistics for this process, and its counts of spans and lost log lines, into the metrics.
+    /// Reads files under `/proc`.
     pub fn observe_process(&self, overload: &OverloadDetector) {
+        let dropped = self.log_dropped_lines.inner();
+        dropped.store(telemetry::dropped_lines(), Ordering::Relaxed);
         // Values that Linux does not provide are zero.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let bytes = |name| status_bytes(&status, name).unwrap_or(0);
