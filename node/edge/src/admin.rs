@@ -50,16 +50,12 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
+    let directories = vec![admin.edge.config.node.data_dir.clone()];
+    admin.edge.metrics.observe_disks(directories, 0).await;
     blocking(move || {
         let edge = &admin.edge;
         let (metrics, upstream) = (&edge.metrics, &edge.upstream);
         metrics.observe_cache(&edge.cache);
-        metrics.observe_disks(&[edge.config.node.data_dir.as_path()], 0);
-        let dropped = metrics.log_dropped_lines.inner();
-        dropped.store(
-            glimpse_host::telemetry::dropped_lines(),
-            std::sync::atomic::Ordering::Relaxed,
-        );
         metrics.observe_process(&edge.overload);
         metrics
             .node_ready
