@@ -34,7 +34,7 @@ use crate::{
     encoding::{decode_envelope, encode, fault},
     events::{
         signals::EventSignals,
-        stored::{Outbox, QUEUE_KEY, SPAN_KEY},
+        stored::{Outbox, QUEUE_KEY, SPAN_KEYS},
     },
     image::{Image, ImageId, Timestamp},
     layers::Value,
@@ -542,7 +542,7 @@ fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Faul
     let mut state = State::new(Arc::new(base));
     let closed: Option<String> = state.get(META, &tables::note_key(CLOSED))?;
     state.closed = closed.map(Into::into);
-    for key in [QUEUE_KEY, SPAN_KEY] {
+    for key in SPAN_KEYS.into_iter().chain([QUEUE_KEY]) {
         let value: Option<String> = state.get(META, &tables::note_key(key))?;
         state.outbox.update(key, value.as_deref())?;
     }

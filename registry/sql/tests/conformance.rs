@@ -20,7 +20,7 @@ use std::{
 use glimpse_registry::{
     Error, Registry, View,
     command::{Bounds, Command, CommandId, CopyCommand, Envelope},
-    events::EventSettings,
+    events::{EventSettings, Report},
     image::Timestamp,
     metadef::{Kind, MetadefCommand},
     mirror::Mirror,
@@ -278,15 +278,19 @@ fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     random_command(random, IDS, now, known, &pending)
 }
 
-async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestStorage) {
-    let events = |view: View| view.events(0, 100, usize::MAX).unwrap();
-    let registry = place.open("first").await;
-    registry.require_event_settings(EventSettings {
+fn event_settings() -> EventSettings {
+    EventSettings {
         destinations: ["broker".to_owned()].into(),
         max_events: 100,
         max_bytes: 1 << 20,
         ..EventSettings::default()
-    });
+    }
+}
+
+async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestStorage) {
+    let events = |view: View| view.events(0, 100, usize::MAX).unwrap();
+    let registry = place.open("first").await;
+    registry.require_event_settings(event_settings());
     for id in [1, 2].map(image_id) {
         registry.create_image(id, attributes()).await.unwrap();
     }
@@ -312,16 +316,31 @@ async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestS
 }
 
 #[tokio::test]
+async fn a_batch_of_downloads_takes_many_versions_of_the_history() {
+    let place = TestStorage::sqlite().await;
+    let registry = place.open("first").await;
+    registry.require_event_settings(event_settings());
+    let image = registry
+        .create_image(image_id(1), attributes())
+        .await
+        .unwrap();
+    for _ in 0..100 {
+        registry.report(Report::download(&image, None, None, 4, true));
+    }
+    let deleted = registry.delete_image(image.id, None);
+    deleted.await.unwrap();
+    let view = registry.read().await.unwrap();
+    assert_eq!(view.event_queue().unwrap().last, 102);
+    assert!(view.applied_index() > image.version + 25);
+    registry.stop().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_change_that_glance_makes_in_the_database_has_no_event() {
     use sqlx::Connection as _;
     let place = TestStorage::sqlite().await;
     let (registry, id) = (place.open("first").await, image_id(1));
-    registry.require_event_settings(EventSettings {
-        destinations: ["broker".to_owned()].into(),
-        max_events: 100,
-        max_bytes: 1 << 20,
-        ..EventSettings::default()
-    });
+    registry.require_event_settings(event_settings());
     registry.create_image(id, attributes()).await.unwrap();
 
     let url = format!("sqlite://{}/glance.db", place.folder.path().display());

@@ -5,7 +5,8 @@
 //! keeps it in memory and adds it to the queue in a batch.
 //!
 //! Each destination has its own acknowledged position. An event is removed once every destination has acknowledged it,
-//! or when the queue exceeds its bounds. `stored` describes the records, and `payloads` builds Glance's JSON.
+//! or when the queue exceeds its bounds, which apply separately to downloads and to all other events. `stored`
+//! describes the records, and `payloads` builds Glance's JSON.
 
 pub(crate) mod batch;
 pub(crate) mod metadef_payloads;
@@ -74,9 +75,9 @@ pub struct EventSettings {
     pub destinations: BTreeSet<String>,
     /// The event types and groups that are not recorded. See [`is_in_group`].
     pub disabled: BTreeSet<String>,
-    /// Maximum number of events in the queue. Beyond it, the oldest are dropped.
+    /// Maximum number of downloads in the queue, and of other events. Beyond it, the oldest are dropped.
     pub max_events: u64,
-    /// Maximum size of the events in the queue, in bytes. Beyond it, the oldest are dropped.
+    /// Maximum size in bytes of the downloads in the queue, and of the other events. Beyond it, the oldest are dropped.
     pub max_bytes: u64,
 }
 
@@ -110,7 +111,7 @@ impl Priority {
 /// An event in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// The position in the queue. Sequence numbers start at 1 and are never reused.
+    /// The position in the queue. Sequence numbers start at 1. Only a restore from a backup reuses them.
     pub sequence: u64,
     /// The message id, which is the same on every node and in every delivery.
     pub id: Uuid,

@@ -1,11 +1,15 @@
 //! The stored form of the event queue. It consists of internal key-value records, so snapshots, database mirrors and
 //! migrations carry it like any other record.
 //!
+//! The events are in two logs, one for downloads and one for everything else. Each log is bounded on its own, so that a
+//! flood of downloads cannot displace the event of a change. An event has an *index* in its log, and a *sequence
+//! number* that orders it among the events of both logs. Both count from 1.
+//!
 //! | key | value |
 //! | --- | --- |
 //! | `events/queue` | [`Queue`] as JSON. Absent while recording is off. |
-//! | `events/span` | The three numbers of [`Span`]. It stays when recording ends, so no sequence number is reused. |
-//! | `events/log/SEQUENCE` | One event: id, time, priority, type, image and payload, separated by spaces. |
+//! | `events/LOG-span` | The numbers of [`Span`]. It stays when recording ends, so no sequence number is reused. |
+//! | `events/LOG/INDEX` | One event: sequence number, id, time, priority, type, image and payload, space-separated. |
 //!
 //! The size of an event decides what is dropped, so all nodes must build the same text. A change to it, or to a
 //! payload, needs a new feature level.
@@ -23,19 +27,25 @@ use crate::{
 };
 
 pub(crate) const QUEUE_KEY: &str = "events/queue";
-pub(crate) const SPAN_KEY: &str = "events/span";
-pub(crate) const EVENT_PREFIX: &str = "events/log/";
+
+/// The positions of the two logs in the arrays that have an element for each.
+pub(crate) const CHANGES: usize = 0;
+pub(crate) const DOWNLOADS: usize = 1;
+pub(crate) const LOGS: [usize; 2] = [CHANGES, DOWNLOADS];
+
+pub(crate) const SPAN_KEYS: [&str; 2] = ["events/changes-span", "events/downloads-span"];
+pub(crate) const EVENT_PREFIXES: [&str; 2] = ["events/changes/", "events/downloads/"];
 
 pub(crate) const READING: &str = "reading the event queue";
 pub(crate) const WRITING: &str = "recording an event";
 
-/// Returns the part of an event's key that follows [`EVENT_PREFIX`]. The keys sort by sequence number.
-pub(crate) fn key_suffix(sequence: u64) -> String {
-    format!("{sequence:016x}")
+/// Returns the part of an event's key that follows its log's prefix. The keys sort by index.
+pub(crate) fn key_suffix(index: u64) -> String {
+    format!("{index:016x}")
 }
 
-pub(crate) fn event_key(sequence: u64) -> String {
-    format!("{EVENT_PREFIX}{sequence:016x}")
+pub(crate) fn event_key(log: usize, index: u64) -> String {
+    format!("{}{index:016x}", EVENT_PREFIXES[log])
 }
 
 /// The settings and the destinations' positions. Recording the events of a change does not modify them.
@@ -46,9 +56,9 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Returns the sequence number up to which no destination needs the events.
-    pub(crate) fn delivered(&self, span: Span) -> u64 {
-        let acknowledged = self.positions.values().map(|it| it.acknowledged);
+    /// Returns the index up to which no destination needs the events of a log.
+    pub(crate) fn delivered(&self, log: usize, span: Span) -> u64 {
+        let acknowledged = self.positions.values().map(|it| it.acknowledged[log]);
         acknowledged.min().unwrap_or(span.last)
     }
 }
@@ -56,22 +66,24 @@ impl Queue {
 /// The progress of one destination, as of its last acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    pub(crate) acknowledged: u64,
+    /// An index for each log.
+    pub(crate) acknowledged: [u64; 2],
     pub(crate) dropped: u64,
 }
 
 impl Position {
     /// Returns the position after the events that were removed without an acknowledgement, and counts those as dropped.
-    pub(crate) fn past_drops(self, span: Span) -> Self {
-        let missed = span.removed.saturating_sub(self.acknowledged);
-        Self {
-            acknowledged: self.acknowledged.max(span.removed),
-            dropped: self.dropped.saturating_add(missed),
+    pub(crate) fn past_drops(mut self, spans: [Span; 2]) -> Self {
+        for (index, span) in self.acknowledged.iter_mut().zip(spans) {
+            let missed = span.removed.saturating_sub(*index);
+            self.dropped = self.dropped.saturating_add(missed);
+            *index += missed;
         }
+        self
     }
 }
 
-/// The events that the queue holds: those after `removed`, up to and including `last`.
+/// The events that a log holds: those after the index `removed`, up to and including `last`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) removed: u64,
@@ -102,30 +114,61 @@ impl Span {
 #[derive(Debug, Clone, Default)]
 pub struct Outbox {
     pub(crate) queue: Option<Arc<Queue>>,
-    pub(crate) span: Span,
+    pub(crate) spans: [Span; 2],
 }
 
 impl Outbox {
     /// Follows a change of any internal key-value record.
     pub(crate) fn update(&mut self, key: &str, value: Option<&str>) -> Result<(), Fault> {
-        match key {
-            QUEUE_KEY => {
-                let queue = value.map(serde_json::from_str::<Queue>).transpose();
-                self.queue = queue.map_err(fault(READING))?.map(Arc::new);
-            }
-            SPAN_KEY => {
-                let span = value.map_or(Some(Span::default()), Span::decode);
-                self.span = span.ok_or_else(|| fault(READING)("its bounds are malformed"))?;
-            }
-            _ => {}
+        if key == QUEUE_KEY {
+            let queue = value.map(serde_json::from_str::<Queue>).transpose();
+            self.queue = queue.map_err(fault(READING))?.map(Arc::new);
+        } else if let Some(log) = SPAN_KEYS.iter().position(|&known| known == key) {
+            let span = value.map_or(Some(Span::default()), Span::decode);
+            self.spans[log] = span.ok_or_else(|| fault(READING)("its bounds are malformed"))?;
         }
         Ok(())
     }
 
+    /// Returns the sequence number of the newest event.
+    pub(crate) fn last(&self) -> u64 {
+        self.spans.iter().map(|span| span.last).sum()
+    }
+
     /// Returns true if the queue still holds events that no destination needs.
     pub(crate) fn has_delivered_events(&self) -> bool {
-        let queue = self.queue.as_ref();
-        queue.is_some_and(|queue| self.span.removed < queue.delivered(self.span))
+        let Some(queue) = &self.queue else {
+            return false;
+        };
+        let mut logs = self.spans.into_iter().enumerate();
+        logs.any(|(log, span)| span.removed < queue.delivered(log, span))
+    }
+
+    /// Returns the last index in a log whose event is removed or has at most the sequence number `sequence`. `note`
+    /// reads an internal key-value record.
+    pub(crate) fn index_at<E>(
+        &self,
+        log: usize,
+        sequence: u64,
+        note: impl Fn(&str) -> Result<Option<String>, E>,
+    ) -> Result<u64, E> {
+        let (mut low, mut high) = (self.spans[log].removed, self.spans[log].last);
+        if sequence >= self.last() {
+            return Ok(high);
+        }
+        while low < high {
+            let middle = low + (high - low).div_ceil(2);
+            // An event is missing only if it was lost with a damaged table. The one before it then decides.
+            let mut earlier = (low + 1..=middle).rev();
+            let text = earlier.find_map(|index| note(&event_key(log, index)).transpose());
+            let text = text.transpose()?.unwrap_or_default();
+            let found = text.split(' ').next().and_then(|it| it.parse::<u64>().ok());
+            match found.is_some_and(|found| found > sequence) {
+                true => high = middle - 1,
+                false => low = middle,
+            }
+        }
+        Ok(low)
     }
 }
 
@@ -139,7 +182,7 @@ pub(crate) struct Header<'a> {
 }
 
 impl Header<'_> {
-    /// Returns the stored text of the event. `write_payload` appends the JSON.
+    /// Returns the stored text that follows the sequence number. `write_payload` appends the JSON.
     pub(crate) fn encode(
         &self,
         write_payload: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>,
@@ -168,11 +211,11 @@ pub(crate) fn message_id(process: u128, first: u64, second: u64) -> Uuid {
     uuid::Builder::from_random_bytes(bytes).into_uuid()
 }
 
-/// Parses the event that is stored under [`EVENT_PREFIX`] and `suffix`.
-pub(crate) fn decode_event(suffix: &str, text: &str) -> Option<Event> {
-    let mut fields = text.splitn(6, ' ');
+/// Parses the stored text of an event.
+pub(crate) fn decode_event(text: &str) -> Option<Event> {
+    let mut fields = text.splitn(7, ' ');
     Some(Event {
-        sequence: u64::from_str_radix(suffix, 16).ok()?,
+        sequence: fields.next()?.parse().ok()?,
         id: fields.next()?.parse().ok()?,
         time: Timestamp(fields.next()?.parse().ok()?),
         priority: match fields.next()? {

@@ -8,7 +8,7 @@ use glimpse_replication::Fault;
 use super::{Change, CommandContext, StateView, metadef_events};
 use crate::{
     command::{Command, Envelope},
-    events::{batch::EventBatch, payloads},
+    events::{batch::EventBatch, payloads, stored::CHANGES},
     image::Image,
     status::Status,
     task::{STAGING, Step, Task, TaskCommand, TaskStatus},
@@ -32,7 +32,8 @@ impl<V: StateView> CommandContext<'_, V> {
         };
         add_events(&mut events, view, &envelope.command, &self.changes)?;
         if !events.encoded.is_empty() {
-            self.append_events(queue, outbox.span, events.encoded)?;
+            let events = events.encoded.into_iter().map(|text| (CHANGES, text));
+            self.append_events(queue, outbox, events)?;
         }
         Ok(())
     }

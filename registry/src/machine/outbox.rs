@@ -9,20 +9,23 @@ use crate::{
     command::CommandId,
     encoding::fault,
     events::{
-        EventCommand,
-        stored::{self, Header, Position, QUEUE_KEY, Queue, SPAN_KEY, Span, WRITING},
+        EventCommand, IMAGE_SEND,
+        stored::{
+            self, CHANGES, DOWNLOADS, Header, LOGS, Outbox, Position, QUEUE_KEY, Queue, SPAN_KEYS,
+            Span, WRITING,
+        },
     },
     outcome::Outcome,
 };
 
-/// Maximum number of events that one command removes beyond the number that it adds. Later commands remove the rest, so
-/// that discarding a long backlog neither stalls other writes nor makes one huge database transaction.
+/// Maximum number of events that one command removes from a log beyond the number that it adds. Later commands remove
+/// the rest, so that discarding a long backlog neither stalls other writes nor makes one huge database transaction.
 const MAX_REMOVALS: usize = 2048;
 
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn apply_events(&mut self, id: CommandId, command: &EventCommand) -> Step {
         let outbox = self.view.outbox().cloned().unwrap_or_default();
-        let (before, span) = (outbox.queue.as_deref(), outbox.span);
+        let (view, before) = (self.view, outbox.queue.as_deref());
         let (mut queue, mut events) = (before.cloned().unwrap_or_default(), Vec::new());
         match command {
             EventCommand::Configure(settings) => {
@@ -30,7 +33,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 queue.positions.retain(|name, _| names.contains(name));
                 for name in names {
                     queue.positions.entry(name.clone()).or_insert(Position {
-                        acknowledged: span.last,
+                        acknowledged: outbox.spans.map(|span| span.last),
                         dropped: 0,
                     });
                 }
@@ -38,9 +41,13 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             EventCommand::Acknowledge(positions) => {
                 for (name, sequence) in positions {
-                    if let Some(position) = queue.positions.get_mut(name) {
-                        *position = position.past_drops(span);
-                        position.acknowledged = position.acknowledged.max(span.last.min(*sequence));
+                    let Some(position) = queue.positions.get_mut(name) else {
+                        continue;
+                    };
+                    *position = position.past_drops(outbox.spans);
+                    for (log, index) in position.acknowledged.iter_mut().enumerate() {
+                        let reached = outbox.index_at(log, *sequence, |key| view.note(key))?;
+                        *index = reached.max(*index);
                     }
                 }
             }
@@ -58,14 +65,19 @@ impl<V: StateView> CommandContext<'_, V> {
                     };
                     if queue.settings.records(&report.event_type) {
                         let payload = report.payload.as_bytes();
-                        events.push(header.encode(|text| text.write_all(payload))?);
+                        let log = match report.event_type == IMAGE_SEND {
+                            true => DOWNLOADS,
+                            false => CHANGES,
+                        };
+                        events.push((log, header.encode(|text| text.write_all(payload))?));
                     }
                 }
             }
         }
-        let span = self.append_events(&queue, span, events)?;
+        let spans = self.append_events(&queue, &outbox, events)?;
+        let has_events = spans.iter().any(|span| span.events() > 0);
         // Without destinations, the record stays until the last event is gone, to show that some remain to be removed.
-        let after = (!queue.positions.is_empty() || span.events() > 0).then_some(&queue);
+        let after = (!queue.positions.is_empty() || has_events).then_some(&queue);
         if after != before {
             let text = after.map(serde_json::to_string).transpose();
             let text = text.map_err(fault(WRITING))?;
@@ -75,19 +87,39 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(Outcome::Done)
     }
 
-    /// Appends encoded events, and removes the oldest while they are delivered or the queue exceeds its bounds. Returns
-    /// the events that the queue then holds.
+    /// Gives encoded events their sequence numbers, and appends each to its log. Returns what the logs then hold.
     pub(super) fn append_events(
         &mut self,
         queue: &Queue,
+        before: &Outbox,
+        events: impl IntoIterator<Item = (usize, String)>,
+    ) -> Result<[Span; 2], Fault> {
+        let mut new = LOGS.map(|_| VecDeque::<String>::new());
+        for (sequence, (log, mut text)) in (before.last().saturating_add(1)..).zip(events) {
+            text.insert_str(0, &format!("{sequence} "));
+            new[log].push_back(text);
+        }
+        let mut spans = before.spans;
+        for (log, new) in new.into_iter().enumerate() {
+            spans[log] = self.update_log(queue, log, spans[log], new)?;
+        }
+        Ok(spans)
+    }
+
+    /// Appends events to a log, and removes its oldest while they are delivered or the log exceeds the bounds. Returns
+    /// what the log then holds.
+    fn update_log(
+        &mut self,
+        queue: &Queue,
+        log: usize,
         before: Span,
-        events: Vec<String>,
+        mut new: VecDeque<String>,
     ) -> Result<Span, Fault> {
-        let (mut span, mut new) = (before, VecDeque::from(events));
+        let mut span = before;
         span.last = span.last.saturating_add(new.len() as u64);
         let added: usize = new.iter().map(String::len).sum();
         span.bytes = span.bytes.saturating_add(added as u64);
-        let (delivered, settings) = (queue.delivered(span), &queue.settings);
+        let (delivered, settings) = (queue.delivered(log, span), &queue.settings);
         for _ in 0..MAX_REMOVALS + new.len() {
             let is_over = span.events() > settings.max_events || span.bytes > settings.max_bytes;
             if span.events() == 0 || (span.removed >= delivered && !is_over) {
@@ -97,7 +129,7 @@ impl<V: StateView> CommandContext<'_, V> {
             let text = match span.removed > before.last {
                 true => new.pop_front(),
                 false => {
-                    let key = stored::event_key(span.removed);
+                    let key = stored::event_key(log, span.removed);
                     let text = self.view.note(&key)?;
                     self.changes.push(Change::PutNote(key, None));
                     text
@@ -111,12 +143,12 @@ impl<V: StateView> CommandContext<'_, V> {
             span.bytes = 0;
         }
         let first = before.last.max(span.removed).saturating_add(1);
-        for (sequence, text) in (first..=span.last).zip(new) {
-            let key = stored::event_key(sequence);
+        for (index, text) in (first..=span.last).zip(new) {
+            let key = stored::event_key(log, index);
             self.changes.push(Change::PutNote(key, Some(text)));
         }
         if span != before {
-            let change = Change::PutNote(SPAN_KEY.to_owned(), Some(span.encode()));
+            let change = Change::PutNote(SPAN_KEYS[log].to_owned(), Some(span.encode()));
             self.changes.push(change);
         }
         Ok(span)

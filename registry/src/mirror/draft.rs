@@ -7,7 +7,7 @@ use glimpse_replication::{Fault, LogIndex};
 use super::{Halfway, Mark};
 use crate::{
     View,
-    command::Envelope,
+    command::{Command, Envelope},
     dedup::DedupIndex,
     encoding::{encode, fault},
     image::Timestamp,
@@ -23,6 +23,10 @@ use crate::{
 /// The clock skew tolerated from another service. An image created at most this far in the future advances state
 /// machine time to its creation time.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
+
+/// A command on the event queue skips one version for this many changed records. The database keeps the rows of removed
+/// records for a fixed number of versions, so it would otherwise keep thousands of rows for each.
+const EVENT_RECORDS_PER_VERSION: u64 = 4;
 
 /// A private copy of the tables with unpublished changes on top. Cheap to clone.
 #[derive(Clone)]
@@ -77,7 +81,11 @@ impl Draft {
             self.apply_change(change)?;
         }
         if !keys.is_empty() {
-            self.state.meta_mut().applied = version;
+            let skipped = match matches!(envelope.command, Command::Events(_)) {
+                true => keys.len() as u64 / EVENT_RECORDS_PER_VERSION,
+                false => 0,
+            };
+            self.state.meta_mut().applied = version + skipped;
         }
         Ok((outcome, keys))
     }

@@ -1,5 +1,7 @@
 //! The methods that configure, read and acknowledge the event queue (see [`crate::events`]).
 
+use glimpse_replication::Fault;
+
 use super::Registry;
 use crate::{
     Result, View,
@@ -8,7 +10,7 @@ use crate::{
     encoding::fault,
     events::{
         DestinationStatus, Event, EventCommand, EventSettings, QueueStatus,
-        stored::{self, EVENT_PREFIX, READING},
+        stored::{self, EVENT_PREFIXES, LOGS, READING},
     },
 };
 
@@ -45,7 +47,7 @@ impl Registry {
     pub async fn wait_for_event(&self, after: u64) {
         loop {
             let changed = self.reader.event_signals().changed();
-            if self.reader.outbox().span.last > after {
+            if self.reader.outbox().last() > after {
                 return;
             }
             changed.await;
@@ -69,18 +71,43 @@ impl View {
     /// Returns up to `limit` events that follow the sequence number `after`. The page ends early once its payloads have
     /// `max_bytes` bytes.
     pub fn events(&self, after: u64, limit: usize, max_bytes: usize) -> Result<Vec<Event>> {
-        let span = self.state().outbox.span;
-        let (mut events, mut bytes) = (Vec::new(), 0);
-        let after = after.max(span.removed);
-        if after >= span.last {
-            return Ok(events);
+        let (outbox, mut indexes) = (&self.state().outbox, [0; 2]);
+        for (log, index) in indexes.iter_mut().enumerate() {
+            *index = outbox.index_at(log, after, |key| self.note(key))?;
         }
-        let first = stored::key_suffix(after.saturating_add(1));
-        let limit = limit.min(usize::try_from(span.last - after).unwrap_or(usize::MAX));
-        for note in self.notes(EVENT_PREFIX, &first)?.take(limit) {
-            let (suffix, text) = note?;
-            let event = stored::decode_event(&suffix, &text);
-            let event = event.ok_or_else(|| fault(READING)("an event is malformed"))?;
+        self.events_after(indexes, limit, max_bytes)
+    }
+
+    /// Merges the events that follow an index in each log into one page.
+    fn events_after(
+        &self,
+        indexes: [u64; 2],
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<Vec<Event>> {
+        let mut logs = Vec::new();
+        for log in LOGS {
+            let (index, last) = (indexes[log], self.state().outbox.spans[log].last);
+            if index < last {
+                let notes = self.notes(EVENT_PREFIXES[log], &stored::key_suffix(index + 1))?;
+                let events = notes.map(|note| -> Result<Event, Fault> {
+                    let event = stored::decode_event(&note?.1);
+                    event.ok_or_else(|| fault(READING)("an event is malformed"))
+                });
+                logs.push(events.peekable());
+            }
+        }
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        while events.len() < limit {
+            // An error sorts first.
+            let heads = logs.iter_mut().filter_map(|log| {
+                let sequence = log.peek()?.as_ref().map_or(0, |event| event.sequence);
+                Some((sequence, log))
+            });
+            let oldest = heads.min_by_key(|(sequence, _)| *sequence);
+            let Some(event) = oldest.and_then(|(_, log)| log.next()).transpose()? else {
+                break;
+            };
             bytes += event.payload.len();
             events.push(event);
             if bytes >= max_bytes {
@@ -93,22 +120,24 @@ impl View {
     /// Returns the size of the event queue and the progress of its destinations.
     pub fn event_queue(&self) -> Result<QueueStatus> {
         let outbox = &self.state().outbox;
-        let (span, mut destinations) = (outbox.span, Vec::new());
+        let (spans, last, mut destinations) = (outbox.spans, outbox.last(), Vec::new());
         for (name, position) in outbox.queue.iter().flat_map(|queue| &queue.positions) {
-            let position = position.past_drops(span);
-            let waiting = self.events(position.acknowledged, 1, 0)?;
+            let position = position.past_drops(spans);
+            let next = self.events_after(position.acknowledged, 1, 0)?.pop();
             destinations.push(DestinationStatus {
                 name: name.clone(),
-                position: position.acknowledged,
-                backlog: span.last.saturating_sub(position.acknowledged),
-                oldest: waiting.first().map(|event| event.time),
+                position: next
+                    .as_ref()
+                    .map_or(last, |event| event.sequence.saturating_sub(1)),
+                backlog: last.saturating_sub(position.acknowledged.iter().sum()),
+                oldest: next.map(|event| event.time),
                 dropped: position.dropped,
             });
         }
         Ok(QueueStatus {
-            last: span.last,
-            events: span.events(),
-            bytes: span.bytes,
+            last,
+            events: spans.iter().map(|span| span.events()).sum(),
+            bytes: spans.iter().map(|span| span.bytes).sum(),
             destinations,
         })
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_replication::StateMachine as _;
 use rand::{RngExt as _, rngs::StdRng};
+use serde_json::json;
 
 use super::{
     fixture::{
@@ -16,6 +17,7 @@ use super::{
 use crate::{
     audit::Remedy,
     command::{Command, ImageData},
+    events::{EventCommand, EventSettings},
     image::{
         Attributes, Image, ImageId, Member, MemberStatus, PendingDelete, Timestamp, Upload,
         Visibility,
@@ -552,6 +554,27 @@ impl Model {
         assert_eq!(by_row.len(), self.images.len());
     }
 
+    /// Asserts that a consumer who has read all events knows the same images as the model.
+    fn compare_events(&self, view: &View) {
+        let mut known = BTreeMap::new();
+        for event in view.events(0, usize::MAX, usize::MAX).unwrap() {
+            let payload: serde_json::Value = serde_json::from_str(&event.payload).unwrap();
+            let shown = ["status", "name", "tags"].map(|field| payload[field].clone());
+            match event.event_type.as_str() {
+                "image.create" | "image.update" => known.insert(event.image.unwrap(), shown),
+                "image.delete" => known.remove(&event.image.unwrap()),
+                _ => None,
+            };
+        }
+        let images = self.images.values().filter(|image| !image.is_deleted());
+        let expected = images.map(|image| {
+            let (name, tags) = (&image.attributes.name, &image.attributes.tags);
+            let shown = [json!(image.status.as_str()), json!(name), json!(tags)];
+            (image.id, shown)
+        });
+        assert_eq!(known, BTreeMap::from_iter(expected));
+    }
+
     fn compare_lists(&self, view: &View, rng: &mut StdRng) {
         let member =
             |id: ImageId, project: &str| self.members.get(&(id, project.to_owned())).cloned();
@@ -585,11 +608,21 @@ impl Model {
 #[test]
 fn the_machine_and_the_lists_answer_as_the_model_does() {
     let mut rng = seeded();
-    for _ in 0..6 {
+    for has_events in [false, true].repeat(3) {
         let disk = Disk::new();
         let store = Store::open_with(disk.clone(), CACHE, DEDUP_LIMITS, false).unwrap();
         let mut node = Node::from_store(store);
         let mut model = Model::default();
+        if has_events {
+            // This keeps the state machine's time behind that of the model's first command.
+            node.clock = 0;
+            node.run(Command::Events(EventCommand::Configure(EventSettings {
+                destinations: ["a".to_owned()].into(),
+                max_events: u64::MAX,
+                max_bytes: u64::MAX,
+                ..EventSettings::default()
+            })));
+        }
         // Blocking syncs stalls a checkpoint, so reads must merge the tables, the changes being written and newer ones.
         let mut held = None;
         for _ in 0..60 {
@@ -624,6 +657,9 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
                 assert_eq!(outcome, answer, "{command:?}");
             }
             model.compare(&node.view());
+            if has_events {
+                model.compare_events(&node.view());
+            }
             // Random commands create records that the API never would, so ignore findings that need manual repair.
             let mut flaws = node.audit_findings();
             flaws.retain(|flaw| !matches!(flaw.remedy, Remedy::ByHand(_)));

@@ -1,7 +1,7 @@
 //! Simulates whole nodes with their logs and tables on simulated disks, in one thread and from one seed, with power
 //! cuts at any point. Repeating an acknowledged command must give a result consistent with the first.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use glimpse_replication::{
@@ -11,9 +11,16 @@ use glimpse_replication::{
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 
 use super::fixture::{
-    CACHE, DEDUP_LIMITS, SECOND, assert_same_state, bytes, encoded, random_command, seeded,
+    CACHE, DEDUP_LIMITS, SECOND, assert_same_state, bytes, encoded, image_id, random_command,
+    seeded,
 };
-use crate::{image::ImageId, outcome::Outcome, store::Store};
+use crate::{
+    command::Command,
+    events::{EventCommand, EventSettings, IMAGE_SEND, Report},
+    image::ImageId,
+    outcome::Outcome,
+    store::Store,
+};
 
 fn small_config(id: u64) -> Config {
     Config {
@@ -21,6 +28,34 @@ fn small_config(id: u64) -> Config {
         segment_bytes: 64 << 10,
         keep_entries: 8,
         ..config(id)
+    }
+}
+
+/// Returns a command on an event queue whose newest event is `last`. The bounds are small, so events get dropped.
+fn random_event_command(rng: &mut StdRng, last: u64) -> EventCommand {
+    let mut destinations = ["a", "b"].map(str::to_owned).to_vec();
+    destinations.retain(|_| rng.random_bool(0.8));
+    match rng.random_range(0..3) {
+        0 => EventCommand::Configure(EventSettings {
+            destinations: destinations.into_iter().collect(),
+            max_events: rng.random_range(1..20),
+            max_bytes: rng.random_range(1000..10_000),
+            ..EventSettings::default()
+        }),
+        1 => {
+            let position = |name| (name, last.saturating_sub(rng.random_range(0..10)));
+            EventCommand::Acknowledge(destinations.into_iter().map(position).collect())
+        }
+        _ => {
+            let download = Report {
+                event_type: IMAGE_SEND.to_owned(),
+                ..Report::failed_upload(image_id(1), "why")
+            };
+            EventCommand::Record {
+                reports: std::iter::repeat_n(Arc::new(download), rng.random_range(0..20)).collect(),
+                lost: rng.random_range(0..2),
+            }
+        }
     }
 }
 
@@ -67,7 +102,13 @@ impl Run {
         let pending: Vec<_> = pending.iter().map(|pending| pending.sequence).collect();
         self.clock += self.rng.random_range(0..SECOND);
         self.sequence += 1;
-        let command = random_command(&mut self.rng, 60, self.clock, known, &pending);
+        let command = match self.rng.random_bool(0.1) {
+            true => Command::Events(random_event_command(
+                &mut self.rng,
+                view.event_queue().unwrap().last,
+            )),
+            false => random_command(&mut self.rng, 60, self.clock, known, &pending),
+        };
         let bytes = encoded(self.sequence, self.clock, command);
         self.offer(id, bytes);
     }
@@ -191,6 +232,10 @@ fn simulate(size: u64, steps: usize) {
     let states: Vec<_> = (1..=size)
         .map(|id| {
             let view = run.cluster.core(id).unwrap().machine().reader().view();
+            assert!(
+                view.event_queue().unwrap().last > 0,
+                "no event was recorded"
+            );
             bytes(&view)
         })
         .collect();

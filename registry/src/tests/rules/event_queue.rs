@@ -5,7 +5,11 @@ use glimpse_replication::StateMachine as _;
 use super::delete;
 use crate::{
     command::Command,
-    events::{Event, EventCommand, EventSettings, Report},
+    events::{
+        Event, EventCommand, EventSettings, Report,
+        stored::{CHANGES, event_key},
+    },
+    tables::{self, META},
     tests::fixture::{Node, attributes, image_id, rejection},
 };
 
@@ -116,7 +120,10 @@ fn an_event_stays_until_every_destination_has_acknowledged_it() {
     acknowledge(&mut node, "b", 1);
     assert_eq!(progress(&node), [(3, 0, 0), (2, 1, 0)]);
     assert_eq!(sequences(&node), [3]);
-    assert_eq!(node.view().notes_under("events/log/", 9).unwrap().len(), 1);
+    assert_eq!(
+        node.view().notes_under("events/changes/", 9).unwrap().len(),
+        1
+    );
     assert_eq!(node.audit_findings(), []);
 }
 
@@ -149,6 +156,62 @@ fn a_full_queue_drops_the_oldest_and_counts_them_for_each_destination() {
     assert_eq!(progress(&node), [(6, 2, 14), (6, 2, 14)]);
 }
 
+fn download(node: &mut Node, count: usize) {
+    let report = Report::download(&node.image(1), None, None, 4, true);
+    let reports = vec![report; count].into_iter().map(Into::into).collect();
+    node.run(Command::Events(EventCommand::Record { reports, lost: 0 }));
+}
+
+#[test]
+fn a_flood_of_downloads_displaces_only_downloads_and_only_where_they_wait() {
+    let mut node = recording(EventSettings {
+        max_events: 3,
+        ..settings(&["down", "up"])
+    });
+    create(&mut node, 1..=2);
+    for _ in 0..10 {
+        download(&mut node, 2);
+        acknowledge(&mut node, "up", u64::MAX);
+    }
+    create(&mut node, 3..=3);
+    download(&mut node, 1);
+    assert_eq!(sequences(&node), [1, 2, 21, 22, 23, 24]);
+    assert_eq!(progress(&node), [(0, 6, 18), (22, 2, 0)]);
+    let page = node.view().events(1, 3, usize::MAX).unwrap();
+    assert!(page.iter().map(|event| event.sequence).eq([2, 21, 22]));
+
+    acknowledge(&mut node, "down", 2);
+    assert_eq!(progress(&node), [(20, 4, 18), (22, 2, 0)]);
+    acknowledge(&mut node, "down", 23);
+    acknowledge(&mut node, "up", 23);
+    assert_eq!(sequences(&node), [24]);
+    assert_eq!(progress(&node), [(23, 1, 18), (23, 1, 0)]);
+}
+
+#[test]
+fn downloads_have_a_bound_in_bytes_of_their_own() {
+    let mut node = recording(EventSettings {
+        max_bytes: 2000,
+        ..settings(&["a"])
+    });
+    create(&mut node, 1..=2);
+    download(&mut node, 100);
+    assert_eq!(sequences(&node)[..2], [1, 2]);
+    assert!(node.view().event_queue().unwrap().bytes <= 4000);
+}
+
+#[test]
+fn an_event_that_was_lost_to_damage_is_skipped() {
+    let mut node = recording(settings(&["a"]));
+    create(&mut node, 1..=5);
+    let key = tables::note_key(&event_key(CHANGES, 3));
+    node.store.damage(|state| state.put(META, &key, None));
+    acknowledge(&mut node, "a", 1);
+    assert_eq!(sequences(&node), [2, 4, 5]);
+    acknowledge(&mut node, "a", 4);
+    assert_eq!(progress(&node), [(4, 1, 0)]);
+}
+
 #[test]
 fn the_queue_and_a_page_are_bounded_in_bytes() {
     let mut node = recording(EventSettings {
@@ -157,7 +220,7 @@ fn the_queue_and_a_page_are_bounded_in_bytes() {
     });
     create(&mut node, 1..=20);
     let view = node.view();
-    let stored = view.notes_under("events/log/", 99).unwrap();
+    let stored = view.notes_under("events/changes/", 99).unwrap();
     let bytes: usize = stored.iter().map(|(_, text)| text.len()).sum();
     assert!((1000..=2000).contains(&bytes), "{bytes}");
     assert_eq!(view.event_queue().unwrap().bytes, bytes as u64);
@@ -190,7 +253,10 @@ fn a_long_backlog_is_removed_in_steps_and_its_numbers_are_not_reused() {
     create(&mut node, 1..=1);
     acknowledge(&mut node, "a", 0);
     let left = node.view().notes_under("", 9).unwrap();
-    assert_eq!(left, [("events/span".to_owned(), "3000 3000 0".to_owned())]);
+    assert_eq!(
+        left,
+        [("events/changes-span".to_owned(), "3000 3000 0".to_owned())]
+    );
 
     configure(&mut node, settings(&["a"]));
     create(&mut node, 2..=2);

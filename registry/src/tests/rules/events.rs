@@ -46,7 +46,7 @@ fn the_stored_form_of_an_event_does_not_change() {
     let value = Some("a \"b\"\n".to_owned());
     attributes.properties.insert("k".to_owned(), value);
     node.create(1, attributes);
-    let stored = node.view().note("events/log/0000000000000001").unwrap();
+    let stored = node.view().note("events/changes/0000000000000001").unwrap();
     let expected = concat!(
         r#"1000000001 INFO image.create 00000000-0000-0000-0000-000000000001 "#,
         r#"{"id":"00000000-0000-0000-0000-000000000001","name":"n","status":"queued","#,
@@ -55,7 +55,9 @@ fn the_stored_form_of_an_event_does_not_change() {
         r#""virtual_size":null,"is_public":false,"visibility":"shared","properties":{"k":"a \"b\"\n"},"tags":["t"],"#,
         r#""deleted":false,"deleted_at":null}"#,
     );
-    assert_eq!(&stored.unwrap()[37..], expected);
+    let stored = stored.unwrap();
+    // The message id is between the two parts.
+    assert_eq!((&stored[..2], &stored[39..]), ("1 ", expected));
 }
 
 #[test]

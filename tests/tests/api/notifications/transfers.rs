@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ACCEPT, receiver::Receiver, setup};
+use super::{ACCEPT, REFUSE, receiver::Receiver, setup};
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
 async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
@@ -60,4 +60,50 @@ async fn a_failed_upload_is_announced_before_the_image_is_queued_again() {
     );
     assert!(payloads[3].as_str().unwrap().contains(&id));
     assert_eq!(payloads[4]["status"], "queued");
+}
+
+#[tokio::test]
+async fn an_abandoned_download_is_announced_as_an_error_with_the_bytes_sent() {
+    // Far more than the socket buffers hold.
+    const SIZE: usize = 48 << 20;
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; SIZE]).await;
+    let path = format!("/v2/images/{id}/file");
+    let mut response = client.call("GET", &path).open().await;
+    assert!(response.chunk().await.unwrap().is_some());
+    drop(response);
+
+    let (kinds, payloads) = received(&receiver, 7).await;
+    assert_eq!(kinds[6], "ERROR image.send");
+    let sent = payloads[6]["bytes_sent"].as_u64().unwrap();
+    assert!((1..SIZE as u64).contains(&sent), "{sent}");
+}
+
+#[tokio::test]
+async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
+    let receiver = Receiver::start(REFUSE).await;
+    let setup = setup(&receiver).set("notifications.max_backlog", 7);
+    let node = setup.start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; 100]).await;
+    let path = format!("/v2/images/{id}/file");
+    for last in 0..20 {
+        let range = format!("bytes=0-{last}");
+        let request = client.call("GET", &path).header("range", &range);
+        request.send().await.expect(206);
+    }
+    client.remove(&id).await.expect(204);
+    assert_eq!(node.metric("notifications_dropped_total").await, 13.0);
+
+    receiver.set_reply(ACCEPT);
+    let (kinds, payloads) = received(&receiver, 14).await;
+    let actions = kinds.join(" ").replace("INFO image.", "");
+    let sends = ["send"; 7].join(" ");
+    assert_eq!(
+        actions,
+        format!("create update prepare upload activate update {sends} delete")
+    );
+    assert_eq!(payloads[6]["bytes_sent"], 14);
 }

@@ -1,0 +1,79 @@
+//! Tests that a backlog of events is part of a backup, and moves with the registry to another backend.
+
+use std::fs;
+
+use glimpse_tests::{Database, Node, Setup, eventually};
+
+use super::{ACCEPT, REFUSE, create, receiver::Receiver, setup};
+
+fn replicated(receiver: &Receiver) -> Setup {
+    setup(receiver).set("registry.type", "replicated")
+}
+
+async fn succeed(node: &Node, words: &[&str]) {
+    let output = node.command(words).await;
+    assert_eq!(output.code, Some(0), "{words:?}: {output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
+    let receiver = Receiver::start(REFUSE).await;
+    let mut node = replicated(&receiver).start().await;
+    create(&node, "saved").await;
+    let file = node.folder().join("backup");
+    let file = file.to_str().unwrap();
+    succeed(&node, &["cluster", "snapshot", "save", file]).await;
+    create(&node, "lost").await;
+    receiver.set_reply(ACCEPT);
+    receiver.wait_for_events(2).await;
+
+    node.stop().await;
+    let delivered = receiver.requests().len();
+    fs::rename(node.data(), node.folder().join("old")).unwrap();
+    succeed(&node, &["cluster", "snapshot", "restore", file]).await;
+    node.restart().await;
+    // This event has the same sequence number as that of the lost image.
+    create(&node, "new").await;
+    assert_eq!(
+        receiver.wait_for_events(3).await,
+        [
+            "image.create saved",
+            "image.create lost",
+            "image.create new"
+        ]
+    );
+    let requests = receiver.requests();
+    let mut again = requests[delivered..].iter();
+    assert!(again.any(|request| request.body == requests[0].body));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_moves_out_of_a_database_and_back() {
+    let (receiver, database) = (Receiver::start(REFUSE).await, Database::sqlite().migrated());
+    let old = setup(&receiver).with_database(&database).start().await;
+    create(&old, "a").await;
+    let first = receiver.wait_for_requests(1).await.remove(0);
+
+    let (store, url) = (old.images(), database.url());
+    let sharing = replicated(&receiver).store("path", store.to_str().unwrap());
+    let mut new = sharing.prepare();
+    succeed(&new, &["registry", "import", "--from", &url, "--cut-over"]).await;
+    new.restart().await;
+    create(&new, "b").await;
+    succeed(&new, &["registry", "export", "--to", &url, "--cut-over"]).await;
+    new.kill();
+    eventually("the database to serve again", async || {
+        (old.client().list("").await.status == 200).then_some(())
+    })
+    .await;
+    create(&old, "c").await;
+
+    receiver.set_reply(ACCEPT);
+    assert_eq!(
+        receiver.wait_for_events(3).await,
+        ["image.create a", "image.create b", "image.create c"]
+    );
+    let mut bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+    bodies.dedup();
+    assert_eq!((bodies.len(), &bodies[0]), (3, &first.body), "{bodies:?}");
+}
