@@ -11,7 +11,7 @@
 //! JOINING       replaces DATABASE after the node has joined a Raft group, until it creates its registry
 //! SOCKET        the name of the socket on which the most recently started node serves `glimpse registry`
 //! STORES        every directory that each store has ever used, since image locations may still refer to them
-//! ADMIN_TOKEN   the secret that the admin listener requires for a POST; written when the listener starts
+//! ADMIN_TOKEN   the admin listener's secret, for a POST and the console; written when the listener starts
 //! registry/     the Raft log and the metadata tables
 //! cache/        the disk cache
 //! manifests/    the manifests (lists of chunk digests) of images

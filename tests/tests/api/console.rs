@@ -136,6 +136,20 @@ async fn an_old_data_directory_gets_a_token_for_the_console() {
 }
 
 #[tokio::test]
+async fn an_old_data_directory_that_cannot_get_a_token_starts_with_tenant_data_locked() {
+    let mut node = Node::start().await;
+    node.stop().await;
+    crate::admin_token::make_data_dir_old(&node);
+    fs::create_dir(node.data().join("ADMIN_TOKEN")).unwrap();
+    node.restart().await;
+    node.wait_for_log("there is no admin token").await;
+    let client = anonymous(&node);
+    client.call("POST", "/reload").send().await.expect(200);
+    assert_eq!(read(&client, "summary").await["authorized"], false);
+    client.get("/console/api/images").await.expect(401);
+}
+
+#[tokio::test]
 async fn without_the_token_findings_are_only_counted() {
     let node = Node::start().await;
     let id = node.client().create_active(json!({}), "data").await;

@@ -1,4 +1,5 @@
-//! The `ADMIN_TOKEN` file, which holds the secret that the admin listener requires for every `POST`.
+//! The `ADMIN_TOKEN` file, which holds the secret that the admin listener requires for every `POST` and for
+//! tenants' data in the web console.
 //!
 //! The token is 32 random bytes in hexadecimal. Nothing else depends on its value, so a node replaces a missing or
 //! damaged file when it starts.
