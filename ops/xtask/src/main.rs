@@ -4,6 +4,7 @@
 mod ci;
 mod clients;
 mod command;
+mod console;
 mod consumers;
 mod database;
 mod differential;
@@ -15,6 +16,7 @@ mod leaks;
 mod lint;
 mod manual;
 mod monitoring;
+mod notifications;
 mod openapi;
 mod package;
 mod released;

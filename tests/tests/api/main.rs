@@ -13,6 +13,7 @@ mod cluster;
 mod cluster_health;
 mod command_line;
 mod commands;
+mod console;
 mod cors;
 mod create;
 mod data_loss;

@@ -3,6 +3,7 @@
 mod broker;
 mod configuration;
 mod receiver;
+mod restore;
 mod transfers;
 
 use glimpse_tests::{Database, Node, Setup, eventually};

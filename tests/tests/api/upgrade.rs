@@ -96,6 +96,7 @@ async fn from_the_last_release_images_keep_one_copy_and_a_warning_names_the_sett
         node.stop().await;
         node.set_binary(None);
         node.restart().await;
+        crate::console::wait_for_earlier_versions(node, &images[0].0, 3 - images.len()).await;
     }
     eventually("all nodes have registered their version", async || {
         let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;

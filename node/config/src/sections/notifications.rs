@@ -19,6 +19,7 @@ pub struct NotificationsConfig {
     /// The event types and groups that are not sent.
     pub disabled: Vec<String>,
     /// Maximum number of undelivered events. Beyond it, the oldest are dropped.
+    /// This and `max_backlog_size` apply separately to downloads and to all other events.
     pub max_backlog: u64,
     /// Maximum total size of the undelivered events, in bytes. Beyond it, the oldest are dropped.
     #[serde(with = "values::size")]
