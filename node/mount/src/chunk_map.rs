@@ -11,7 +11,9 @@
 use std::{
     fs::{self, File, TryLockError},
     io,
+    ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use glimpse_cache::CHUNK_SIZE;
@@ -66,6 +68,8 @@ pub struct ChunkMap {
     chunk_count: u32,
     /// The boot ID of the running kernel.
     boot_id: [u8; BOOT_ID_LEN],
+    /// Whether `lists_all` has found the map current, after which no entry of another boot is left in it.
+    was_current: AtomicBool,
 }
 
 impl ChunkMap {
@@ -123,6 +127,7 @@ impl ChunkMap {
             boot_id: *boot_id
                 .first_chunk()
                 .ok_or_else(|| invalid("the kernel has no boot ID"))?,
+            was_current: AtomicBool::new(false),
         })
     }
 
@@ -154,6 +159,32 @@ impl ChunkMap {
             self.file.read_exact_at(&mut byte, entry_offset(index))?;
         }
         Ok(ChunkState::from_byte(byte[0]))
+    }
+
+    /// Returns true if the map is current and lists all of `chunks`, which must not be empty. The answer cannot be
+    /// cached, because the edge may fail the image or take back a corrupt chunk. Entries in the file's first page are
+    /// read together with the header, in one system call.
+    pub(crate) fn lists_all(&self, chunks: Range<u32>) -> io::Result<bool> {
+        let mut page = [0; 4096];
+        if self.was_current.load(Ordering::Acquire)
+            && chunks.end <= self.chunk_count
+            && let Some(bytes) = page.get_mut(..entry_offset(chunks.end) as usize)
+        {
+            self.file.read_exact_at(bytes, 0)?;
+            let mut entries = bytes.iter().skip(entry_offset(chunks.start) as usize);
+            return Ok(
+                bytes[BOOT_ID_AT as usize..FAILED_AT as usize] == self.boot_id
+                    && bytes[FAILED_AT as usize] == 0
+                    && entries.all(|byte| ChunkState::from_byte(*byte) != ChunkState::Missing),
+            );
+        }
+        for index in chunks {
+            if self.get(index)? == ChunkState::Missing {
+                return Ok(false);
+            }
+        }
+        self.was_current.store(true, Ordering::Release);
+        Ok(true)
     }
 
     /// Reads all entries. They are all `Missing` in a map that is not current.
@@ -254,7 +285,11 @@ mod tests {
         map.set(2, Zero).unwrap();
         assert!(map.set(3, Data).is_err());
         assert_eq!(reader.entries().unwrap(), [Data, Missing, Zero]);
+        for (chunks, is_listed) in [(0..1, true), (2..3, true), (0..2, false), (2..4, false)] {
+            assert_eq!(reader.lists_all(chunks).unwrap(), is_listed);
+        }
         map.mark_failed().unwrap();
+        assert!(!reader.lists_all(0..1).unwrap());
         assert_eq!(reader.state().unwrap(), MapState::Failed);
         assert_eq!(reader.get(0).unwrap(), Missing);
     }

@@ -97,7 +97,8 @@ impl OpenImage for LazyImage {
     }
 
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {
-        if !self.missing(overlapping_chunks(range))?.is_empty() {
+        let chunks = overlapping_chunks(range);
+        if !self.map.lists_all(chunks.clone())? && !self.missing(chunks)?.is_empty() {
             return Ok(false);
         }
         self.file.read_exact_at(buffer, range.start)?;
