@@ -1,5 +1,8 @@
 //! Carries out the decision for one of the edge's files. Nova changes its cache at any time, so every change to an
 //! entry checks again, under Nova's lock, what the decision relied on. All functions block on disk I/O.
+//!
+//! Each entry has its own lock, and Nova may make a disk until the edge holds it. Entries therefore cannot share a scan
+//! of the disks. The scan is the last check, because it is the slowest.
 
 use std::{
     collections::HashMap,
@@ -39,12 +42,15 @@ pub(super) fn apply(
         FileAction::InstallFile | FileAction::InstallLink => {
             file.refresh(interval)?;
             let locked = nova.base.lock(file.name.id)?;
-            let disks = Disks::scan(nova);
             let is_refused = action == FileAction::InstallLink
                 && lazy
                     .status(file.name)
                     .is_none_or(|status| status.reason.is_some());
-            if is_refused || !found.offer.is_some_and(|offer| disks.accept(offer)) {
+            if is_refused
+                || !found
+                    .offer
+                    .is_some_and(|offer| Disks::scan(nova).accept(offer))
+            {
                 let cause = "its state changed during the update";
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
             }
