@@ -127,6 +127,8 @@ pub(crate) struct Image {
     pub(super) queued_in_batches: Mutex<HashMap<u32, CancellationToken>>,
     pub(super) delta: DeltaState,
     lineage: Mutex<Lineage>,
+    /// The hash of the record from which `lineage` was last updated.
+    record_hash: Mutex<Option<blake3::Hash>>,
     pub(crate) boot_set: Mutex<BootSet>,
     /// When the image was last requested, in Unix seconds. It is used only to sort images by most recent use.
     last_used: AtomicU64,
@@ -163,6 +165,7 @@ impl Image {
             queued_in_batches: Mutex::default(),
             delta: DeltaState::default(),
             lineage: Mutex::default(),
+            record_hash: Mutex::default(),
             boot_set: Mutex::default(),
             last_used: AtomicU64::new(clock::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),
@@ -307,8 +310,13 @@ impl Image {
         self.lineage.lock().clone()
     }
 
-    /// Updates the lineage from the image's JSON record.
+    /// Updates the lineage from the image's JSON record, unless the record is the same as last time.
     pub(super) fn update_lineage(&self, record: &[u8]) {
+        let hash = blake3::hash(record);
+        let mut last_hash = self.record_hash.lock();
+        if last_hash.replace(hash) == Some(hash) {
+            return;
+        }
         let record: Value = serde_json::from_slice(record).unwrap_or_default();
         let mut lineage = self.lineage.lock();
         let before = lineage.clone();
