@@ -109,7 +109,7 @@ impl ImageSync<'_> {
         if entry.is_ours {
             // Write the ledger entry before copying, or a crash could leave an untracked image at the site.
             self.write_ledger(id, Some(entry.clone())).await?;
-            let source = LocalSource(self.services, image);
+            let source = LocalSource::new(self.services, image);
             let line = self
                 .copier
                 .sync_image(&source, &wanted, remote, SINGLE_ATTEMPT)

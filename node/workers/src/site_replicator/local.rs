@@ -1,6 +1,9 @@
 //! Lets this node act as the source of a copy to another site.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,13 +20,22 @@ use glimpse_data::{
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
-use glimpse_protocol::delta_base::{BaseOffer, MAX_INDEX_WAIT};
+use glimpse_protocol::{
+    blocks::BlockIndex,
+    delta_base::{BaseOffer, MAX_INDEX_WAIT},
+};
 use glimpse_registry::image::{Image, ImageId, Member};
 use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// A source that reads one image's data from this node.
-pub(super) struct LocalSource<'a>(pub(super) &'a Arc<Services>, pub(super) &'a Arc<Image>);
+pub(super) struct LocalSource<'a> {
+    services: &'a Arc<Services>,
+    image: &'a Arc<Image>,
+    /// The last base image that was ready, and its index. The reference is weak so that eviction frees the index.
+    ready_base: Mutex<Option<(ImageId, Weak<BlockIndex>)>>,
+}
 
 /// Builds the image's JSON as the API would show it to an admin, limited to the fields needed to copy it to a site.
 pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
@@ -65,18 +77,48 @@ fn unreadable(cause: impl std::fmt::Display) -> TransferError {
     ))
 }
 
-impl LocalSource<'_> {
+impl<'a> LocalSource<'a> {
+    pub(super) fn new(services: &'a Arc<Services>, image: &'a Arc<Image>) -> Self {
+        Self {
+            services,
+            image,
+            ready_base: Mutex::default(),
+        }
+    }
+
     async fn load_manifest(&self) -> Result<Arc<LoadedManifest>, TransferError> {
-        let manifest = self.0.data.manifests.of(self.1, self.0).await;
+        let manifest = self
+            .services
+            .data
+            .manifests
+            .of(self.image, self.services)
+            .await;
         manifest.map_err(unreadable)
     }
 
-    async fn base_status(&self, base: ImageId, wait: Duration) -> BaseStatus {
-        let base = self.0.registry.image_local(base).ok().flatten();
-        match base.filter(|base| !base.is_deleted()) {
-            Some(base) => self.0.plane.base_status(self.1, &base, wait).await,
-            None => BaseStatus::Unused,
+    async fn base_status(&self, id: ImageId, wait: Duration) -> BaseStatus {
+        let ready = self
+            .ready_base
+            .lock()
+            .clone()
+            .filter(|(base, _)| *base == id);
+        if let Some(blocks) = ready.and_then(|(_, blocks)| blocks.upgrade()) {
+            return BaseStatus::Ready(blocks);
         }
+        let base = self.services.registry.image_local(id).ok().flatten();
+        let status = match base.filter(|base| !base.is_deleted()) {
+            Some(base) => {
+                self.services
+                    .plane
+                    .base_status(self.image, &base, wait)
+                    .await
+            }
+            None => BaseStatus::Unused,
+        };
+        if let BaseStatus::Ready(blocks) = &status {
+            *self.ready_base.lock() = Some((id, Arc::downgrade(blocks)));
+        }
+        status
     }
 }
 
@@ -88,14 +130,15 @@ impl Source for LocalSource<'_> {
         start: u64,
         end: Option<u64>,
     ) -> Result<DataStream, TransferError> {
-        let (services, known) = (Arc::clone(self.0), self.load_manifest().await?);
+        let (services, known) = (Arc::clone(self.services), self.load_manifest().await?);
         let length = known.manifest.length();
         let range = start.min(length)..end.unwrap_or(length).min(length);
         let reader = Reader {
             class: ReadPriority::Prefetch,
             ..Reader::default()
         };
-        let locations = Arc::new(Locations::of(self.1, &services.stores, &[]).wanted_by(reader));
+        let locations =
+            Arc::new(Locations::of(self.image, &services.stores, &[]).wanted_by(reader));
         let slot = services.download_slots.take(None);
         let slot = slot.map_err(|_| unreadable("too many downloads are running"))?;
         let mut body = ChunkBody::from_plane(
@@ -128,7 +171,10 @@ impl Source for LocalSource<'_> {
             .await
             .ok()?;
         let pieces: Vec<Bytes> = pieces.try_collect().await.ok()?;
-        let (chunk, encoder) = (Bytes::from(pieces.concat()), &self.0.data.bases.encoder);
+        let (chunk, encoder) = (
+            Bytes::from(pieces.concat()),
+            &self.services.data.bases.encoder,
+        );
         let offer = Arc::new(BaseOffer::whole(base));
         if let BaseStatus::Ready(blocks) = self.base_status(base, Duration::ZERO).await
             && let Some(frame) = encoder
