@@ -12,7 +12,10 @@ use std::{sync::Arc, thread::available_parallelism};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use foyer_memory::{CacheBuilder, S3FifoConfig};
 use glimpse_cache::{Cache, ChunkName};
-use tokio::{sync::Semaphore, task::JoinError};
+use tokio::{
+    sync::Semaphore,
+    task::{JoinError, spawn_blocking},
+};
 
 use crate::{
     blocks::{BlockIndex, PartialChunk},
@@ -143,7 +146,7 @@ impl Encoder {
         encode: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
-        let frame = tokio::task::spawn_blocking(move || {
+        let frame = spawn_blocking(move || {
             let _permit = permit;
             encode()
         });
@@ -221,17 +224,51 @@ fn split_frame(frame: &[u8], index: u32, len: u32) -> Result<(u8, &[u8]), BadFra
     is_whole.then_some((head[4], payload)).ok_or(BadFrame)
 }
 
-/// Returns true if the frame holds a block delta, which needs [`decode_delta`] instead of [`decode`].
+/// Returns true if the frame holds a block delta, which needs [`rebuild`] instead of [`decode`].
 pub fn is_delta(frame: &[u8]) -> bool {
     frame.get(4) == Some(&DELTA)
 }
 
 /// Decodes exactly one frame, which must hold a block delta for the `len` bytes of the chunk at `index`.
-pub fn decode_delta(frame: &[u8], index: u32, len: u32) -> Result<PartialChunk, BadFrame> {
+fn decode_delta(frame: &[u8], index: u32, len: u32) -> Result<PartialChunk, BadFrame> {
     match split_frame(frame, index, len)? {
         (DELTA, delta) => PartialChunk::decode(delta, len as usize).ok_or(BadFrame),
         _ => Err(BadFrame),
     }
+}
+
+/// The reason why [`rebuild`] has failed.
+#[derive(Debug)]
+pub enum DeltaError<E> {
+    /// The frame does not hold a valid block delta for the chunk.
+    Malformed,
+    /// A chunk of the base image could not be read.
+    Base(E),
+    /// The result does not match the chunk's digest.
+    Mismatch,
+}
+
+/// Rebuilds and verifies the `len` bytes of the chunk at `index` from a frame with a block delta. `read_base` reads a
+/// chunk of the base image by its index. Returns the chunk and the number of bytes that came from the base image.
+pub async fn rebuild<E, F: Future<Output = Result<Bytes, E>>>(
+    frame: Bytes,
+    index: u32,
+    len: u32,
+    digest: ChunkName,
+    mut read_base: impl FnMut(u32) -> F,
+) -> Result<(Bytes, u64), DeltaError<E>> {
+    let decoded = spawn_blocking(move || decode_delta(&frame, index, len).ok()).await;
+    let Ok(Some(mut partial)) = decoded else {
+        return Err(DeltaError::Malformed);
+    };
+    let mut reused = 0;
+    for source in partial.sources() {
+        let chunk = read_base(source).await.map_err(DeltaError::Base)?;
+        reused += partial.copy_from(source, &chunk);
+    }
+    let verified = spawn_blocking(move || partial.finish(digest)).await;
+    let chunk = verified.ok().flatten().ok_or(DeltaError::Mismatch)?;
+    Ok((chunk, reused))
 }
 
 /// Decodes exactly one frame, which must hold the `len` bytes of the chunk at `index`. The caller must still verify the

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_protocol::{
-    batch,
+    batch::{self, DeltaError},
     delta_base::{self, BaseOffer, MAX_INDEX_WAIT, MIN_NEW_CHUNKS},
 };
 use parking_lot::Mutex;
@@ -179,17 +179,18 @@ impl Reader {
             .chunk_digest(index)
             .ok_or(RebuildError::Invalid)?;
         let len = self.image.chunk_len(index);
-        let decoded = spawn_blocking(move || batch::decode_delta(&frame, index, len).ok()).await;
-        let mut partial = decoded.ok().flatten().ok_or(RebuildError::Invalid)?;
-        let (mut reused, deadline) = (0, Instant::now() + BASE_READ_TIMEOUT);
-        for source in partial.sources() {
+        let deadline = Instant::now() + BASE_READ_TIMEOUT;
+        let read_base = move |source: u32| async move {
             let name = base.chunk_digest(source).ok_or(RebuildError::Invalid)?;
             let read = self.plane.cached_chunk(name, base.chunk_len(source));
             let chunk = timeout_at(deadline, read).await.ok().flatten();
-            reused += partial.copy_from(source, &chunk.ok_or(RebuildError::Evicted)?);
-        }
-        let verified = spawn_blocking(move || partial.finish(digest)).await;
-        let chunk = verified.ok().flatten().ok_or(RebuildError::Invalid)?;
+            chunk.ok_or(RebuildError::Evicted)
+        };
+        let rebuilt = batch::rebuild(frame, index, len, digest, read_base).await;
+        let (chunk, reused) = rebuilt.map_err(|error| match error {
+            DeltaError::Base(cause) => cause,
+            DeltaError::Malformed | DeltaError::Mismatch => RebuildError::Invalid,
+        })?;
         self.plane.metrics.delta_reused.inc_by(reused);
         Ok(chunk)
     }

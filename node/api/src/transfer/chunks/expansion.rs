@@ -19,13 +19,16 @@ use glimpse_data::{
 };
 use glimpse_http::error::ApiError;
 use glimpse_protocol::{
-    batch,
+    batch::{self, DeltaError},
     delta::{ChunkAddress, DeltaEntry},
 };
 use glimpse_registry::image::ImageId;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
-use tokio::{sync::oneshot, task::spawn_blocking};
+use tokio::{
+    sync::{Mutex, oneshot},
+    task::spawn_blocking,
+};
 
 use super::find_downloadable;
 use crate::{ApiResult, state::ApiState};
@@ -186,24 +189,22 @@ impl Expansion {
                 .flatten()
                 .ok_or_else(invalid);
         }
-        let decoded = spawn_blocking(move || batch::decode_delta(&frame, index, len).ok()).await;
-        let (mut partial, mut reused) = (decoded.ok().flatten().ok_or_else(invalid)?, 0);
-        for source in partial.sources() {
-            let address = ChunkAddress {
-                image: base,
-                index: source,
+        let rebuilt = {
+            // The closure's futures cannot borrow `self` mutably, although only one runs at a time.
+            let this = &Mutex::new(&mut *self);
+            let read_base = move |index: u32| async move {
+                let address = ChunkAddress { image: base, index };
+                let mut expansion = this.lock().await;
+                expansion.read_referenced(address, None).await
             };
-            let bytes = self.read_referenced(address, None).await?;
-            reused += partial.copy_from(source, &bytes);
-        }
-        let verified = spawn_blocking(move || partial.finish(name))
-            .await
-            .ok()
-            .flatten();
-        let chunk = verified.ok_or_else(|| {
-            ApiError::conflict(format!(
+            batch::rebuild(frame, index, len, name, read_base).await
+        };
+        let (chunk, reused) = rebuilt.map_err(|error| match error {
+            DeltaError::Malformed => invalid(),
+            DeltaError::Base(cause) => cause,
+            DeltaError::Mismatch => ApiError::conflict(format!(
                 "chunk {index} cannot be rebuilt from the blocks of image {base}"
-            ))
+            )),
         })?;
         self.app.metrics.delta_reused.inc_by(reused);
         Ok(chunk)
