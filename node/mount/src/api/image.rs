@@ -3,8 +3,9 @@
 //! The image's ID may be given to other data while the file is open. A response is therefore used only if the image's
 //! record is unchanged after it, or if it has the validator of an earlier response that passed this check.
 
-use std::{io, ops::Range, sync::Arc, time::Duration};
+use std::{io, mem, ops::Range, sync::Arc, time::Duration};
 
+use backon::{ExponentialBuilder, Retryable as _};
 use glimpse_cache::{chunk_index, overlapping_chunks};
 use glimpse_client::{RangedImage, replicate::endpoint::Endpoint, transfer::TransferError};
 use glimpse_registry::image::ImageId;
@@ -16,8 +17,10 @@ use crate::source::OpenImage;
 
 /// Limit on the concurrent requests of one open file.
 const MAX_REQUESTS: usize = 16;
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(50))
+    .with_max_delay(Duration::from_secs(2))
+    .without_max_times();
 
 pub(super) struct RemoteImage {
     endpoint: Arc<Endpoint>,
@@ -96,18 +99,23 @@ impl OpenImage for RemoteImage {
 
     async fn read(self: Arc<Self>, range: Range<u64>) -> io::Result<Vec<u8>> {
         let _permit = self.requests.acquire().await.map_err(io::Error::other)?;
-        let mut delay = FIRST_RETRY_DELAY;
-        loop {
-            match self.attempt(&range).await {
-                Ok(data) => return Ok(data),
-                Err(TransferError::Refused(cause)) => return Err(io::Error::other(cause)),
-                Err(TransferError::Cut(cause)) if delay == FIRST_RETRY_DELAY => {
-                    tracing::warn!(image = %self.version.id, %cause, "a read is waiting for the server");
+        let (id, mut has_logged) = (self.version.id, false);
+        let result = (|| self.attempt(&range))
+            .retry(RETRY_BACKOFF)
+            .when(|error: &TransferError| matches!(error, TransferError::Cut(_)))
+            .notify(move |error: &TransferError, _: Duration| {
+                if let TransferError::Cut(cause) = error
+                    && !mem::replace(&mut has_logged, true)
+                {
+                    tracing::warn!(image = %id, %cause, "a read is waiting for the server");
                 }
-                Err(TransferError::Cut(_)) => {}
+            })
+            .await;
+        match result {
+            Ok(data) => Ok(data),
+            Err(TransferError::Refused(cause) | TransferError::Cut(cause)) => {
+                Err(io::Error::other(cause))
             }
-            tokio::time::sleep(delay).await;
-            delay = MAX_RETRY_DELAY.min(delay * 2);
         }
     }
 
