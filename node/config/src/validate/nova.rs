@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{Config, Problems, cloud::credentials};
+use glimpse_registry::image::Visibility;
 
-const VISIBILITIES: [&str; 4] = ["public", "community", "shared", "private"];
+use crate::{Config, Problems, cloud::credentials};
 
 /// The longest `poll_interval`. The edge must touch its files well within the day after which Nova removes them.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -46,7 +46,7 @@ impl Config {
             refuse("credentials", &cause);
         }
         for (index, rule) in nova.images.iter().enumerate() {
-            let is_known = |name: &String| VISIBILITIES.contains(&name.as_str());
+            let is_known = |name: &String| Visibility::parse(name).is_some();
             if rule.visibility.is_empty() || !rule.visibility.iter().all(is_known) {
                 let message = "must list one or more of \"public\", \"community\", \"shared\" and \"private\"";
                 refuse(&format!("images[{index}].visibility"), message);
