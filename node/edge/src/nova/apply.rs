@@ -14,7 +14,7 @@ use std::{
 use super::{
     Nova,
     base::if_exists,
-    lazy::LazyImages,
+    lazy::{LazyImages, LazyState},
     plan::{Attachment, FileAction, FileFacts},
     report::State,
     survey::{Disks, SurveyedFile},
@@ -127,7 +127,7 @@ pub(super) fn describe(
     match (&found.status, is_link) {
         (None, false) if found.file.seeded_as.is_some() => (State::Seeded, None),
         (_, false) => (State::Complete, None),
-        (Some(status), true) if status.state != "offered" => {
+        (Some(status), true) if status.state != LazyState::Offered => {
             let progress = format!(
                 "{} of {} bytes are present",
                 status.present_bytes, status.size

@@ -11,7 +11,7 @@ use super::{
     catalog::{Catalog, Offer},
     disks::{self, BackingFiles},
     inventory::OwnFile,
-    lazy::{LazyImages, LazyStatus},
+    lazy::{LazyImages, LazyState, LazyStatus},
     plan::{Attachment, FileFacts},
 };
 
@@ -84,7 +84,7 @@ pub(super) fn survey<'a>(
         let is_complete = is_seed
             || status
                 .as_ref()
-                .is_some_and(|status| status.state == "complete");
+                .is_some_and(|status| status.state == LazyState::Complete);
         let offer = matching_offer(catalog, &file, is_complete);
         let refusal = status.as_ref().and_then(|status| {
             let is_removed = !offered.contains(&file.name);

@@ -16,7 +16,7 @@ use super::{
     base::Entry,
     catalog::{Catalog, Offer},
     inventory::{self, at_least_zero},
-    lazy::{LazyImages, OfferError},
+    lazy::{LazyImages, LazyState, OfferError},
     plan::{self, Attachment, ImageAction, ImageFacts, NO_ROOM},
     report::{Finding, GRANT_ACCESS, Report, State},
     retries::Retries,
@@ -190,7 +190,7 @@ impl Updater {
             return;
         };
         let status = found.status.as_ref();
-        let may_not_fit = status.is_some_and(|status| status.state == "offered")
+        let may_not_fit = status.is_some_and(|status| status.state == LazyState::Offered)
             && offer.size > host.room_after_eviction;
         if status.is_none() || may_not_fit {
             outcome.offers.push(offer.clone());

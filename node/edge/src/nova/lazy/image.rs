@@ -57,11 +57,19 @@ enum Phase {
     Refused(LazyError),
 }
 
+/// How far a lazy image has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LazyState {
+    Offered,
+    Filling,
+    Complete,
+    Refused,
+}
+
 /// A lazy image's progress, which each update of Nova's cache reads.
 #[derive(Debug, Clone)]
 pub(crate) struct LazyStatus {
-    /// `offered`, `filling`, `complete` or `refused`.
-    pub(crate) state: &'static str,
+    pub(crate) state: LazyState,
     pub(crate) size: u64,
     /// The bytes that can be read without the edge, including chunks of zeros.
     pub(crate) present_bytes: u64,
@@ -153,14 +161,14 @@ impl LazyImage {
     pub(super) fn status(&self) -> LazyStatus {
         let size = self.size();
         let (state, missing_bytes) = match self.phase() {
-            Phase::Idle => ("offered", size),
-            Phase::Starting => ("filling", size),
+            Phase::Idle => (LazyState::Offered, size),
+            Phase::Starting => (LazyState::Filling, size),
             Phase::Filling(filler) => (
-                "filling",
+                LazyState::Filling,
                 filler.backing.missing().len() as u64 * u64::from(CHUNK_SIZE),
             ),
-            Phase::Complete => ("complete", 0),
-            Phase::Refused(_) => ("refused", size),
+            Phase::Complete => (LazyState::Complete, 0),
+            Phase::Refused(_) => (LazyState::Refused, size),
         };
         LazyStatus {
             state,

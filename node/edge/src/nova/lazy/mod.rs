@@ -30,7 +30,10 @@ use self::{
     image::{LazyImage, Shared},
     pacing::Pacer,
 };
-pub(crate) use self::{boots::BootReport, image::LazyStatus};
+pub(crate) use self::{
+    boots::BootReport,
+    image::{LazyState, LazyStatus},
+};
 use super::{Nova, blocking};
 use crate::{account::AccountError, upstream::Priority};
 
