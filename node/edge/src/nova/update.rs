@@ -17,7 +17,7 @@ use super::{
     catalog::{Catalog, Offer},
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
-    plan::{self, Attachment, ImageAction, ImageFacts, NO_ROOM},
+    plan::{self, Attachment, ImageAction, ImageFacts},
     report::{Finding, GRANT_ACCESS, Report, State},
     retries::Retries,
     seed::SeedError,
@@ -196,7 +196,8 @@ impl Updater {
             outcome.offers.push(offer.clone());
         }
         if may_not_fit
-            && let Some(OfferError::Refused(reason)) = self.failed_offers.cause(offer.name)
+            && let Some(reason @ (OfferError::Refused(_) | OfferError::NoRoom)) =
+                self.failed_offers.cause(offer.name)
         {
             found.reject(reason);
         }
@@ -268,7 +269,7 @@ impl Updater {
                 outcome.offers.push(offer.clone());
                 let failure = self.failed_offers.cause(offer.name);
                 let state = match failure {
-                    Some(OfferError::Refused(reason)) if reason == NO_ROOM => State::Skipped,
+                    Some(OfferError::NoRoom) => State::Skipped,
                     Some(OfferError::Refused(_)) => State::Failed,
                     Some(OfferError::Unavailable(_)) | None => State::Waiting,
                 };

@@ -1,6 +1,6 @@
 //! The failures of a lazy image that waiting would not cure. Every other failure is retried while the guest waits.
 
-use crate::error::EdgeError;
+use crate::{error::EdgeError, nova::plan::NO_ROOM};
 
 /// The reason why the edge cannot supply a lazy image, or one of its chunks.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -12,8 +12,11 @@ pub(super) enum LazyError {
     #[error("{0}")]
     Denied(EdgeError),
     /// The complete image would exceed the budget or the free disk space.
+    #[error("{}", NO_ROOM)]
+    NoRoom,
+    /// The file system refused to reserve the image's disk space.
     #[error("{0}")]
-    NoRoom(String),
+    DiskFull(String),
     /// The image is no longer offered.
     #[error("it was withdrawn")]
     Withdrawn,

@@ -21,11 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::files::{SavedState, Stage};
 use super::{
+    OfferError,
     error::LazyError,
     filler::{Filler, retry_on_disk},
     pacing::Pacer,
 };
-use crate::nova::{Nova, inventory, plan};
+use crate::nova::{Nova, inventory};
 
 /// What all lazy images share.
 pub(super) struct Shared {
@@ -41,7 +42,7 @@ impl Shared {
     pub(super) fn check_room(&self, bytes: u64) -> io::Result<Result<(), LazyError>> {
         Ok(match bytes == 0 || bytes <= inventory::room(&self.nova)? {
             true => Ok(()),
-            false => Err(LazyError::NoRoom(plan::NO_ROOM.to_owned())),
+            false => Err(LazyError::NoRoom),
         })
     }
 }
@@ -141,7 +142,7 @@ impl LazyImage {
     }
 
     /// Undoes a withdrawal, unless the edge cannot complete the image.
-    pub(super) fn offer_again(&self) -> Result<(), String> {
+    pub(super) fn offer_again(&self) -> Result<(), OfferError> {
         if let Some(reason) = self.refusal() {
             return Err(reason);
         }
@@ -150,10 +151,11 @@ impl LazyImage {
     }
 
     /// Returns why the edge cannot complete the image, if it cannot.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn refusal(&self) -> Option<OfferError> {
         match self.phase() {
-            Phase::Refused(cause) => Some(cause.to_string()),
-            Phase::Filling(filler) => filler.denial(),
+            Phase::Refused(LazyError::NoRoom) => Some(OfferError::NoRoom),
+            Phase::Refused(cause) => Some(OfferError::Refused(cause.to_string())),
+            Phase::Filling(filler) => filler.denial().map(OfferError::Refused),
             Phase::Idle | Phase::Starting | Phase::Complete => None,
         }
     }
@@ -174,7 +176,7 @@ impl LazyImage {
             state,
             size,
             present_bytes: size.saturating_sub(missing_bytes),
-            reason: self.refusal(),
+            reason: self.refusal().map(|cause| cause.to_string()),
         }
     }
 

@@ -34,7 +34,7 @@ pub(crate) use self::{
     boots::BootReport,
     image::{LazyState, LazyStatus},
 };
-use super::{Nova, blocking};
+use super::{Nova, blocking, plan::NO_ROOM};
 use crate::{account::AccountError, upstream::Priority};
 
 /// How often the links of complete images are replaced, and the files of withdrawn images are removed.
@@ -46,6 +46,9 @@ pub(super) enum OfferError {
     /// The edge could not complete the image, so Nova must not get a link to it.
     #[error("{0}")]
     Refused(String),
+    /// Like `Refused`, but because the image exceeds the budget or the free disk space.
+    #[error("{}", NO_ROOM)]
+    NoRoom,
     /// The edge cannot decide now. An existing link may stay.
     #[error("{0}")]
     Unavailable(String),
@@ -123,7 +126,7 @@ impl LazyImages {
     ) -> Result<(), OfferError> {
         let known = self.get(name);
         if let Some(reason) = known.as_ref().and_then(|image| image.refusal()) {
-            return Err(OfferError::Refused(reason));
+            return Err(reason);
         }
         let needed = match known.is_some_and(|image| image.is_reserved()) {
             true => 0,
@@ -135,12 +138,12 @@ impl LazyImages {
             let known = lazy.get(name);
             // The first open may have reserved the space in the meantime.
             if !known.as_ref().is_some_and(|image| image.is_reserved())
-                && let Err(no_room) = lazy.shared.check_room(needed)?
+                && lazy.shared.check_room(needed)?.is_err()
             {
-                return Ok(Err(OfferError::Refused(no_room.to_string())));
+                return Ok(Err(OfferError::NoRoom));
             }
             if let Some(image) = known {
-                return Ok(image.offer_again().map_err(OfferError::Refused));
+                return Ok(image.offer_again());
             }
             let image = LazyImage::create(&lazy.shared, name, size, disk_format)?;
             lazy.images.lock().insert(name, image);

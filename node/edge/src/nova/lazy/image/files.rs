@@ -156,7 +156,7 @@ impl LazyImage {
                     io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
                 ) =>
             {
-                Ok(Err(LazyError::NoRoom(cause.to_string())))
+                Ok(Err(LazyError::DiskFull(cause.to_string())))
             }
             reserved => reserved.and_then(|()| self.save(Stage::Reserved)).map(Ok),
         }
