@@ -26,6 +26,9 @@ pub(crate) enum EdgeError {
     /// The image cannot be cached, so requests for it are proxied.
     #[error("the edge cannot cache this image: {0}")]
     Uncacheable(&'static str),
+    /// Too many new clients are waiting for authorization, so this one's request is proxied.
+    #[error("the edge cannot cache this image: too many new callers are waiting for authorization")]
+    TooManyNewCallers,
     /// The upstream's response is invalid.
     #[error("invalid response from the upstream: {0}")]
     InvalidResponse(&'static str),
@@ -50,7 +53,10 @@ impl EdgeError {
 
     /// Returns true if the request should be proxied, so that the client gets the upstream's own response.
     pub(crate) fn should_proxy(&self) -> bool {
-        matches!(self, Self::UpstreamStatus(_) | Self::Uncacheable(_))
+        matches!(
+            self,
+            Self::UpstreamStatus(_) | Self::Uncacheable(_) | Self::TooManyNewCallers
+        )
     }
 
     /// Creates a connection failure whose message includes the error's full chain of causes.
@@ -71,7 +77,7 @@ impl From<EdgeError> for ApiError {
             EdgeError::UpstreamStatus(StatusCode::NO_CONTENT) => {
                 Self::conflict("the image has no data")
             }
-            EdgeError::Uncacheable(_) => Self::conflict(message),
+            EdgeError::Uncacheable(_) | EdgeError::TooManyNewCallers => Self::conflict(message),
             EdgeError::Mismatch(pause) => Self {
                 retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
                 ..Self::new(StatusCode::BAD_GATEWAY, message)

@@ -28,11 +28,6 @@ pub(crate) use self::{events::listen, offline_auth::OfflineAuthorizer};
 /// Maximum number of authorizations that are revalidated concurrently in the background.
 const MAX_CONCURRENT_REVALIDATIONS: usize = 4;
 
-/// The error for a new client when too many are already waiting for authorization. The edge proxies that request.
-/// Unlike other `Uncacheable` errors, this one is temporary and says nothing about the image.
-pub(crate) const TOO_MANY_NEW_CALLERS: EdgeError =
-    EdgeError::Uncacheable("too many new callers are waiting for authorization");
-
 /// A client's authorization to download an image.
 #[derive(Clone)]
 pub(crate) struct Authorization {
@@ -209,7 +204,7 @@ impl Authorizer {
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);
         flight.await.unwrap_or(Err(match is_known {
             true => EdgeError::Busy,
-            false => TOO_MANY_NEW_CALLERS,
+            false => EdgeError::TooManyNewCallers,
         }))
     }
 }
@@ -241,7 +236,7 @@ pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
             .await;
         let is_settled = results.iter().all(|result| match result {
             Ok(authorization) => authorization.age < plane.config.edge.right_ttl,
-            Err(failure) => failure.is_lasting(),
+            Err(failure) => failure.is_lasting() || *failure == EdgeError::TooManyNewCallers,
         });
         failures = if is_settled { 0 } else { failures + 1 };
     }

@@ -155,7 +155,9 @@ impl Reader {
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + patience);
             tries += 1;
             let should_retry = match &failure {
-                EdgeError::Mismatch(_) | EdgeError::Uncacheable(_) => false,
+                EdgeError::Mismatch(_)
+                | EdgeError::Uncacheable(_)
+                | EdgeError::TooManyNewCallers => false,
                 EdgeError::Offline => timeout_at(deadline, self.plane.upstream.wait_until_online())
                     .await
                     .is_ok(),

@@ -171,7 +171,11 @@ impl Filler {
         reader.ready().await?;
         match Box::pin(reader.chunk(index, self.nova.plane.config.edge.link.patience)).await {
             // These failures are final only if the image has other data now, which a new authorization shows.
-            Err(EdgeError::InvalidResponse(_) | EdgeError::Uncacheable(_)) => {
+            Err(
+                EdgeError::InvalidResponse(_)
+                | EdgeError::Uncacheable(_)
+                | EdgeError::TooManyNewCallers,
+            ) => {
                 Box::pin(self.nova.reader(self.name, reader.priority)).await?;
                 Err(EdgeError::InvalidResponse("it does not contain the requested chunk").into())
             }

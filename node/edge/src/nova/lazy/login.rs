@@ -17,10 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::error::LazyError;
-use crate::{
-    account::AccountError, authorization::TOO_MANY_NEW_CALLERS, caller::Caller, error::EdgeError,
-    nova::Nova,
-};
+use crate::{account::AccountError, caller::Caller, error::EdgeError, nova::Nova};
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -139,10 +136,6 @@ impl ImageLogin {
 
 /// Returns true if the edge cannot expect to get an image's data after this failure.
 pub(super) fn is_final(failure: &EdgeError) -> bool {
-    let may_pass = [
-        TOO_MANY_NEW_CALLERS,
-        EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED),
-    ];
-    (failure.is_lasting() && !may_pass.contains(failure))
+    (failure.is_lasting() && *failure != EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED))
         || *failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT)
 }
