@@ -255,11 +255,10 @@ pub(crate) fn write_string(out: &mut Vec<u8>, text: &str) {
 /// Appends `text` with JSON escaping but without the surrounding quotes (RFC 8259 7).
 fn write_escaped(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
-    // Scan without an early exit, so that the compiler can vectorize the loop.
-    let needs_escaping = text.bytes().fold(false, |found, byte| {
-        found | (byte < 0x20) | (byte == b'"') | (byte == b'\\')
-    });
-    if !needs_escaping {
+    if !text
+        .bytes()
+        .any(|byte| byte < 0x20 || byte == b'"' || byte == b'\\')
+    {
         out.extend_from_slice(text.as_bytes());
         return;
     }
@@ -292,17 +291,10 @@ fn write_bool(out: &mut Vec<u8>, value: bool) {
     out.extend_from_slice(if value { b"true" } else { b"false" });
 }
 
-/// Appends a decimal number without the slow `std::fmt`.
-fn write_number(out: &mut Vec<u8>, mut value: u64) {
-    let start = out.len();
-    loop {
-        out.push(b'0' + (value % 10) as u8);
-        value /= 10;
-        if value == 0 {
-            break;
-        }
-    }
-    out[start..].reverse();
+fn write_number(out: &mut Vec<u8>, value: u64) {
+    use std::io::Write;
+    // Writing to a `Vec` cannot fail.
+    let _ = write!(out, "{value}");
 }
 
 fn write_optional_number(out: &mut Vec<u8>, value: Option<u64>) {
@@ -325,15 +317,6 @@ mod tests {
             write_string(&mut out, &text);
             let read: String = serde_json::from_slice(&out).unwrap();
             prop_assert_eq!(read, text);
-        }
-    }
-
-    #[test]
-    fn numbers_are_appended_in_decimal() {
-        for value in [0, 9, 10, 1_234_500, u64::MAX] {
-            let mut out = b"[1,".to_vec();
-            write_number(&mut out, value);
-            assert_eq!(out, format!("[1,{value}").into_bytes());
         }
     }
 
