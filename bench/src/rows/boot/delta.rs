@@ -39,7 +39,9 @@ pub(super) fn rebuilt(options: &Options) -> Result<Vec<Row>> {
     let [old, new] = tools::rebuilt_pair(options)?;
     let pair = ImagePair::upload(options, &old, &new)?;
     let link = SLOW_LINK;
-    let [on, off] = pair.measure(link)?;
+    let [on, off] = measure_interleaved(options, &[true, false], |uses_deltas| {
+        pair.measure(link, *uses_deltas)
+    })?;
     let row = |what, unit, figure: fn(&Transfer) -> f64, bar| {
         let what = format!("{what} for a rebuilt image, {link}, deltas off");
         Row::new(
@@ -65,11 +67,14 @@ pub(super) fn rebuilt(options: &Options) -> Result<Vec<Row>> {
 pub(super) fn unrelated(options: &Options) -> Result<Vec<Row>> {
     let [old, new] = tools::rebuilt_pair(options)?;
     let dir = ScratchDir::new(options, "unrelated")?;
-    let pair = ImagePair::upload(options, &old, &scramble(&new, &dir)?)?;
+    let new = scramble(&new, &dir)?;
     let row = |link: Link| -> Result<Row> {
-        let [on, off] = pair
-            .measure(link)?
-            .map(|all| per_round(&all, |it| it.seconds));
+        // An upstream remembers that two images are unrelated, so only a new one shows the cost of finding that out.
+        let [on, off] = measure_interleaved(options, &[true, false], |uses_deltas| {
+            let pair = ImagePair::upload(options, &old, &new)?;
+            rustix::fs::sync();
+            Ok(pair.measure(link, *uses_deltas)?.seconds)
+        })?;
         let what = format!("time for an unrelated image, {link}, deltas off");
         Ok(Row::new(
             "delta-none",
@@ -112,24 +117,22 @@ impl<'a> ImagePair<'a> {
         })
     }
 
-    /// Returns the downloads of the newer image with deltas on, and those with deltas off. Each has a new edge.
-    fn measure(&self, link: Link) -> Result<[Vec<Transfer>; 2]> {
-        measure_interleaved(self.options, &[true, false], |uses_deltas| {
-            let site = link.site(self.options, &self.network)?;
-            let settings = format!("[edge.link]\ndelta = {uses_deltas}\n");
-            let edge = Node::edge(
-                self.options,
-                "delta",
-                site.host(None)?,
-                self.upstream.address(),
-                &settings,
-            )?;
-            self.old.download(&edge)?;
-            let before = site.transferred()?;
-            let seconds = self.new.download(&edge)?;
-            let mib = (site.transferred()? - before) as f64 / MIB as f64;
-            println!("{link}, delta = {uses_deltas}: {mib:.1} MiB in {seconds:.2} s");
-            Ok(Transfer { seconds, mib })
-        })
+    /// Downloads both images through a new edge, and returns the transfer of the newer one.
+    fn measure(&self, link: Link, uses_deltas: bool) -> Result<Transfer> {
+        let site = link.site(self.options, &self.network)?;
+        let settings = format!("[edge.link]\ndelta = {uses_deltas}\n");
+        let edge = Node::edge(
+            self.options,
+            "delta",
+            site.host(None)?,
+            self.upstream.address(),
+            &settings,
+        )?;
+        self.old.download(&edge)?;
+        let before = site.transferred()?;
+        let seconds = self.new.download(&edge)?;
+        let mib = (site.transferred()? - before) as f64 / MIB as f64;
+        println!("{link}, delta = {uses_deltas}: {mib:.1} MiB in {seconds:.2} s");
+        Ok(Transfer { seconds, mib })
     }
 }
