@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -25,7 +26,8 @@ impl ScratchDir {
     pub(super) fn new(options: &Options, name: &str) -> Result<Self> {
         let path = options.dir.join(format!("boot-{name}"));
         unmount_and_remove(&path);
-        fs::create_dir(&path)?;
+        // An edge that runs as root refuses an instances directory that others may write to.
+        fs::DirBuilder::new().mode(0o755).create(&path)?;
         Ok(Self { path })
     }
 
