@@ -16,8 +16,8 @@ use super::{
     base::Entry,
     catalog::{Catalog, Offer},
     inventory::{self, at_least_zero},
-    lazy::{LazyImages, OfferError},
-    plan::{self, Attachment, ImageAction, ImageFacts, NO_ROOM},
+    lazy::{LazyImages, LazyState, OfferError},
+    plan::{self, Attachment, ImageAction, ImageFacts},
     report::{Finding, GRANT_ACCESS, Report, State},
     retries::Retries,
     seed::SeedError,
@@ -190,13 +190,14 @@ impl Updater {
             return;
         };
         let status = found.status.as_ref();
-        let may_not_fit = status.is_some_and(|status| status.state == "offered")
+        let may_not_fit = status.is_some_and(|status| status.state == LazyState::Offered)
             && offer.size > host.room_after_eviction;
         if status.is_none() || may_not_fit {
             outcome.offers.push(offer.clone());
         }
         if may_not_fit
-            && let Some(OfferError::Refused(reason)) = self.failed_offers.cause(offer.name)
+            && let Some(reason @ (OfferError::Refused(_) | OfferError::NoRoom)) =
+                self.failed_offers.cause(offer.name)
         {
             found.reject(reason);
         }
@@ -268,7 +269,7 @@ impl Updater {
                 outcome.offers.push(offer.clone());
                 let failure = self.failed_offers.cause(offer.name);
                 let state = match failure {
-                    Some(OfferError::Refused(reason)) if reason == NO_ROOM => State::Skipped,
+                    Some(OfferError::NoRoom) => State::Skipped,
                     Some(OfferError::Refused(_)) => State::Failed,
                     Some(OfferError::Unavailable(_)) | None => State::Waiting,
                 };

@@ -21,11 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::files::{SavedState, Stage};
 use super::{
+    OfferError,
     error::LazyError,
     filler::{Filler, retry_on_disk},
     pacing::Pacer,
 };
-use crate::nova::{Nova, inventory, plan};
+use crate::nova::{Nova, inventory};
 
 /// What all lazy images share.
 pub(super) struct Shared {
@@ -41,7 +42,7 @@ impl Shared {
     pub(super) fn check_room(&self, bytes: u64) -> io::Result<Result<(), LazyError>> {
         Ok(match bytes == 0 || bytes <= inventory::room(&self.nova)? {
             true => Ok(()),
-            false => Err(LazyError::NoRoom(plan::NO_ROOM.to_owned())),
+            false => Err(LazyError::NoRoom),
         })
     }
 }
@@ -57,11 +58,19 @@ enum Phase {
     Refused(LazyError),
 }
 
+/// How far a lazy image has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LazyState {
+    Offered,
+    Filling,
+    Complete,
+    Refused,
+}
+
 /// A lazy image's progress, which each update of Nova's cache reads.
 #[derive(Debug, Clone)]
 pub(crate) struct LazyStatus {
-    /// `offered`, `filling`, `complete` or `refused`.
-    pub(crate) state: &'static str,
+    pub(crate) state: LazyState,
     pub(crate) size: u64,
     /// The bytes that can be read without the edge, including chunks of zeros.
     pub(crate) present_bytes: u64,
@@ -133,7 +142,7 @@ impl LazyImage {
     }
 
     /// Undoes a withdrawal, unless the edge cannot complete the image.
-    pub(super) fn offer_again(&self) -> Result<(), String> {
+    pub(super) fn offer_again(&self) -> Result<(), OfferError> {
         if let Some(reason) = self.refusal() {
             return Err(reason);
         }
@@ -142,10 +151,11 @@ impl LazyImage {
     }
 
     /// Returns why the edge cannot complete the image, if it cannot.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn refusal(&self) -> Option<OfferError> {
         match self.phase() {
-            Phase::Refused(cause) => Some(cause.to_string()),
-            Phase::Filling(filler) => filler.denial(),
+            Phase::Refused(LazyError::NoRoom) => Some(OfferError::NoRoom),
+            Phase::Refused(cause) => Some(OfferError::Refused(cause.to_string())),
+            Phase::Filling(filler) => filler.denial().map(OfferError::Refused),
             Phase::Idle | Phase::Starting | Phase::Complete => None,
         }
     }
@@ -153,20 +163,20 @@ impl LazyImage {
     pub(super) fn status(&self) -> LazyStatus {
         let size = self.size();
         let (state, missing_bytes) = match self.phase() {
-            Phase::Idle => ("offered", size),
-            Phase::Starting => ("filling", size),
+            Phase::Idle => (LazyState::Offered, size),
+            Phase::Starting => (LazyState::Filling, size),
             Phase::Filling(filler) => (
-                "filling",
+                LazyState::Filling,
                 filler.backing.missing().len() as u64 * u64::from(CHUNK_SIZE),
             ),
-            Phase::Complete => ("complete", 0),
-            Phase::Refused(_) => ("refused", size),
+            Phase::Complete => (LazyState::Complete, 0),
+            Phase::Refused(_) => (LazyState::Refused, size),
         };
         LazyStatus {
             state,
             size,
             present_bytes: size.saturating_sub(missing_bytes),
-            reason: self.refusal(),
+            reason: self.refusal().map(|cause| cause.to_string()),
         }
     }
 
