@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     AdminConfig, ApiConfig, AuthConfig, CacheConfig, ClusterConfig, EdgeConfig, ImportConfig,
-    KeyManagerConfig, KeystoneConfig, Limits, LocationsConfig, NodeConfig, NotificationsConfig, OutboundConfig,
-    Placement, RegistryConfig, SiteConfig, StoreConfig, TracingConfig, WorkersConfig,
+    KeyManagerConfig, KeystoneConfig, Limits, LocationsConfig, NodeConfig, NotificationsConfig,
+    OutboundConfig, Placement, RegistryConfig, SiteConfig, StoreConfig, TracingConfig,
+    WorkersConfig,
 };
 
 /// The whole configuration.

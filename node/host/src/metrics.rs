@@ -21,8 +21,8 @@ use prometheus_client::{
 
 pub use self::disks::DiskLabel;
 pub use self::labels::{
-    BuildLabel, CallLabels, DestinationLabel, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels, RouteLabel,
-    StateLabel, StoreLabel, WorkerLabels,
+    BuildLabel, CallLabels, DestinationLabel, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels,
+    RouteLabel, StateLabel, StoreLabel, WorkerLabels,
 };
 pub use self::registration::Description;
 use self::registration::{NewMetric, metrics, register};

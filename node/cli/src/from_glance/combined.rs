@@ -145,10 +145,14 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
         (_, Some(_)) => option_label(DEFAULT, "log_file"),
     };
     if uses_journal {
-        draft.dropped(source, "Glimpse logs to one destination, and use_journal is set");
+        draft.dropped(
+            source,
+            "Glimpse logs to one destination, and use_journal is set",
+        );
         return;
     }
-    let path = PathBuf::from(directory.unwrap_or_default()).join(file.as_deref().unwrap_or("glance-api.log"));
+    let path = PathBuf::from(directory.unwrap_or_default())
+        .join(file.as_deref().unwrap_or("glance-api.log"));
     draft.set("log.file", path.display().to_string(), &source);
     draft.note(source, "the node must be able to write this file; under systemd, add its directory to ReadWritePaths=");
 }

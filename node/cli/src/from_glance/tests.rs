@@ -68,7 +68,11 @@ fn every_option_of_the_inventory_has_a_row() {
 fn the_destination_of_the_log_is_carried() {
     for (text, file, has_journal) in [
         ("log_dir = /logs", Some("/logs/glance-api.log"), false),
-        ("log_dir = /logs\nlog_file = a.log", Some("/logs/a.log"), false),
+        (
+            "log_dir = /logs\nlog_file = a.log",
+            Some("/logs/a.log"),
+            false,
+        ),
         ("log_dir = /logs\nlog_file = /a.log", Some("/a.log"), false),
         ("log_file = /a.log\nuse_journal = true", None, true),
     ] {
