@@ -254,7 +254,7 @@ impl Admin {
         }
     }
 
-    /// Builds the router for the admin listener. It must be called inside a Tokio runtime.
+    /// Builds the router for the admin listener.
     pub fn router(self) -> Router {
         let routes = console::router(&self.app)
             .route("/reload", post(reload))

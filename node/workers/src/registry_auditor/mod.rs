@@ -39,7 +39,7 @@ pub struct RegistryAuditor {
 /// registry and the saved position, if any.
 enum AuditState {
     InMemory(Box<Audit>),
-    FromView(View, Option<Bookmark>),
+    FromView(Box<View>, Option<Bookmark>),
 }
 
 /// Holds an audit between two steps. The audit is dropped if the next step does not come in time, for example during a
@@ -90,7 +90,7 @@ impl RegistryAuditor {
             }
             None => return Ok(None),
         };
-        Ok(Some(AuditState::FromView(view, self.bookmark.clone())))
+        Ok(Some(AuditState::FromView(Box::new(view), self.bookmark.clone())))
     }
 
     async fn park(&mut self, audit: Audit) {
@@ -143,7 +143,7 @@ async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Fla
 
 /// Runs a complete audit without throttling and returns its findings. Changes nothing.
 pub async fn diagnose_registry(services: &Services) -> Result<Vec<Finding>, Error> {
-    let mut state = AuditState::FromView(services.registry.read().await?, None);
+    let mut state = AuditState::FromView(Box::new(services.registry.read().await?), None);
     loop {
         match advance(services, state).await? {
             Ok(flaws) => {

@@ -50,8 +50,12 @@ impl History {
     pub fn start<S: Send + Sync + 'static>(source: &Arc<S>, read: fn(&S) -> Totals) -> Arc<Self> {
         let history = Arc::new(Self::default());
         history.push(read(source));
+        // The released `Admin::router` may be called outside a runtime. The history then keeps its first sample.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return history;
+        };
         let (weak_history, source) = (Arc::downgrade(&history), Arc::downgrade(source));
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_secs(INTERVAL_SECONDS as u64)).await;
                 match weak_history.upgrade().zip(source.upgrade()) {
