@@ -64,6 +64,7 @@ impl Host {
             .set("edge.nova.force_raw_images", force_raw_images)
             .set("edge.nova.nova_config", "")
             .set("edge.nova.poll_interval", "500ms")
+            .set("edge.nova.completion_delay", "0s")
             .set("edge.nova.min_free_space", 0)
             .set("edge.nova.images", rules.remove("rules").unwrap())
             .prepare();

@@ -145,6 +145,26 @@ async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn the_rest_is_fetched_only_after_the_completion_delay_or_a_restart() {
+    let (mut host, data) = (Host::start(true).await, disk());
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert_block(&file, &data, 20 * MIB).await;
+    let before = host.edge.metric("edge_nova_updates_total").await;
+    eventually("further updates", async || {
+        assert_eq!(chunks_fetched(&host).await, 2);
+        (host.edge.metric("edge_nova_updates_total").await >= before + 6.0).then_some(())
+    })
+    .await;
+
+    host.edge.stop().await;
+    host.edge.restart().await;
+    host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
     let (mut host, data) = (Host::start(true).await, disk());
     let id = host.offer("lazy", "raw", &data).await;

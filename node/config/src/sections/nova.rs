@@ -29,6 +29,9 @@ pub struct NovaConfig {
     /// How often the edge lists the upstream's images and updates Nova's image cache.
     #[serde(with = "values::duration")]
     pub poll_interval: Duration,
+    /// How long after a lazy image's first use the edge starts to fetch the chunks that no guest has asked for.
+    #[serde(with = "values::duration")]
+    pub completion_delay: Duration,
     /// Maximum disk space, in bytes, of all files that the edge makes in `instances_path`.
     #[serde(with = "values::size")]
     pub budget: u64,
@@ -94,6 +97,7 @@ impl Default for NovaConfig {
             credentials: None,
             cloud: String::new(),
             poll_interval: Duration::from_secs(30),
+            completion_delay: Duration::from_secs(15),
             budget: 100 << 30,
             min_free_space: 1 << 30,
             images: Vec::new(),

@@ -6,6 +6,9 @@ use glimpse_registry::image::Visibility;
 
 use crate::{Config, Problems, cloud::credentials};
 
+/// The longest `completion_delay`. Guests depend on the upstream until their image is complete.
+const MAX_COMPLETION_DELAY: Duration = Duration::from_secs(3600);
+
 /// The longest `poll_interval`. The edge must touch its files well within the day after which Nova removes them.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -36,6 +39,9 @@ impl Config {
         }
         if nova.poll_interval > MAX_POLL_INTERVAL {
             refuse("poll_interval", "must be at most 1h");
+        }
+        if nova.completion_delay > MAX_COMPLETION_DELAY {
+            refuse("completion_delay", "must be at most 1h");
         }
         if nova.budget == 0 {
             refuse("budget", "must be more than 0");

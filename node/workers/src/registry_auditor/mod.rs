@@ -90,7 +90,10 @@ impl RegistryAuditor {
             }
             None => return Ok(None),
         };
-        Ok(Some(AuditState::FromView(Box::new(view), self.bookmark.clone())))
+        Ok(Some(AuditState::FromView(
+            Box::new(view),
+            self.bookmark.clone(),
+        )))
     }
 
     async fn park(&mut self, audit: Audit) {

@@ -547,9 +547,15 @@ async fn invalid_settings_are_rejected_by_name() {
     let setup = Instances::new().edge("http://127.0.0.1:1", "{ visibility = ['everyone'] }");
     let setup = setup
         .set("edge.nova.base_directory", "../up")
+        .set("edge.nova.completion_delay", "2h")
         .set("edge.nova.cloud", "host");
     let output = setup.start_expecting_failure().await.output;
-    for key in ["images[0].visibility", "base_directory", "cloud"] {
+    for key in [
+        "images[0].visibility",
+        "base_directory",
+        "cloud",
+        "completion_delay",
+    ] {
         assert!(output.contains(&format!("edge.nova.{key}")), "{output}");
     }
 }

@@ -7,7 +7,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use glimpse_mount::chunk_map::ChunkState;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{DISK_RETRY_INTERVAL, Filler};
 use crate::{
@@ -25,10 +25,15 @@ impl Filler {
     /// the image, so `edge.link.prefetch_window` does not apply. After a denial it keeps trying, because access may be
     /// granted again.
     pub(in crate::nova::lazy) async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
+        // After a restart of the edge, the first boot is over.
+        let rest_is_due = match self.is_resumed {
+            true => Instant::now(),
+            false => Instant::now() + self.nova.config.completion_delay,
+        };
         // The attempt below runs into the same failure, and handles it.
         drop(self.fill_boot_set().await);
         loop {
-            match self.fill_rest().await {
+            match self.fill_rest(rest_is_due).await {
                 Err(LazyError::Denied(cause)) => {
                     if self.denial.lock().replace(cause.to_string()).is_none() {
                         tracing::warn!(image.id = %self.name.id, %cause, "cannot fetch the rest of a lazy image");
@@ -57,12 +62,16 @@ impl Filler {
             .await
     }
 
-    async fn fill_rest(self: &Arc<Self>) -> Result<(), LazyError> {
+    /// Fills the missing chunks. It asks the upstream for none before `due`.
+    async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing() {
             if !self.recover(index).await && self.is_cached(index) {
                 self.fill(index, Priority::Prefetch).await?;
             }
+        }
+        if !self.backing.missing().is_empty() {
+            sleep_until(due).await;
         }
         let (mut rest, mut running) = (self.backing.missing().into_iter(), FuturesUnordered::new());
         while rest.len() + running.len() > 0 {
