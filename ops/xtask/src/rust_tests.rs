@@ -62,6 +62,8 @@ const CLUSTERS: &[&str] = &[
     "cache::what_is_asked_of_all_nodes",
     "edge::link::a_boot_overtakes_a_prefetch_of_its_own_chunk",
     "for_edges::any_node_of_a_cluster",
+    "notifications::a_cluster_records_events",
+    "notifications::no_event_is_lost_when_the_publisher_or_the_leader",
     "replicate::an_upload_that_was_cut",
     "sites::one_node_of_a_cluster",
     "workers::a_paused_reaper",
