@@ -194,7 +194,8 @@ def kill_cluster(lab: Lab) -> None:
 def kill_sqlite(lab: Lab) -> None:
     """1,000 changes on SQLite lose no event while the node and the broker are killed."""
     settings = {"registry.type": "sqlite", "registry.url": f"sqlite:///{lab.folder}/glance.db"}
-    node = lab.new_node(lab.glance_conf(rabbit_quorum_queue=True), settings)
+    # In RabbitMQ 3.10, a quorum queue may never elect a leader if the broker is killed just after declaring it.
+    node = lab.new_node(lab.glance_conf(amqp_durable_queues=True), settings)
     migrated = node.command("registry", "migrate")
     require(migrated.returncode == 0, f"registry migrate: {migrated.stderr}")
     node.spawn()
