@@ -185,6 +185,9 @@ fn check_workers(admin: &Admin) -> Vec<Finding> {
     for worker in &admin.workers {
         let (name, status) = (worker.name, worker.status());
         let subject = match &worker.store {
+            Some(destination) if name == glimpse_workers::notifier::NAME => {
+                format!("worker {name} of destination {destination}")
+            }
             Some(store) => format!("worker {name} of store {store}"),
             None => format!("worker {name}"),
         };

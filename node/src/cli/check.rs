@@ -6,6 +6,7 @@ use glimpse_auth::policy::{Policy, Sources};
 use glimpse_cli::{arguments::EXIT_USAGE, output::Output};
 use glimpse_config::{Config, ConfigError, Override, Problem};
 use glimpse_host::terminal::escape_inline;
+use glimpse_workers::notifier;
 use serde::Serialize;
 
 use super::host_checks;
@@ -41,6 +42,7 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
                 problems.push(Problem::new(error.key(), escape_inline(&error.to_string())))
             }
         }
+        warnings.extend(notifier::filter_warnings(&config.notifications));
         warnings.extend(host_checks::warnings(config));
     }
     let report = CheckReport {

@@ -45,6 +45,9 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
             }
         }
     }
+    if let Some(message) = config.log.file.as_deref().and_then(check_log_file) {
+        found.push(Problem::new("log.file", message));
+    }
     if let Some(message) = check_disk_size(data_dir, config.cache.size) {
         found.push(Problem::new("cache.size", message));
     }
@@ -87,6 +90,19 @@ pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String
             }
         }
         Err(cause) => Some(format!("{shown}: {cause}")),
+    }
+}
+
+/// Returns the problem, if any, with the log file. The node creates the file, but not its directory.
+fn check_log_file(path: &Path) -> Option<String> {
+    let shown = path.display();
+    match path.metadata() {
+        Ok(found) if found.is_dir() => Some(format!("{shown} is a directory")),
+        Ok(_) => {
+            let cause = access(path, Access::WRITE_OK).err()?;
+            Some(format!("{shown} cannot be written: {cause}"))
+        }
+        Err(_) => check_directory(path, false),
     }
 }
 

@@ -16,14 +16,16 @@ use glimpse_registry::events::{DestinationStatus, Event};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::health::{backlog_warnings, diagnose_notifications, observe_backlog};
+pub use self::health::{
+    backlog_warnings, diagnose_notifications, filter_warnings, observe_backlog,
+};
 pub(crate) use self::settings::{start_recording, stop_recording};
 use crate::{
     Progress, Report, StepError, Work, Worker, framework::singleton_lease::SingletonLease,
 };
 
 /// The name of the workers, and the prefix of their leases.
-const NAME: &str = "notifier";
+pub const NAME: &str = "notifier";
 
 /// How often an idle worker checks its lease, and the minimum time between two registry writes of its position.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use glimpse_tests::{Node, Setup, Signal, eventually};
+use glimpse_tests::{Node, Setup, Signal, eventually, glimpse};
 use tokio::{net::UnixDatagram, time::timeout};
 
 async fn send_request(node: &Node, id: &str) {
@@ -82,6 +82,20 @@ async fn the_log_stays_in_the_previous_file_if_a_reload_cannot_open_the_path() {
     fs::create_dir(&log).unwrap();
     assert_eq!(node.command(&["reload"]).await.code, Some(0));
     wait_for_text(&rotated, "cannot reopen the log file").await;
+}
+
+#[tokio::test]
+async fn check_warns_about_a_log_file_in_a_missing_directory() {
+    let folder = tempfile::tempdir().unwrap();
+    for role in ["", "[edge]\nupstream = 'http://127.0.0.1:9292'\n"] {
+        for (path, warns) in [("missing/log", true), ("log", false)] {
+            let text = format!("{role}[log]\nfile = '{path}'\n");
+            fs::write(folder.path().join("glimpse.toml"), text).unwrap();
+            let words = ["check", "--config", "glimpse.toml"];
+            let printed = glimpse(folder.path(), &words, &[]).await.stdout;
+            assert_eq!(printed.contains("warning  log.file"), warns, "{printed}");
+        }
+    }
 }
 
 #[tokio::test]

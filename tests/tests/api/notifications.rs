@@ -265,12 +265,13 @@ async fn a_receiver_on_loopback_gets_nothing_unless_the_filter_allows_its_host()
     create(&node, "a").await;
     node.wait_for_log("notifications to billing: not allowed")
         .await;
-    let doctor = node.command(&["doctor", "notifications"]).await;
-    assert!(
-        doctor.stdout.contains("[notifications.uri_filter] rejects"),
-        "{}",
-        doctor.stdout
-    );
+    for words in [&["doctor", "notifications"][..], &["check"]] {
+        let printed = node.command(words).await.stdout;
+        assert!(
+            printed.contains("[notifications.uri_filter] rejects"),
+            "{printed}"
+        );
+    }
     assert!(receiver.requests().is_empty());
 }
 

@@ -165,7 +165,10 @@ fn check_webhook(section: &str, webhook: &WebhookConfig, found: &mut Problems) {
         let message = "must be a URL such as \"https://billing.example.org/events\"";
         found.add(key("url"), message);
     }
-    found.require_ok(&key("secret"), webhook.signing_key());
+    // A `secret_file` that yields no secret was reported when it was read.
+    if webhook.secret_file.is_none() || !webhook.secret.is_empty() {
+        found.require_ok(&key("secret"), webhook.signing_key());
+    }
     check_event_types(&key("events"), &webhook.events, found);
     if let Some(path) = &webhook.ca_file {
         let tls = glimpse_tls::client_config(Trust::File(path), None);

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use glimpse_config::Problem;
+use glimpse_config::{NotificationsConfig, Problem};
 use glimpse_data::services::Services;
 use glimpse_host::metrics::DestinationLabel;
 use glimpse_http::outbound::{UrlFilter, UrlRejected};
@@ -60,17 +60,26 @@ pub fn observe_backlog(services: &Services) {
 
 /// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
 pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
-    let findings = rejected_webhooks(services)
-        .into_iter()
-        .chain(late_destinations(services));
-    let warning =
-        |it: Finding| Problem::new("notifications", format!("{} {}", it.subject, it.wrong));
-    findings.map(warning).collect()
+    let mut found = filter_warnings(&services.config.notifications);
+    found.extend(late_destinations(services).iter().map(warning));
+    found
+}
+
+/// Returns a warning for each webhook that the filter rejects. It needs no running node.
+pub fn filter_warnings(config: &NotificationsConfig) -> Vec<Problem> {
+    rejected_webhooks(config).iter().map(warning).collect()
+}
+
+fn warning(found: &Finding) -> Problem {
+    Problem::new(
+        "notifications",
+        format!("{} {}", found.subject, found.wrong),
+    )
 }
 
 /// The check `notifications` of `glimpse doctor`. It sends nothing.
 pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
-    let mut found = rejected_webhooks(services);
+    let mut found = rejected_webhooks(&services.config.notifications);
     found.extend(late_destinations(services));
     for (name, status) in read_destinations(services) {
         if status.is_none() {
@@ -102,8 +111,7 @@ fn finding(destination: &str, wrong: String, remedy: &str) -> Finding {
     Finding::new(format!("destination {destination}"), wrong, remedy)
 }
 
-fn rejected_webhooks(services: &Services) -> Vec<Finding> {
-    let config = &services.config.notifications;
+fn rejected_webhooks(config: &NotificationsConfig) -> Vec<Finding> {
     let mut found = Vec::new();
     for webhook in &config.webhooks {
         if let Err(UrlRejected(rule)) = UrlFilter::new(&config.uri_filter).url(webhook.url.reveal())

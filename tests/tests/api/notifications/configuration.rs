@@ -70,6 +70,14 @@ async fn an_invalid_setting_is_named_without_its_secret() {
 }
 
 #[tokio::test]
+async fn a_missing_secret_file_is_the_only_error() {
+    let text = "[[notifications.webhooks]]\nname = 'a'\nurl = 'https://127.0.0.1/'\nsecret_file = 'missing'";
+    let printed = run_on_file(&["check", "--config"], text).await.stdout;
+    assert!(printed.contains("webhooks[0].secret_file"), "{printed}");
+    assert_eq!(printed.matches("error    ").count(), 1, "{printed}");
+}
+
+#[tokio::test]
 async fn secrets_are_read_from_files_and_never_shown_and_a_dead_broker_blocks_no_webhook() {
     let (receiver, setup) = (Receiver::start(ACCEPT).await, Setup::new());
     let write = |name: &str, text: String| {

@@ -62,7 +62,7 @@ fn a_value_with_a_bad_reference_stays_as_written() {
         ("${DEFAULT.bind_host}", Error::Unknown),
         ("$api_limit_max", Error::Invalid),
         ("$service_token_roles", Error::Collection),
-        ("$log_dir", Error::UnknownDefault),
+        ("$log_date_format", Error::UnknownDefault),
         ("$password$password$password", Error::TooLarge),
     ] {
         assert_eq!(password(value), (value.to_owned(), Some(error)));
