@@ -108,6 +108,7 @@ def the_chunk_map_shows_what_each_node_has_read(scene: Scene) -> None:
     maps = browser.run("return [...document.querySelectorAll('.chunk-map svg')].map((it) => it.ariaLabel)")
     assert maps and all("Zeros: 10 chunks" in text for text in maps), maps
     assert any(re.search(r"cache: [1-9]", text) for text in maps), maps
+    assert sum("Not on the node: 0 chunks" in text for text in maps) >= 2, f"two nodes have a copy: {maps}"
     assert re.search(r"Last download\s+\d+ (s|min) ago", browser.texts(".facts")[0])
 
 
