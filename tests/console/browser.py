@@ -16,6 +16,7 @@ from selenium.webdriver.common.keys import Keys
 FLAGS = [
     "--headless",
     "--disable-gpu",
+    "--hide-scrollbars",
     "--disable-quic",
     "--no-first-run",
     "--no-proxy-server",
