@@ -31,10 +31,30 @@ async fn start() -> Vec<Node> {
 /// Asks `node` to copy an image into its own directory of the second store, and waits for the copy.
 async fn copy_to_second(node: &Node, id: &str) {
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
-    node.client().import(id, copy).await.expect(202);
-    eventually("both stores", async || {
-        let seen = node.client().show(id).await.expect(200);
-        (seen.field("stores") == "local,second").then_some(())
+    let (client, folder) = (node.client(), node.folder().to_str().unwrap());
+    client.import(id, copy.clone()).await.expect(202);
+    let is_requested = std::cell::Cell::new(true);
+    eventually("a copy on that node", async || {
+        if !is_requested.get() {
+            // The import is refused until the removed copy is gone.
+            is_requested.set(client.import(id, copy.clone()).await.status == 202);
+            return None;
+        }
+        let seen = client.show(id).await.expect(200);
+        if seen.field("stores") != "local,second" {
+            return None;
+        }
+        let image = seen.json();
+        let mut locations = image["locations"].as_array().unwrap().iter();
+        let second = locations.find(|it| it["metadata"]["store"] == "second");
+        if second.unwrap()["url"].as_str().unwrap().contains(folder) {
+            return Some(());
+        }
+        // Any node may claim the task, and another one was faster.
+        let path = format!("/v2/stores/second/{id}");
+        client.delete(&path).await.expect(204);
+        is_requested.set(false);
+        None
     })
     .await;
 }
