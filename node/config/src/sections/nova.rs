@@ -30,7 +30,7 @@ pub struct NovaConfig {
     #[serde(with = "values::duration")]
     pub poll_interval: Duration,
     /// How long after a lazy image's first use the edge starts to fetch the chunks that no guest has asked for.
-    #[serde(with = "values::duration")]
+    #[serde(with = "values::duration_or_zero")]
     pub completion_delay: Duration,
     /// Maximum disk space, in bytes, of all files that the edge makes in `instances_path`.
     #[serde(with = "values::size")]
