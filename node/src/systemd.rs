@@ -1,7 +1,7 @@
 //! Reports the state of the process to systemd, for units with `Type=notify`. Without `NOTIFY_SOCKET` it sends nothing.
 //!
-//! A node reports that it is ready as soon as it waits only for other processes. Waiting for a quorum instead would
-//! block `systemctl start` on the first node of a cluster, before the operator could start the others.
+//! A node reports readiness once its local startup is done, even without a quorum. Otherwise `systemctl start` would
+//! block on the first node of a cluster, before the operator could start the others.
 
 use std::time::Duration;
 

@@ -59,7 +59,7 @@ impl Destination {
     }
 }
 
-/// How far [`Destination::send`] has got.
+/// The progress of [`Destination::send`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Delivery {
     /// The sequence number up to which all events have arrived or were filtered out. 0 if there are none.

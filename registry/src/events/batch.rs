@@ -13,7 +13,7 @@ use crate::image::{Image, ImageId, Timestamp};
 /// The events of one command, in order. Events of disabled types are left out.
 pub(crate) struct EventBatch<'a> {
     pub(crate) settings: &'a EventSettings,
-    /// The proposing process and its number for the command. The message ids derive from them.
+    /// The command's ID: a client ID and a sequence number. The message IDs are derived from it.
     pub(crate) command: (u128, u64),
     pub(crate) now: Timestamp,
     pub(crate) encoded: Vec<String>,

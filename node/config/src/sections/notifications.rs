@@ -179,7 +179,7 @@ pub enum AmqpDriver {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebhookConfig {
-    /// The webhook's name. The registry records under it how far delivery has got.
+    /// The webhook's name. The registry stores the position of the last delivered event under this name.
     pub name: String,
     /// The URL that events are posted to. It may contain a token.
     pub url: Secret,

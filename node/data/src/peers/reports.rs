@@ -1,5 +1,5 @@
-//! What only one node knows and the web console shows for all of them: where an image's chunks are, and how far the
-//! imports have got. Each report is available locally, and to peers as JSON.
+//! Collects node-local state from all nodes for the web console: the location of an image's chunks, and the progress of
+//! imports. Each report is available locally, and to peers as JSON.
 
 use std::{
     collections::BTreeMap,
@@ -40,7 +40,7 @@ pub struct ImageReport {
     hits: u64,
 }
 
-/// How far an import has got with its current step.
+/// The progress of an import's current step.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ImportProgress {
     bytes: u64,

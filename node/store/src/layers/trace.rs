@@ -90,7 +90,8 @@ impl Layer for Trace {
     }
 }
 
-/// Records a result without counting a missing object as a failure, because a node tries its own store before a peer's.
+/// Records a result in the span. A missing object is not marked as an error, because a node looks in its own store
+/// first even if only a peer has the object.
 fn record_lookup<T>(span: &mut Span, result: Result<T>) -> Result<T> {
     if matches!(result, Err(StoreError::NotFound)) {
         span.set_text("store.result", "not found");

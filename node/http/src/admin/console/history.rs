@@ -22,9 +22,9 @@ const MAX_INTERVALS: usize = 150;
 /// The traffic since the process started.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Totals {
-    /// What the cache served at once: chunks on a node, and bytes on an edge.
+    /// Cache hits. A node counts them in chunks, and an edge in bytes.
     pub hits: u64,
-    /// What the cache had to fetch, in the unit of `hits`.
+    /// Cache misses, in the same unit as `hits`.
     pub misses: u64,
     /// Bytes of image data sent to clients.
     pub sent: u64,
