@@ -5,8 +5,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use glimpse_config::Config;
 use glimpse_data::stores::named::Stores;
-use glimpse_host::metrics::Metrics;
-use rustix::fs::{Access, StatVfsMountFlags};
+use glimpse_host::{disk_space::DiskSpace, metrics::Metrics};
+use rustix::fs::Access;
 use tokio::sync::Semaphore;
 
 /// The node is not ready if the disk checks take longer than this.
@@ -138,17 +138,17 @@ impl Disks {
 impl WatchedDir {
     fn reason(&self) -> Option<String> {
         let (label, path, needed) = (&self.label, self.path.display(), self.min_free_bytes);
-        let system = match rustix::fs::statvfs(&self.path) {
-            Ok(system) => system,
+        let space = match DiskSpace::of(&self.path) {
+            Ok(space) => space,
             Err(cause) => return Some(format!("{label} is not accessible: {cause}, {path}")),
         };
-        if system.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        if space.is_read_only {
             return Some(format!("{label} is mounted read-only, {path}"));
         }
         if let Err(cause) = rustix::fs::access(&self.path, Access::WRITE_OK | Access::EXEC_OK) {
             return Some(format!("{label} cannot be written: {cause}, {path}"));
         }
-        let free = system.f_bavail.saturating_mul(system.f_frsize);
+        let free = space.free;
         (free < needed).then(|| {
             format!(
                 "{label} has too little free space for its log: {free} bytes free, {needed} needed \

@@ -4,7 +4,7 @@
 //! requests, and the spans that end during a shutdown can still be sent.
 
 use std::{
-    error::Error,
+    error::Error as _,
     sync::{
         atomic::{AtomicBool, Ordering},
         mpsc,
@@ -15,6 +15,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use glimpse_config::{Config, TracingConfig};
+use glimpse_http::outbound::format_causes;
 use glimpse_tls::Trust;
 use glimpse_trace::{COUNTERS, Settings, SpanQueue};
 use http::{Request, Response};
@@ -183,11 +184,8 @@ impl HttpClient for CollectorClient {
         let failure = match &result {
             Ok(response) if response.status().is_success() => None,
             Ok(response) => Some(format!("the collector returned {}", response.status())),
-            Err(error) => {
-                let causes =
-                    std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
-                causes.last().map(ToString::to_string)
-            }
+            // Start at the source, because the error's own text has the URL, which may contain a secret.
+            Err(error) => Some(format_causes(error.source().unwrap_or(error))),
         };
         match (
             self.is_failing.swap(failure.is_some(), Ordering::Relaxed),

@@ -6,6 +6,7 @@
 pub mod cache_audit;
 pub mod clock;
 pub mod data_dir;
+pub mod disk_space;
 pub mod log_throttle;
 pub mod metrics;
 pub mod min_rate;

@@ -163,28 +163,31 @@ impl ChunkMap {
 
     /// Returns true if the map is current and lists all of `chunks`, which must not be empty. The answer cannot be
     /// cached, because the edge may fail the image or take back a corrupt chunk. Entries in the file's first page are
-    /// read together with the header, in one system call.
+    /// read together with the header, in one system call. Other entries need a second one.
     pub(crate) fn lists_all(&self, chunks: Range<u32>) -> io::Result<bool> {
+        if chunks.end > self.chunk_count {
+            return Ok(false);
+        }
+        let is_listed = |byte: &u8| ChunkState::from_byte(*byte) != ChunkState::Missing;
+        let start = entry_offset(chunks.start);
         let mut page = [0; 4096];
         if self.was_current.load(Ordering::Acquire)
-            && chunks.end <= self.chunk_count
             && let Some(bytes) = page.get_mut(..entry_offset(chunks.end) as usize)
         {
             self.file.read_exact_at(bytes, 0)?;
-            let mut entries = bytes.iter().skip(entry_offset(chunks.start) as usize);
             return Ok(
                 bytes[BOOT_ID_AT as usize..FAILED_AT as usize] == self.boot_id
                     && bytes[FAILED_AT as usize] == 0
-                    && entries.all(|byte| ChunkState::from_byte(*byte) != ChunkState::Missing),
+                    && bytes.iter().skip(start as usize).all(is_listed),
             );
         }
-        for index in chunks {
-            if self.get(index)? == ChunkState::Missing {
-                return Ok(false);
-            }
+        if self.state()? != MapState::Current {
+            return Ok(false);
         }
         self.was_current.store(true, Ordering::Release);
-        Ok(true)
+        let mut entries = vec![0; chunks.len()];
+        self.file.read_exact_at(&mut entries, start)?;
+        Ok(entries.iter().all(is_listed))
     }
 
     /// Reads all entries. They are all `Missing` in a map that is not current.

@@ -11,8 +11,8 @@ use std::{
 
 use glimpse_config::{Config, Problem};
 use glimpse_data::stores;
-use glimpse_host::{data_dir::DataDir, values::format_size};
-use rustix::fs::{Access, access, statvfs};
+use glimpse_host::{data_dir::DataDir, disk_space::DiskSpace, values::format_size};
+use rustix::fs::{Access, access};
 use socket2::{Domain, Socket, Type};
 
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
@@ -125,8 +125,7 @@ pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
     // A directory that does not exist yet will be on the file system of its nearest existing ancestor.
     let path: PathBuf = std::path::absolute(data_dir).ok()?;
     let existing = path.ancestors().find(|path| path.metadata().is_ok())?;
-    let system = statvfs(existing).ok()?;
-    let whole = system.f_blocks.saturating_mul(system.f_frsize);
+    let whole = DiskSpace::of(existing).ok()?.total;
     // Skip the check on file systems that report a size of zero.
     (whole != 0 && pool > whole).then(|| {
         format!(

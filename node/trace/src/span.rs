@@ -30,6 +30,14 @@ impl Span {
         }
     }
 
+    /// Starts the child span for fetching the chunk at `offset` of an image after a cache miss.
+    pub fn cache_fill(image: impl Display, offset: u64) -> Self {
+        let mut span = Self::child("cache fill");
+        span.set_text("image.id", image);
+        span.set_number("offset", offset);
+        span
+    }
+
     /// Starts a sampled span. Without a parent, it is the root of a new trace.
     pub(crate) fn start(
         name: Cow<'static, str>,

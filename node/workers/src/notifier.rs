@@ -9,6 +9,7 @@ mod settings;
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_config::Config;
 use glimpse_data::services::Services;
 use glimpse_host::metrics::DestinationLabel;
 use glimpse_notify::{Delivery, Destination};
@@ -27,7 +28,7 @@ use crate::{
 /// The name of the workers, and the prefix of their leases.
 pub const NAME: &str = "notifier";
 
-/// How often an idle worker checks its lease, and the minimum time between two registry writes of its position.
+/// How often the idle lease holder checks its lease, and the minimum time between two registry writes of its position.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the worker lets events accumulate after a batch that was not full, so that a busy node sends few batches.
@@ -35,6 +36,11 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// A batch ends once its payloads have this size.
 const MAX_BATCH_BYTES: usize = 4 << 20;
+
+/// Returns how often a node that does not publish checks the leases.
+fn standby_interval(config: &Config) -> Duration {
+    (config.workers.duty_lease / 10).max(POLL_INTERVAL)
+}
 
 /// The worker for one destination.
 pub(crate) struct Notifier {
@@ -176,7 +182,9 @@ impl Worker for Notifier {
     }
 
     async fn wait(&mut self) {
-        if self.lease.is_held() && self.stored.is_some() {
+        if !self.lease.is_held() {
+            sleep(standby_interval(&self.services.config)).await;
+        } else if self.stored.is_some() {
             let new_event = self.services.registry.wait_for_event(self.position);
             drop(timeout(POLL_INTERVAL, new_event).await);
         } else {
@@ -186,12 +194,9 @@ impl Worker for Notifier {
 
     /// Limits the runner's backoff to `notifications.max_backoff`, and to the duration of the lease. After a longer
     /// time without a renewal, [`stop_recording`] on another node would conclude that no node publishes.
-    async fn woken(&mut self) {
-        let config = &self.services.config;
+    fn max_backoff(&self) -> Duration {
         let lease = self.lease.duration().unwrap_or(Duration::MAX);
-        let limit = config.notifications.max_backoff.min(lease);
-        // The runner calls this after it has waited for `workers.first_backoff`.
-        sleep(limit.saturating_sub(config.workers.first_backoff)).await;
+        self.services.config.notifications.max_backoff.min(lease)
     }
 
     fn store(&self) -> Option<&str> {

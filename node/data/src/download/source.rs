@@ -442,9 +442,8 @@ impl Source for ChunkSource {
     }
 
     async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
-        let mut span = self.trace.clone().sync_scope(|| Span::child("cache fill"));
-        span.set_text("image.id", self.locations.image);
-        span.set_number("offset", self.offset);
+        let start = || Span::cache_fill(self.locations.image, self.offset);
+        let mut span = self.trace.clone().sync_scope(start);
         let fetched = span.scope(pin!(self.fetch(len))).await;
         span.record(fetched)
     }

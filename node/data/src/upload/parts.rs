@@ -18,7 +18,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream::BoxStream};
-use glimpse_host::data_dir::{DataDirError, replace};
+use glimpse_host::{
+    data_dir::{DataDirError, replace},
+    disk_space::DiskSpace,
+};
 use glimpse_registry::{
     View,
     image::{Image, ImageId, UploadId},
@@ -268,11 +271,10 @@ impl ResumableUploads {
             return Err(StoreError::Full);
         }
         let dir = self.dir.clone();
-        let system = blocking(move || Ok(rustix::fs::statvfs(&dir)?)).await?;
-        let free = system.f_bavail.saturating_mul(system.f_frsize);
+        let disk = blocking(move || DiskSpace::of(&dir)).await?;
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
         // Skip the free space check on file systems that do not report their size.
-        match system.f_blocks == 0 || free >= needed {
+        match disk.total == 0 || disk.free >= needed {
             true => Ok(()),
             false => Err(StoreError::KeptFree),
         }

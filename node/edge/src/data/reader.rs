@@ -333,9 +333,7 @@ impl Reader {
         permit: Option<LinkPermit>,
         tries_peers: bool,
     ) -> Result<Bytes, EdgeError> {
-        let mut span = Span::child("cache fill");
-        span.set_text("image.id", self.image.id);
-        span.set_number("offset", glimpse_cache::chunk_offset(index));
+        let mut span = Span::cache_fill(self.image.id, glimpse_cache::chunk_offset(index));
         let fetch = pin!(self.fetch_from_site_or_upstream(index, permit, tries_peers));
         let fetched = span.scope(fetch).await;
         span.record(fetched)

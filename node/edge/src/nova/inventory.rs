@@ -10,6 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use glimpse_host::disk_space::DiskSpace;
 use glimpse_mount::layout::ImageName;
 use rustix::{
     fs::{Access, AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, access, utimensat},
@@ -171,8 +172,7 @@ pub(super) fn lock(nova: &Nova) -> io::Result<File> {
 
 /// Returns the bytes that an unprivileged user can still write to the file system of `path`.
 pub(super) fn free_space(path: &Path) -> io::Result<u64> {
-    let disk = rustix::fs::statvfs(path)?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    Ok(DiskSpace::of(path)?.free)
 }
 
 pub(super) fn is_on_network(path: &Path) -> io::Result<bool> {

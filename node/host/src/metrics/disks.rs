@@ -12,6 +12,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use tokio::sync::Semaphore;
 
 use super::Metrics;
+use crate::disk_space::DiskSpace;
 
 /// The longest that a scrape waits for the disks.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,10 +74,8 @@ impl Metrics {
 
 /// Returns the device, the free bytes and the size of a directory's file system.
 fn measure(directory: &Path) -> io::Result<(u64, u64, u64)> {
-    let system = rustix::fs::statvfs(directory)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
-    let device = directory.metadata()?.dev();
-    Ok((device, bytes(system.f_bavail), bytes(system.f_blocks)))
+    let space = DiskSpace::of(directory)?;
+    Ok((directory.metadata()?.dev(), space.free, space.total))
 }
 
 #[cfg(test)]

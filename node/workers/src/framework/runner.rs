@@ -107,6 +107,7 @@ pub(crate) async fn run<W: Worker>(
                 (Some(Duration::ZERO), Ok(_)) => tokio::task::yield_now().await,
                 (Some(pause), Ok(_)) => sleep(pause).await,
                 (Some(pause), Err(_)) => {
+                    let pause = pause.min(worker.max_backoff().max(config.first_backoff));
                     // New work ends the backoff early, but not before `workers.first_backoff`, because the next step
                     // repeats what failed.
                     let woken = async {

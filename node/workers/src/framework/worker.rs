@@ -1,5 +1,7 @@
 //! The [`Worker`] trait that every background worker implements, and the results of a worker's step.
 
+use std::time::Duration;
+
 use crate::{RateLimit, Report, Work};
 
 /// The outcome of a successful step.
@@ -32,6 +34,11 @@ pub trait Worker: Send + 'static {
     /// any point.
     fn woken(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
+    }
+    /// Returns the worker's own limit on the backoff after a failure. A value below `workers.first_backoff` counts as
+    /// that value.
+    fn max_backoff(&self) -> Duration {
+        Duration::MAX
     }
     /// Handles an operator's request to run now: makes the next step do work that would otherwise be due later.
     fn hurry(&mut self) {}

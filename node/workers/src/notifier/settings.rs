@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::NotificationsConfig;
 use glimpse_data::services::Services;
-use glimpse_registry::{Error, Registry, cluster::Duty, events::EventSettings};
+use glimpse_registry::{View, cluster::Duty, events::EventSettings};
 use tokio::time::{Instant, sleep};
 
-use super::{NAME, POLL_INTERVAL};
+use super::{NAME, standby_interval};
 
 pub(super) fn from_config(config: &NotificationsConfig) -> EventSettings {
     EventSettings {
@@ -31,8 +31,8 @@ pub(crate) fn start_recording(services: &Services) {
 /// Stops the recording that an earlier configuration started, and discards its backlog. Runs once, on a node that
 /// starts with notifications off.
 ///
-/// Other nodes may still have them on. Such a node takes a notifier's lease within one lease duration and then keeps
-/// renewing it, so recording stops only after those leases have been unchanged for twice that time.
+/// Other nodes may still have them on. Such a node takes a notifier's lease after about one lease duration and then
+/// keeps renewing it, so recording stops only after those leases have been unchanged for twice that time.
 pub(crate) async fn stop_recording(services: Arc<Services>) {
     let (registry, config) = (&services.registry, &services.config);
     let quiet_time = match config.is_alone() {
@@ -41,10 +41,12 @@ pub(crate) async fn stop_recording(services: Arc<Services>) {
     };
     let (mut known, mut since) = (None, Instant::now());
     loop {
-        let leases = read_leases(registry).await.ok();
-        if leases.is_some() && registry.event_settings().is_none() {
-            return;
-        }
+        // The read is linearizable, because a node that has not caught up may not know of the recording.
+        let leases = match registry.read().await {
+            Ok(_) if registry.event_settings().is_none() => return,
+            Ok(view) => read_leases(&view),
+            Err(_) => None,
+        };
         if leases.is_none() || leases != known {
             (known, since) = (leases, Instant::now());
         }
@@ -59,13 +61,13 @@ pub(crate) async fn stop_recording(services: Arc<Services>) {
                 Err(error) => tracing::debug!(%error, "cannot stop the recording of events yet"),
             }
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(standby_interval(config)).await;
     }
 }
 
-/// Returns the notifiers' leases from a view that includes every acknowledged write.
-async fn read_leases(registry: &Registry) -> Result<Vec<Duty>, Error> {
-    let mut leases = registry.read().await?.cluster()?.duties;
+/// Returns the notifiers' leases, or `None` if they cannot be read.
+fn read_leases(view: &View) -> Option<Vec<Duty>> {
+    let mut leases = view.cluster().ok()?.duties;
     leases.retain(|lease| lease.name.starts_with(NAME));
-    Ok(leases)
+    Some(leases)
 }
