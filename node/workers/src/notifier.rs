@@ -32,7 +32,7 @@ pub const NAME: &str = "notifier";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the worker lets events accumulate after a batch that was not full, so that a busy node sends few batches.
-const BATCH_DELAY: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// A batch ends once its payloads have this size.
 const MAX_BATCH_BYTES: usize = 4 << 20;

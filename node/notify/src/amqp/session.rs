@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::future::try_join_all;
 use glimpse_config::{AmqpConfig, AmqpDriver, Broker, NotificationsConfig};
 use glimpse_registry::events::Event;
 use lapin::{
@@ -111,26 +112,27 @@ impl Session {
             .with_headers(FieldTable::default())
             .with_delivery_mode(PERSISTENT)
             .with_priority(0);
-        let mut confirms = Vec::new();
-        for event in events {
+        let bodies = Vec::from_iter(events.iter().map(|event| {
             let message = format_message(event, &config.publisher_id);
-            let body = match config.amqp.driver {
+            match config.amqp.driver {
                 AmqpDriver::MessagingV2 => wrap_in_envelope(&message),
                 AmqpDriver::Messaging => message,
-            };
+            }
+        }));
+        let mut sending = Vec::new();
+        for (event, body) in events.iter().zip(&bodies) {
             for key in routing_keys(&config.amqp, event) {
-                let exchange = ShortString::truncated(config.amqp.exchange.as_str());
-                let sending = self.channel.basic_publish(
-                    exchange,
+                sending.push(self.channel.basic_publish(
+                    ShortString::truncated(config.amqp.exchange.as_str()),
                     key,
                     options,
                     body.as_bytes(),
                     properties.clone(),
-                );
-                confirms.push(within(config.timeout, sending).await?);
+                ));
             }
         }
-        for confirm in confirms {
+        // Each of these ends when its message is written. Awaited together, many messages share one system call.
+        for confirm in within(config.timeout, try_join_all(sending)).await? {
             match within(config.timeout, confirm).await? {
                 Confirmation::Ack(None) => {}
                 Confirmation::Ack(Some(_)) => return Err(Error::Unroutable),
