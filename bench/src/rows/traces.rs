@@ -14,6 +14,7 @@ use std::{
 use anyhow::{Result, ensure};
 
 use super::{
+    edge::measure_interleaved,
     serve::{RANGE, RANGE_CONNECTIONS},
     side::Side,
 };
@@ -59,17 +60,13 @@ pub(super) fn sampled(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants(SAMPLED) || !options.has_peers() {
         return Ok(());
     }
-    let (mut with, mut without) = (Vec::new(), Vec::new());
-    pinned(|| {
+    let [with, without] = pinned(|| {
         let (address, received) = start_collector()?;
         let settings = format!("[tracing]\nendpoint = \"http://{address}\"\nsample_ratio = 0.01\n");
         let (_on, on) = start_warm(options, "glimpse-tracing-sampled", &settings)?;
         let (_off, off) = start_warm(options, "glimpse-tracing-off", "")?;
         let before = received.load(Ordering::Relaxed);
-        for _ in options.each_round() {
-            with.push(rate(options, &on)?);
-            without.push(rate(options, &off)?);
-        }
+        let [with, without] = measure_interleaved(options, &[on, off], |side| rate(options, side))?;
         let bytes = received.load(Ordering::Relaxed) - before;
         let sampled = with.iter().sum::<f64>() * options.seconds() / 100.0;
         println!("{SAMPLED}: {bytes} bytes of spans for about {sampled:.0} sampled requests");
@@ -78,7 +75,7 @@ pub(super) fn sampled(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             bytes as f64 >= 40.0 * sampled,
             "too few spans reached the collector"
         );
-        Ok(())
+        Ok([with, without])
     })?;
     let what = "warm random 64 KiB ranges, 1 % traced; tracing off";
     rows.push(Row::new(
