@@ -165,6 +165,66 @@ async fn the_rest_is_fetched_only_after_the_completion_delay_or_a_restart() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn sequential_reads_fetch_the_next_chunks_but_no_distant_ones() {
+    let (mut host, data) = (Host::start(true).await, random_bytes(32 * MIB, 3));
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let id = host.offer("lazy", "raw", &data).await;
+    let image = host.lazy_image(&id, &data);
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    // Only the start of each chunk is read, so the kernel's own read-ahead does not reach the next one.
+    for chunk in 0..=8 {
+        assert_block(&file, &data, chunk * MIB).await;
+    }
+    eventually("the next four chunks arrive", async || {
+        (9..13).all(|chunk| image.has_chunk(chunk)).then_some(())
+    })
+    .await;
+    let before = host.edge.metric("edge_nova_updates_total").await;
+    eventually("further updates", async || {
+        assert_eq!((16..32).find(|chunk| image.has_chunk(*chunk)), None);
+        (host.edge.metric("edge_nova_updates_total").await >= before + 3.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn the_status_shows_the_time_and_bytes_that_each_boot_waited_for() {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let mut newest_first = Vec::new();
+    for (seed, chunks) in [(3, &[0_usize][..]), (4, &[0, 4][..])] {
+        let data = random_bytes(8 * MIB, seed);
+        let id = host.offer("lazy", "raw", &data).await;
+        let file = open(host.nova.entry(&id)).await.unwrap();
+        for chunk in chunks {
+            assert_block(&file, &data, chunk * MIB).await;
+        }
+        newest_first.insert(0, (id, chunks.len()));
+    }
+    // An open may return just before the edge has recorded its wait.
+    let boots = eventually("each boot has waited", async || {
+        let status = host.edge.admin().get("/status").await.json();
+        let boots = status["edge"]["nova"]["boots"].as_array()?.clone();
+        let is_recorded = boots.iter().all(|boot| boot["waited_bytes"] != 0);
+        is_recorded.then_some(boots)
+    })
+    .await;
+    assert_eq!(boots.len(), 2, "{boots:?}");
+    let shown = host.edge.command(&["edge", "status"]).await.stdout;
+    for (boot, (id, chunks)) in boots.iter().zip(newest_first) {
+        assert_eq!(boot["image"], id);
+        assert_eq!(boot["waited_bytes"], chunks * MIB);
+        let seconds = boot["waited_seconds"].as_f64().unwrap();
+        assert!(seconds > 0.0, "{boot}");
+        let wait = format!("waited {seconds:.1} s for {chunks}");
+        let is_boot = |line: &str| line.contains(&id) && line.contains(&wait);
+        assert!(shown.lines().any(is_boot), "{shown}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
     let (mut host, data) = (Host::start(true).await, disk());
     let id = host.offer("lazy", "raw", &data).await;

@@ -1,4 +1,4 @@
-//! `glimpse mount DIR` in front of a real edge and node.
+//! `glimpse mount DIR` in front of a real edge and node, and `glimpse mount --nova` on a host without FUSE.
 
 use std::{
     collections::BTreeSet,
@@ -21,6 +21,8 @@ use tokio::{
     process::Child,
     task::{JoinHandle, spawn_blocking},
 };
+
+use crate::compute::Compute;
 
 const MIB: usize = 1 << 20;
 
@@ -392,4 +394,70 @@ async fn a_dead_mount_is_replaced_but_a_live_one_or_a_used_directory_is_refused(
         output.code == Some(2) && output.stderr.contains("edge.nova.instances_path"),
         "{output:?}"
     );
+}
+
+/// Runs `glimpse` in a mount namespace whose `/dev` is empty.
+async fn run_without_devices(folder: &Path, words: &[&str]) -> std::process::Output {
+    let direct = command(folder, words, &[]);
+    let mut unshare = tokio::process::Command::new("unshare");
+    let script = r#"mount -t tmpfs tmpfs /dev && exec "$@""#;
+    unshare
+        .args(["--mount", "--propagation=private", "sh", "-c", script, "sh"])
+        .arg(direct.as_std().get_program())
+        .args(words)
+        .current_dir(folder)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    for (name, _) in direct.as_std().get_envs() {
+        unshare.env_remove(name);
+    }
+    wait_for_end(tokio::spawn(async move { unshare.output().await.unwrap() })).await
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn without_fuse_the_mount_names_the_device_and_the_edge_says_so_and_still_seeds() {
+    let (node, nova) = (Node::start().await, Compute::new(true));
+    let client = node.client();
+    let public = |name: &str| json!({"name": name, "visibility": "public"});
+    let lazy = client.create_active(public("lazy"), "data").await;
+    let seeded = client.create_active(public("seeded"), "data").await;
+    let rules = ["name = 'seeded'\nmode = 'seed'", "mode = 'lazy'"];
+    let rules = rules.map(|rule| rule.parse::<toml::Table>().unwrap());
+    let mut edge = Setup::new()
+        .set("edge.upstream", format!("http://{}", node.address()))
+        .set("cache.size", "128MiB")
+        .set(
+            "edge.nova.instances_path",
+            nova.instances().to_str().unwrap(),
+        )
+        .set("edge.nova.nova_config", "")
+        .set("edge.nova.poll_interval", "50ms")
+        .set("edge.nova.min_free_space", 0)
+        .set("edge.nova.images", rules.to_vec())
+        .prepare();
+    let words = ["mount", "--nova", "--config", "glimpse.toml"];
+    let output = run_without_devices(edge.folder(), &words).await;
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    for expected in ["cannot open /dev/fuse", "load the kernel module"] {
+        assert!(message.contains(expected), "{message}");
+    }
+
+    edge.restart().await;
+    eventually("one image is seeded and the other is skipped", async || {
+        let shown = edge.command(&["edge", "status"]).await.stdout;
+        let expected = [
+            "the view is not mounted",
+            "(seeded) seeded",
+            "(lazy) skipped",
+        ];
+        expected
+            .iter()
+            .all(|text| shown.contains(text))
+            .then_some(())
+    })
+    .await;
+    assert_eq!(fs::read(nova.entry(&seeded)).unwrap(), b"data");
+    assert!(nova.entry(&lazy).symlink_metadata().is_err());
 }

@@ -1,6 +1,9 @@
 //! Tests what an edge saves on its link: block deltas against a cached image, and chunk requests in batches.
 
+use std::io::Write as _;
+
 use bytes::Bytes;
+use flate2::{Compression, write::DeflateEncoder};
 use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes, rebuilt_image};
 use serde_json::{Value, json};
 
@@ -65,6 +68,31 @@ async fn the_property_names_a_base_with_another_name() {
     let attributes = json!({"name": "trixie", "glimpse_delta_base": old});
     let share = link_share(&centre, &edge, attributes, rebuilt_image(&base, 3)).await;
     assert!(share < 0.25, "{share}");
+}
+
+#[tokio::test]
+async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
+    // With four random bits in a byte the disk shrinks to about half. Deflate would store random bytes unchanged.
+    let disk = Vec::from_iter(random_bytes(12 * MIB, 1).iter().map(|byte| byte & 0x0f));
+    let [base, data] = [&disk[..], &rebuilt_image(&disk, 2)[..]].map(|plain| {
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(plain).unwrap();
+        Bytes::from(encoder.finish().unwrap())
+    });
+    let centre = UpstreamNode::start().await;
+    let (client, edge) = (owner(&centre.node), centre.edge().start().await);
+    let mut ids = Vec::new();
+    for image in [base, data] {
+        let attributes = json!({"name": "debian"});
+        let id = client.create_active(attributes, image.clone()).await;
+        assert!(owner(&edge).download(&id).await.expect(200).body == image);
+        ids.push(id);
+    }
+    assert_eq!(edge.metric("delta_reused_bytes_total").await, 0.0);
+    assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
+    let offer = format!("/v2/images/{}/glimpse/v1/chunks?base={}", ids[1], ids[0]);
+    let answer = client.get(&offer).await.expect(204);
+    assert_eq!(answer.header("glimpse-delta"), None);
 }
 
 #[tokio::test]
@@ -242,5 +270,6 @@ async fn a_download_asks_for_chunks_in_batches_and_for_each_only_once() {
         .node
         .metric_with_labels("http_requests_total", &[CHUNKS_ROUTE])
         .await;
-    assert!((1.0..60.0).contains(&requests), "{requests}");
+    // A batch has at most four chunks. How many batches are full depends on when earlier requests end.
+    assert!((15.0..60.0).contains(&requests), "{requests}");
 }

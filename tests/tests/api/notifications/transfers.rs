@@ -1,8 +1,10 @@
 //! Tests the events of uploads and downloads, which include those that no change of the registry accompanies.
 
+use glimpse_tests::Origin;
 use serde_json::{Value, json};
 
-use super::{ACCEPT, REFUSE, receiver::Receiver, setup};
+use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
+use crate::http_store::{create_with_location, web};
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
 async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
@@ -106,4 +108,32 @@ async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
         format!("create update prepare upload activate update {sends} delete")
     );
     assert_eq!(payloads[6]["bytes_sent"], 14);
+}
+
+#[tokio::test]
+async fn the_credentials_in_a_location_or_an_import_uri_are_in_no_event() {
+    let (receiver, origin) = (Receiver::start(ACCEPT).await, Origin::start().await);
+    let node = web(setup(&receiver)).start().await;
+    let client = node.client();
+    origin.put("image", "data");
+    let url = |name: &str| {
+        let url = origin.url(&format!("{name}?token=planted-token"));
+        url.replace("://", "://planted-user:planted-password@")
+    };
+    let located = create_with_location(&client, &url("image")).await;
+    client.download(&located).await.expect(200);
+    for (name, status) in [("image", "success"), ("missing", "failure")] {
+        let id = client.create_queued(json!({})).await;
+        let body = json!({"method": {"name": "web-download", "uri": url(name)}});
+        client.import(&id, body).await.expect(202);
+        assert_eq!(client.wait_for_task(&id).await["status"], status);
+    }
+    client.remove(&located).await.expect(204);
+    wait_for_backlog(&node, 0.0).await;
+
+    let bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+    for kind in ["image.send", "task.success", "task.failure", "image.delete"] {
+        assert!(bodies.iter().any(|body| body.contains(kind)), "{kind}");
+    }
+    assert_eq!(bodies.iter().find(|body| body.contains("planted")), None);
 }
