@@ -28,7 +28,7 @@ use crate::{
 /// The name of the workers, and the prefix of their leases.
 pub const NAME: &str = "notifier";
 
-/// How often the idle lease holder checks its lease, and the minimum time between two registry writes of its position.
+/// How often the publishing node checks its lease while it is idle. It also saves its position at most this often.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the worker lets events accumulate after a batch that was not full, so that a busy node sends few batches.
@@ -37,7 +37,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A batch ends once its payloads have this size.
 const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// Returns how often a node that does not publish checks the leases.
+/// Returns the interval at which a standby node checks whether the publishing node's lease has expired.
 fn standby_interval(config: &Config) -> Duration {
     (config.workers.duty_lease / 10).max(POLL_INTERVAL)
 }

@@ -202,7 +202,7 @@ async fn the_status_shows_the_time_and_bytes_that_each_boot_waited_for() {
         }
         newest_first.insert(0, (id, chunks.len()));
     }
-    // An open may return just before the edge has recorded its wait.
+    // Poll, because `open` can return before the edge has added the waiting time to its status.
     let boots = eventually("each boot has waited", async || {
         let status = host.edge.admin().get("/status").await.json();
         let boots = status["edge"]["nova"]["boots"].as_array()?.clone();

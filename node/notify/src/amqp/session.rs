@@ -131,7 +131,7 @@ impl Session {
                 ));
             }
         }
-        // Each of these ends when its message is written. Awaited together, many messages share one system call.
+        // Publish concurrently, so that lapin can write many messages to the socket with one system call.
         for confirm in within(config.timeout, try_join_all(sending)).await? {
             match within(config.timeout, confirm).await? {
                 Confirmation::Ack(None) => {}

@@ -72,7 +72,7 @@ async fn the_property_names_a_base_with_another_name() {
 
 #[tokio::test]
 async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
-    // With four random bits in a byte the disk shrinks to about half. Deflate would store random bytes unchanged.
+    // The data must be compressible: Deflate copies random data unchanged, so the two images would share blocks.
     let disk = Vec::from_iter(random_bytes(12 * MIB, 1).iter().map(|byte| byte & 0x0f));
     let [base, data] = [&disk[..], &rebuilt_image(&disk, 2)[..]].map(|plain| {
         let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
