@@ -100,6 +100,8 @@ pub(crate) async fn accept(
     tls: Option<TlsConfigs>,
     timeout: Duration,
 ) -> io::Result<(Box<dyn Io>, PeerIdentity)> {
+    // With Nagle's algorithm, the end of a chunk or a short message would wait for the peer's delayed acknowledgement.
+    stream.set_nodelay(true)?;
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
     SockRef::from(&stream).set_tcp_keepalive(&keepalive(timeout))?;
     let Some(tls) = tls else {
