@@ -24,8 +24,9 @@ use super::{
     retry_delays::RetryAfterTable,
 };
 
-/// Maximum number of idle connections that are kept per host.
-const MAX_IDLE_PER_HOST: usize = 4;
+/// Maximum number of idle connections that are kept per host. It covers the default of `cache.max_fills`, so that
+/// concurrent reads of one server do not close and reopen connections between chunks.
+const MAX_IDLE_PER_HOST: usize = 16;
 
 /// Maximum size of the response to a `POST` that is read. The connection of a larger one is closed instead of reused.
 const MAX_POST_RESPONSE_BYTES: usize = 64 << 10;
