@@ -278,11 +278,13 @@ impl ChunkSource {
             return Err(cause);
         }
         let (time_limit, began) = (self.plane.config.cache.fill_timeout, Instant::now());
+        let mut is_from_run = false;
         let read = timeout(time_limit, async {
             let (runs, offset) = (&self.plane.data.runs, self.offset);
             if store.capabilities().long_ranges
                 && let Some(chunk) = runs.read(store, url, offset..self.run_end).await
             {
+                is_from_run = true;
                 return chunk;
             }
             let stream = store.get(url, offset..offset + u64::from(len)).await?;
@@ -300,9 +302,9 @@ impl ChunkSource {
         }
         let limiter = self.locations.local_limiter();
         // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
-        // full chunk, so that timings are comparable.
+        // full chunk with its own request, so that timings are comparable.
         if let Some(limiter) = limiter.filter(|_| index == 0)
-            && (is_overloaded || read.is_ok() && len == CHUNK_SIZE)
+            && (is_overloaded || read.is_ok() && len == CHUNK_SIZE && !is_from_run)
         {
             limiter.note(read.is_ok().then(|| began.elapsed()));
         }
