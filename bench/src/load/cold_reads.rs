@@ -4,17 +4,18 @@
 //! connection has its own thread.
 
 use std::{
-    io::Write,
+    io::{BufRead as _, BufReader, Read as _, Write},
     sync::atomic::{AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, anyhow, ensure};
+use glimpse_cache::ChunkName;
 
 use super::{Connection, advance};
 use crate::api::Api;
 
-/// Length of each range request, in bytes.
+/// Length of a range request for one whole chunk, in bytes.
 pub(crate) const RANGE: u64 = 1 << 20;
 /// Timeout for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -23,6 +24,25 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) struct ResponseTimes {
     pub(crate) first: Vec<f64>,
     pub(crate) last: Vec<f64>,
+}
+
+/// How much of each range a client requests, and what it does with the data.
+#[derive(Clone, Copy)]
+pub(crate) enum RangeRead {
+    /// Requests this many bytes and discards them.
+    Discard(u64),
+    /// Requests a whole chunk and computes its digest, which is the least that verifying a part of it takes.
+    HashChunk,
+}
+
+impl RangeRead {
+    /// Returns the length of each request, in bytes.
+    pub(crate) fn length(self) -> u64 {
+        match self {
+            Self::Discard(length) => length,
+            Self::HashChunk => RANGE,
+        }
+    }
 }
 
 /// Downloads `path` and checks that it is `size` bytes long.
@@ -38,6 +58,7 @@ pub(crate) fn read_ranges(
     api: Api,
     path: &str,
     starts: &[u64],
+    read: RangeRead,
     connections: usize,
     rate: Option<f64>,
 ) -> Result<ResponseTimes> {
@@ -56,8 +77,11 @@ pub(crate) fn read_ranges(
                 None => Instant::now(),
             };
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let range = format!("Range: bytes={start}-{}\r\n", start + RANGE - 1);
-            times.push(client.get(path, &range, RANGE, due)?);
+            let range = format!("Range: bytes={start}-{}\r\n", start + read.length() - 1);
+            times.push(match read {
+                RangeRead::Discard(length) => client.get(path, &range, length, due)?,
+                RangeRead::HashChunk => client.hash_chunk(path, &range, due)?,
+            });
         }
     };
     std::thread::scope(|scope| {
@@ -85,17 +109,14 @@ impl ColdClient {
         Ok(Self {
             api,
             connection,
-            scratch: vec![0; 1 << 20],
+            scratch: vec![0; RANGE as usize],
         })
     }
 
     /// Sends a `GET`, checks that the body is `length` bytes long, and returns the milliseconds from `due` to its first
     /// and last byte.
     fn get(&mut self, path: &str, range: &str, length: u64, due: Instant) -> Result<(f64, f64)> {
-        let Api { port, headers } = self.api;
-        let head = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}{range}\r\n");
-        self.connection.remaining_bytes = None;
-        self.connection.stream.write_all(head.as_bytes())?;
+        self.send(path, range)?;
         let since = || due.elapsed().as_secs_f64() * 1e3;
         let (mut bytes, mut first) = (0, 0.0);
         while self.connection.remaining_bytes != Some(0) {
@@ -108,5 +129,33 @@ impl ColdClient {
         }
         ensure!(bytes == length, "{bytes} of {length} bytes came");
         Ok((first, since()))
+    }
+
+    /// Reads and hashes one chunk. Returns the milliseconds from `due` to the response's headers and to the digest.
+    fn hash_chunk(&mut self, path: &str, range: &str, due: Instant) -> Result<(f64, f64)> {
+        self.send(path, range)?;
+        let since = || due.elapsed().as_secs_f64() * 1e3;
+        let (mut reader, mut head) = (BufReader::new(&self.connection.stream), String::new());
+        while !head.ends_with("\r\n\r\n") {
+            let got = reader.read_line(&mut head)?;
+            ensure!(got > 0, "the server closed a connection before it answered");
+        }
+        head.make_ascii_lowercase();
+        let length = format!("\r\ncontent-length: {RANGE}\r\n");
+        ensure!(
+            head.starts_with("http/1.1 206") && head.contains(&length),
+            "the response is not one chunk: {head}"
+        );
+        let first = since();
+        reader.read_exact(&mut self.scratch)?;
+        std::hint::black_box(ChunkName::of([&self.scratch]));
+        Ok((first, since()))
+    }
+
+    fn send(&mut self, path: &str, range: &str) -> Result<()> {
+        let Api { port, headers } = self.api;
+        let head = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}{range}\r\n");
+        self.connection.remaining_bytes = None;
+        Ok(self.connection.stream.write_all(head.as_bytes())?)
     }
 }

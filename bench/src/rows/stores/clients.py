@@ -269,14 +269,19 @@ class Rbd(Store):
 
         return {"rbd export": by_command, "parallel librbd": by_library}
 
-    def ranges(self, name, threads, starts):
+    def ranges(self, name, threads, starts, length, consume=len):
         def read(start):
-            data, cost = timed(image.read, start, MIB)
-            assert len(data) == MIB
+            data, cost = timed(image.read, start, int(length))
+            assert len(data) == int(length)
+            consume(data)
             return cost["seconds"] * 1e3
 
         with self.open(name) as image:
             return timed(together, read, json.loads(starts), int(threads))
+
+    def hashed_ranges(self, *arguments):
+        from blake3 import blake3
+        return self.ranges(*arguments, consume=lambda data: blake3(data).digest())
 
 
 if __name__ == "__main__":

@@ -47,6 +47,9 @@ impl StoreContainers {
                 "ln -sf /usr/lib/python3/dist-packages/{rados,rbd}.*.so lib/python3*/site-packages";
             process::run(Command::new("bash").args(["-c", link]).current_dir(&venv))?;
         }
+        if has("rbd") {
+            process::run(Command::new(venv.join("bin/pip")).args(["install", "-q", "blake3"]))?;
+        }
         if has("swift") {
             servers.swift(options)?;
         }

@@ -24,7 +24,7 @@ type Measure = fn(&StoreFixture, &'static str, Store) -> Result<Vec<Row>>;
 
 /// For each benchmark: its ID, its function, the stores that it needs (starting with the one under test), and whether
 /// it needs Glance.
-const ROWS: [(&str, Measure, &[Store], bool); 21] = [
+const ROWS: [(&str, Measure, &[Store], bool); 24] = [
     ("up-swift", upload::whole, &[Swift], true),
     ("down-swift", download::rate, &[Swift], true),
     ("cpu-swift", download::cpu, &[Swift], true),
@@ -34,15 +34,18 @@ const ROWS: [(&str, Measure, &[Store], bool); 21] = [
     ("down-rbd", download::rate, &[Rbd], true),
     ("cpu-rbd", download::cpu, &[Rbd], true),
     ("range-rbd", ranges::rate, &[Rbd], false),
+    ("range-64k-rbd", ranges::small_rate, &[Rbd], false),
     ("first-byte-rbd", ranges::first_byte, &[Rbd], false),
     ("up-s3", upload::whole, &[S3], true),
     ("down-s3", download::rate, &[S3], true),
     ("cpu-s3", download::cpu, &[S3], true),
     ("range-s3", ranges::rate, &[S3], false),
+    ("range-64k-s3", ranges::small_rate, &[S3], false),
     ("first-byte-s3", ranges::first_byte, &[S3], false),
     ("down-http", download::rate, &[Http], true),
     ("cpu-http", download::cpu, &[Http], true),
     ("range-http", ranges::rate, &[Http], false),
+    ("range-64k-http", ranges::small_rate, &[Http], false),
     ("first-byte-http", ranges::first_byte, &[Http], false),
     ("thin-rbd", upload::thin, &[Thin], true),
     ("isolate", ranges::isolate, &[S3, Http], false),

@@ -1,5 +1,5 @@
-//! The `range-*`, `first-byte-*` and `isolate` benchmarks. They read random chunks, each at most once, so that every
-//! read is cold.
+//! The `range-*`, `range-64k-*`, `first-byte-*` and `isolate` benchmarks. They read random chunks, each at most once,
+//! so that every read is cold.
 
 use anyhow::{Context, Result, ensure};
 use reqwest::Url;
@@ -12,10 +12,10 @@ use super::{
 use crate::{
     api::Api,
     load::{
-        cold_reads::{self, RANGE, ResponseTimes},
+        cold_reads::{self, RANGE, RangeRead, ResponseTimes},
         percentile,
     },
-    row::{PassCriterion, Row},
+    row::{PassCriterion, Row, median},
 };
 
 const NATIVE_CLIENT: &str = "own client";
@@ -23,6 +23,10 @@ const NATIVE_CLIENT: &str = "own client";
 const CLIENTS: usize = 8;
 /// Number of connections for fixed-rate requests, and also the number of clients that wait on a hung store.
 const MANY_CLIENTS: usize = 64;
+const WHOLE_CHUNK: RangeRead = RangeRead::Discard(RANGE);
+const SMALL_RANGE: RangeRead = RangeRead::Discard(64 << 10);
+/// The share of a peer's rate that the node must reach with small ranges.
+const SMALL_RANGE_GOAL: f64 = 0.8;
 
 pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     // Read only half of the chunks. If all were read, needless read-ahead would turn into cache hits and look useful.
@@ -32,11 +36,11 @@ pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
         let starts = chunk_offsets(stage, count);
         rounds.add(
             GLIMPSE,
-            read_via_node(stage, store, &starts, CLIENTS, None)?.1,
+            read_via_node(stage, store, &starts, WHOLE_CHUNK, CLIENTS, None)?.1,
         );
         rounds.add(
             NATIVE_CLIENT,
-            read_directly(stage, store, &starts, CLIENTS)?.1,
+            read_directly(stage, store, &starts, WHOLE_CHUNK, CLIENTS)?.1,
         );
     }
     let [we, they] =
@@ -52,15 +56,53 @@ pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
     )])
 }
 
+/// Measures cold ranges of 64 KiB. The node has to read and hash the whole chunk for each, so the native client is
+/// also measured doing just that. If even it then misses the goal, only the comparison with that rate is judged.
+pub(super) fn small_rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+    let (mut we, mut they, mut hashing) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..stage.options.rounds {
+        let starts = chunk_offsets(stage, chunks(stage) / 2);
+        let costs = [
+            read_via_node(stage, store, &starts, SMALL_RANGE, CLIENTS, None)?.1,
+            read_directly(stage, store, &starts, SMALL_RANGE, CLIENTS)?.1,
+            read_directly(stage, store, &starts, RangeRead::HashChunk, CLIENTS)?.1,
+        ];
+        let [node, small, whole] = costs.map(|cost| starts.len() as f64 / cost.seconds);
+        println!(
+            "{id:<16} {GLIMPSE} {node:.0}/s, {NATIVE_CLIENT} {small:.0}/s, hashing chunks {whole:.0}/s"
+        );
+        we.push(node);
+        they.push(small);
+        hashing.push(whole);
+    }
+    let goal = PassCriterion::AtLeast(SMALL_RANGE_GOAL);
+    let is_reachable = median(&hashing) >= median(&they).map(|rate| rate * SMALL_RANGE_GOAL);
+    let direct_goal = match is_reachable {
+        true => goal,
+        false => PassCriterion::Informational,
+    };
+    let what = format!("cold ranges of 64 KiB, {CLIENTS} at once, {NATIVE_CLIENT}");
+    let what_hashing = format!("{what} hashing 1 MiB");
+    Ok(vec![
+        Row::new(id, what, "1/s", &we, &they, direct_goal),
+        Row::new(id, what_hashing, "1/s", &we, &hashing, goal),
+    ])
+}
+
 pub(super) fn first_byte(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let (mut we, mut they) = (Vec::new(), Vec::new());
     for _ in 0..stage.options.rounds {
         let starts = chunk_offsets(stage, chunks(stage) / 8);
         let first = percentile(
-            &mut read_via_node(stage, store, &starts, 1, None)?.0.first,
+            &mut read_via_node(stage, store, &starts, WHOLE_CHUNK, 1, None)?
+                .0
+                .first,
             50,
         );
-        let last = percentile(&mut read_directly(stage, store, &starts, 1)?.0, 50);
+        let last = percentile(
+            &mut read_directly(stage, store, &starts, WHOLE_CHUNK, 1)?.0,
+            50,
+        );
         println!("{id:<16} {GLIMPSE} {first:.2} ms, {NATIVE_CLIENT} {last:.2} ms");
         we.push(first);
         they.push(last);
@@ -83,7 +125,7 @@ pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> R
     let (healthy, other) = (stage.image(api, store)?, stage.image(api, Store::Http)?);
     let starts = chunk_offsets(stage, chunks(stage));
     let peak = starts.len() as f64
-        / read_via_node(stage, store, &starts, CLIENTS, None)?
+        / read_via_node(stage, store, &starts, WHOLE_CHUNK, CLIENTS, None)?
             .1
             .seconds;
     let rate = peak / 2.0;
@@ -96,14 +138,21 @@ pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> R
                         api,
                         &other.path,
                         &starts[..MANY_CLIENTS],
+                        WHOLE_CHUNK,
                         MANY_CLIENTS,
                         None,
                     )
                 });
                 let hangs = || Ok(stage.reads_in_flight(Store::Http)? > 0.0);
                 wait_until("the origin is asked", hangs)?;
-                let times =
-                    cold_reads::read_ranges(api, &healthy.path, &starts, MANY_CLIENTS, Some(rate))?;
+                let times = cold_reads::read_ranges(
+                    api,
+                    &healthy.path,
+                    &starts,
+                    WHOLE_CHUNK,
+                    MANY_CLIENTS,
+                    Some(rate),
+                )?;
                 ensure!(hangs()?, "nobody waited for the origin to the end");
                 Ok(times)
             })
@@ -111,7 +160,7 @@ pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> R
     };
     let (mut we, mut they) = (Vec::new(), Vec::new());
     for _ in 0..stage.options.rounds {
-        let well = read_via_node(stage, store, &starts, MANY_CLIENTS, Some(rate))?;
+        let well = read_via_node(stage, store, &starts, WHOLE_CHUNK, MANY_CLIENTS, Some(rate))?;
         let hung = stage.measure_cold(stage.options.object_bytes(), beside_hung)?;
         let [well, hung] = [well, hung].map(|(mut times, _)| percentile(&mut times.last, 99));
         println!("{id:<16} {rate:.0}/s: p99 {hung:.2} ms while one hangs, else {well:.2} ms");
@@ -148,12 +197,13 @@ fn read_via_node(
     stage: &StoreFixture,
     store: Store,
     starts: &[u64],
+    how: RangeRead,
     clients: usize,
     rate: Option<f64>,
 ) -> Result<(ResponseTimes, Cost)> {
     let api = stage.node.api;
     let path = stage.image(api, store)?.path;
-    let read = || cold_reads::read_ranges(api, &path, starts, clients, rate);
+    let read = || cold_reads::read_ranges(api, &path, starts, how, clients, rate);
     stage.measure_cold(starts.len() as u64 * RANGE, read)
 }
 
@@ -163,15 +213,21 @@ fn read_directly(
     stage: &StoreFixture,
     store: Store,
     starts: &[u64],
+    how: RangeRead,
     clients: usize,
 ) -> Result<(Vec<f64>, Cost)> {
     let object = stage.image(stage.node.api, store)?.object;
     if store == Store::Rbd {
+        let verb = match how {
+            RangeRead::Discard(_) => "ranges",
+            RangeRead::HashChunk => "hashed_ranges",
+        };
         let words = [
-            "ranges",
+            verb,
             &object,
             &clients.to_string(),
             &serde_json::to_string(starts)?,
+            &how.length().to_string(),
         ];
         return stage.containers.client(store, &words);
     }
@@ -180,6 +236,6 @@ fn read_directly(
     let api = Api::from_port(parsed.port().context("no port")?).with_headers(headers);
     let path = url.trim_start_matches(&parsed.origin().ascii_serialization());
     Cost::measure(std::process::id(), || {
-        Ok(cold_reads::read_ranges(api, path, starts, clients, None)?.last)
+        Ok(cold_reads::read_ranges(api, path, starts, how, clients, None)?.last)
     })
 }
