@@ -101,6 +101,10 @@ fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<
             &alone,
             PassCriterion::AtMost(1.5),
         ));
+        let slowest = last.iter().copied().reduce(f64::max);
+        let what = format!("{count} nodes: last byte in the slowest round, one node");
+        let goal = PassCriterion::AtMost(1.5);
+        rows.push(Row::new(id, what, "s", slowest.as_slice(), &alone, goal));
     }
     Ok(())
 }
