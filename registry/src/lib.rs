@@ -33,6 +33,7 @@ mod indexing;
 mod layers;
 mod list;
 pub mod machine;
+mod member_counts;
 pub mod metadef;
 mod metadef_tables;
 pub mod mirror;

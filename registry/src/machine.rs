@@ -56,6 +56,10 @@ pub trait StateView {
     fn member(&self, row: u32, member: &str) -> Result<Option<Member>, Fault>;
     /// Returns all members of the image in this row, ordered by member id.
     fn members(&self, row: u32) -> Result<Vec<Member>, Fault>;
+    /// Returns the number of members of the image in this row.
+    fn member_count(&self, row: u32) -> Result<u64, Fault> {
+        Ok(self.members(row)?.len() as u64)
+    }
     /// Returns the image's upload in progress, even if the image has been deleted.
     fn upload(&self, id: ImageId) -> Result<Option<UploadState>, Fault>;
     /// Returns true if data of the image is still queued for deletion from `store`.

@@ -39,6 +39,7 @@ use crate::{
     image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::{Change, decide},
+    member_counts::MemberCounts,
     outcome::Outcome,
     read_cache::ReadCache,
     snapshot,
@@ -55,6 +56,7 @@ pub use crate::dedup::Remember;
 pub struct Store {
     shared: Arc<Shared>,
     dedup: DedupIndex,
+    member_counts: MemberCounts,
     /// The checkpoint thread, until it is joined. After a checkpoint has failed, this holds the fault and no further
     /// checkpoint starts.
     checkpoint_thread: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
@@ -307,6 +309,7 @@ impl Store {
         event_signals.update(&state.outbox);
         Ok(Self {
             dedup: DedupIndex::load(&mut state, remember).map_err(OpenError::tables)?,
+            member_counts: MemberCounts::default(),
             shared: Arc::new(Shared {
                 current: RwLock::new(state),
                 changed_keys: Mutex::default(),
@@ -374,6 +377,7 @@ impl Store {
         checkpoint::commit(transaction)?;
         let mut state = open_state(database, &self.shared.cache)?;
         self.dedup = DedupIndex::load(&mut state, self.dedup.limits())?;
+        self.member_counts = MemberCounts::default();
         let mut now = self.shared.current.write();
         if let Some(touched) = &mut *self.shared.changed_keys.lock() {
             touched.keys = None;
@@ -436,6 +440,7 @@ impl StateMachine for Store {
                 let present = MachineState {
                     state: &now,
                     dedup: &self.dedup,
+                    member_counts: &self.member_counts,
                 };
                 (changes, outcome) = decide(&present, index, &envelope)?;
             }
@@ -444,6 +449,7 @@ impl StateMachine for Store {
                     touched.record(changes.iter().filter_map(Change::key));
                 }
                 for change in changes {
+                    self.member_counts.update(&change);
                     writer::apply_change(now, &mut self.dedup, index, change)?;
                 }
                 now.meta_mut().applied = index;

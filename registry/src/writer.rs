@@ -12,6 +12,7 @@ use crate::{
     encoding::{append_checksum, encode},
     image::{Image, ImageId, Member, Timestamp},
     machine::{Change, MetadefView, Outbox, StateView},
+    member_counts::MemberCounts,
     outcome::Remembered,
     postings::Posting,
     recount, repair,
@@ -135,6 +136,7 @@ fn remove_task(state: &mut State, task: &Task) {
 pub(crate) struct MachineState<'s> {
     pub(crate) state: &'s State,
     pub(crate) dedup: &'s DedupIndex,
+    pub(crate) member_counts: &'s MemberCounts,
 }
 
 impl StateView for MachineState<'_> {
@@ -166,6 +168,10 @@ impl StateView for MachineState<'_> {
 
     fn members(&self, row: u32) -> Result<Vec<Member>, Fault> {
         tables::members(self.state, row)
+    }
+
+    fn member_count(&self, row: u32) -> Result<u64, Fault> {
+        self.member_counts.get(self.state, row)
     }
 
     fn upload(&self, id: ImageId) -> Result<Option<UploadState>, Fault> {

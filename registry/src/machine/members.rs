@@ -12,11 +12,13 @@ impl<V: StateView> CommandContext<'_, V> {
         if image.attributes.visibility != Visibility::Shared {
             return Err(Rejection::NotShared.into());
         }
-        let members = self.view.members(image.row)?;
-        if members.iter().any(|known| known.member_id == member) {
+        if self.view.member(image.row, member)?.is_some() {
             return Err(Rejection::MemberExists.into());
         }
-        check_limit(CountedThing::Member, members.len() as u64 + 1, quota)?;
+        if quota.is_some() {
+            let count = self.view.member_count(image.row)?;
+            check_limit(CountedThing::Member, count + 1, quota)?;
+        }
         let after = Member {
             image_id: id,
             member_id: member.to_owned(),

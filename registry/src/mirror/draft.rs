@@ -12,6 +12,7 @@ use crate::{
     encoding::{encode, fault},
     image::Timestamp,
     machine::{Change, decide},
+    member_counts::MemberCounts,
     outcome::Outcome,
     postings::seconds,
     record::{ImageRecord, Key, Record},
@@ -67,6 +68,8 @@ impl Draft {
         let present = MachineState {
             state: &self.state,
             dedup: &self.dedup,
+            // A draft may be discarded, so it keeps no counts between commands.
+            member_counts: &MemberCounts::default(),
         };
         let (changes, outcome) = decide(&present, version, envelope)?;
         let keys: Vec<Key> = changes.iter().filter_map(Change::key).collect();

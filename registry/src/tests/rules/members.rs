@@ -1,11 +1,14 @@
 //! Tests image sharing and visibility.
 
+use glimpse_replication::StateMachine as _;
+
 use super::{add_member, update};
 use crate::{
     command::Command,
     image::{Attributes, MemberStatus, Visibility},
     outcome::{CountedThing, Outcome, Rejection},
     query::{MemberFilter, Scope, VisibilityFilter},
+    tables::{MEMBERS, member_key},
     tests::fixture::{Node, attributes, image, image_id, member, query, rejection},
 };
 
@@ -53,6 +56,60 @@ fn members_belong_to_shared_images_and_leave_the_record_alone() {
     assert_eq!(rejection(node.run(remove)), Rejection::MemberNotFound);
     assert_eq!(node.view().member(image_id(1), "q").unwrap(), None);
     assert!(node.view().member(image_id(1), "r").unwrap().is_some());
+}
+
+fn add_numbered_member(number: u64, quota: u64) -> Command {
+    Command::AddMember {
+        id: image_id(1),
+        member: format!("project-{number}"),
+        quota: Some(quota),
+    }
+}
+
+/// Returns the number of members that the quota check counts for image 1.
+fn counted_members(node: &mut Node) -> u64 {
+    let rejected = rejection(node.run(add_numbered_member(u64::MAX, 0)));
+    let Rejection::CountQuota { attempted, .. } = rejected else {
+        panic!("{rejected:?}");
+    };
+    attempted - 1
+}
+
+#[test]
+fn adding_a_member_reads_none_of_the_others() {
+    let mut node = Node::new();
+    let row = node.create(1, attributes()).row;
+    for number in 0..100 {
+        member(node.run(add_numbered_member(number, 101)));
+    }
+    // Decoding the first of these rows would fail, and counting again would miss the second.
+    node.store.damage(|state| {
+        state.put(MEMBERS, &member_key(row, "project-0"), Some(vec![0]));
+        state.put(MEMBERS, &member_key(row, "project-1"), None);
+    });
+    member(node.run(add_numbered_member(100, 101)));
+    assert_eq!(counted_members(&mut node), 101);
+}
+
+#[test]
+fn the_member_quota_follows_removals_status_changes_and_snapshots() {
+    let (mut node, id) = (Node::new(), image_id(1));
+    node.create(1, attributes());
+    for number in 0..50 {
+        member(node.run(add_numbered_member(number, 50)));
+    }
+    let (index, snapshot) = (node.store.applied_index(), node.store.snapshot().unwrap());
+    let member = "project-0".to_owned();
+    node.run(Command::SetMemberStatus {
+        id,
+        member: member.clone(),
+        status: MemberStatus::Accepted,
+    });
+    assert_eq!(counted_members(&mut node), 50);
+    node.run(Command::RemoveMember { id, member });
+    assert_eq!(counted_members(&mut node), 49);
+    node.store.restore(index, &*snapshot).unwrap();
+    assert_eq!(counted_members(&mut node), 50);
 }
 
 /// Checks, for each visibility, what another project can get by id and what it can list.
