@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, btree_map::Entry};
 
 use glimpse_registry::{
     copies::is_internal,
-    image::{Image, Location, Timestamp},
+    image::{Image, Location, Member, Timestamp},
     status::Status,
 };
 
@@ -197,6 +197,12 @@ fn parse_child_row(mut row: Row) -> ChildRow {
         created_at: row.time(),
         updated_at: row.time(),
     }
+}
+
+/// Finds a member in the member list of a record, which is ordered by member ID.
+fn find_member<'m>(members: &'m [Member], id: &str) -> Option<&'m Member> {
+    let place = members.binary_search_by(|member| member.member_id.as_str().cmp(id));
+    members.get(place.ok()?)
 }
 
 /// Returns true if a node has staged data for the image that awaits an import. Glance's rows then need a property that

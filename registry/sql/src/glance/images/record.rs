@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{
     ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,
-    PROPERTIES, is_staged, public_metadata,
+    PROPERTIES, find_member, is_staged, public_metadata,
 };
 use crate::{
     glance::columns::{Inconsistencies, parse_json_object},
@@ -233,7 +233,7 @@ fn members_of(
 ) -> Vec<Member> {
     let mut members = BTreeMap::new();
     for row in rows.live_children(&rows.members) {
-        let known = known.iter().find(|known| known.member_id == row.name);
+        let known = find_member(known, &row.name);
         let created_at = row.created_at.unwrap_or_default();
         let updated_at = row.updated_at.unwrap_or(created_at);
         let member = Member {

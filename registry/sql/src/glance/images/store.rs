@@ -11,7 +11,7 @@ use glimpse_registry::{
 
 use super::{
     ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,
-    PROPERTIES, TAGS, is_staged, public_metadata,
+    PROPERTIES, TAGS, find_member, is_staged, public_metadata,
 };
 use crate::{
     Config,
@@ -322,15 +322,18 @@ impl<'c> Writer<'c> {
         before: &[Member],
         after: &[Member],
     ) -> Result<()> {
-        let stays = |row: &ChildRow| after.iter().any(|member| member.member_id == row.name);
         let living = rows.members.iter().filter(|row| !row.deleted);
-        let gone = living.filter(|row| !stays(row));
+        let gone = living.filter(|row| find_member(after, &row.name).is_none());
         self.soft_delete_rows(db, MEMBERS, gone).await?;
-        for member in after.iter().filter(|member| !before.contains(member)) {
+        for member in after {
+            let known = find_member(before, &member.member_id);
+            if known == Some(member) {
+                continue;
+            }
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
             let [created_at, updated_at] =
                 [member.created_at, member.updated_at].map(|it| db.time_cell(it));
-            if after.len() > 1 && before.iter().all(|known| known.member_id != name) {
+            if after.len() > 1 && known.is_none() {
                 self.reject_colliding_member(db, rows, name).await?;
             }
             let own = rows.members.iter().filter(|row| row.name == name);
