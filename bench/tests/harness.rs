@@ -8,7 +8,7 @@
 // Clippy's exemption for tests covers only the test functions, not their helpers.
 #![allow(clippy::expect_used)]
 
-use std::{path::Path, process::Stdio};
+use std::{fs::Permissions, os::unix::fs::PermissionsExt as _, path::Path, process::Stdio};
 
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port};
 use serde_json::Value;
@@ -568,4 +568,33 @@ async fn a_server_that_stops_for_a_moment_is_seen() {
         return;
     }
     panic!("this machine was too busy {ATTEMPTS} times");
+}
+
+/// Runs the short form of the profile-guided build's workload against `binary`.
+async fn train(binary: &str, folder: &Path) -> RunOutput {
+    let folder = folder.display().to_string();
+    run_program(&["train", "--quick", "--glimpse", binary, "--dir", &folder]).await
+}
+
+#[tokio::test]
+async fn the_training_workload_succeeds_and_leaves_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let ran = train(&std::env::var("GLIMPSE_BIN").unwrap(), folder.path()).await;
+    assert_eq!(ran.code, Some(0), "{}", ran.output);
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn the_training_workload_fails_if_a_node_does_not_exit_normally() {
+    let folder = tempfile::tempdir().unwrap();
+    let (wrapper, binary) = (
+        folder.path().join("glimpse"),
+        std::env::var("GLIMPSE_BIN").unwrap(),
+    );
+    let script = format!("#!/bin/sh\ntrap : TERM\n'{binary}' \"$@\"\nexit 7\n");
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+    let ran = train(wrapper.to_str().unwrap(), folder.path()).await;
+    assert_eq!(ran.code, Some(1), "{}", ran.output);
+    assert!(ran.output.contains("exit status: 7"), "{}", ran.output);
 }

@@ -19,6 +19,7 @@ mod monitoring;
 mod notifications;
 mod openapi;
 mod package;
+mod pgo;
 mod released;
 mod runner;
 mod rust_tests;
@@ -88,6 +89,8 @@ enum Task {
     Bench(Bench),
     /// Build the deb, the rpm, the tarball and the container image
     Package(package::Package),
+    /// Build the binary with profile-guided optimization, and print its path
+    Pgo(pgo::Pgo),
 }
 
 #[derive(Args)]
@@ -103,6 +106,9 @@ struct Bench {
     /// Rounds of each measurement
     #[arg(long, value_name = "N", default_value_t = 5)]
     rounds: usize,
+    /// Measure this binary instead of building one with profile `dist`
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
     /// Compare with this other build of Glimpse instead of with peers (node, api and cache only)
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
@@ -160,6 +166,7 @@ fn main() -> ExitCode {
             .map(|()| true),
         Task::Bench(options) => bench(&options),
         Task::Package(options) => package::build(&options).map(|()| true),
+        Task::Pgo(options) => pgo::build(&options).map(|()| true),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -212,16 +219,20 @@ fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
     Ok(STAGES.iter().filter(is_selected).collect())
 }
 
-/// Builds the node and the bench crate with profile `dist`, and runs one table of benchmarks.
+/// Runs one table of benchmarks. It builds the bench crate with profile `dist`, and the node too unless one is given.
 fn bench(options: &Bench) -> Result<bool, String> {
-    // Check the path before the long build, and make it independent of cargo's working directory.
-    let baseline = options.baseline.as_ref().map(|path| {
+    // Check the paths before the long build, and make them independent of cargo's working directory.
+    let resolve = |path: &PathBuf| {
         path.canonicalize()
             .map_err(|error| format!("{}: {error}", path.display()))
-    });
-    let baseline = baseline.transpose()?;
+    };
+    let baseline = options.baseline.as_ref().map(resolve).transpose()?;
+    let binary = options.binary.as_ref().map(resolve).transpose()?;
     let workspace = Workspace::find()?;
-    workspace.build_dist()?;
+    if binary.is_none() {
+        workspace.build_dist()?;
+    }
+    let binary = binary.unwrap_or_else(|| workspace.dist_binary());
     let mut command = workspace.cargo();
     command.args([
         "run",
@@ -231,7 +242,7 @@ fn bench(options: &Bench) -> Result<bool, String> {
         "--",
         &options.name,
     ]);
-    command.arg("--glimpse").arg(workspace.dist_binary());
+    command.arg("--glimpse").arg(binary);
     command.arg("--rounds").arg(options.rounds.to_string());
     if let Some(baseline) = baseline {
         command.arg("--baseline").arg(baseline);

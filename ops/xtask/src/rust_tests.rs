@@ -159,7 +159,7 @@ pub(crate) fn harness(workspace: &Workspace, _budget: Budget) -> Result<Outcome,
     let mut harness = black_box(workspace);
     // Each test puts load on its own node. In parallel they would distort each other's measurements.
     harness.args(["--test", "harness", "--", "--test-threads", "1"]);
-    command::run_tests(&mut harness, 13, &[])?;
+    command::run_tests(&mut harness, 15, &[])?;
     Ok(Outcome::Passed)
 }
 
