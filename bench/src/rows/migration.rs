@@ -191,17 +191,17 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         })?;
         let took = begun.elapsed();
         println!("import: {steps}; two more nodes in {:.1?}", took - imported);
-        let text = format!(
-            "{count} images into three nodes, compared, from a MariaDB {what}; mariadb-dump"
-        );
-        rows.push(Row::new(
-            "import-1m",
-            text,
-            "s",
-            &[took.as_secs_f64()],
-            &[dump],
-            PassCriterion::Below(180.0),
-        ));
+        // The two rows need different texts, because a comparison of two builds matches rows by their text.
+        for (goal, bar) in [
+            ("", PassCriterion::Below(180.0)),
+            (", as a ratio", PassCriterion::AtMost(8.0)),
+        ] {
+            let text = format!(
+                "{count} images into three nodes, compared, from a MariaDB {what}{goal}; mariadb-dump"
+            );
+            let took = [took.as_secs_f64()];
+            rows.push(Row::new("import-1m", text, "s", &took, &[dump], bar));
+        }
         for (who, most) in [
             ("that import", most),
             ("a node while two join", most_of_a_node),
