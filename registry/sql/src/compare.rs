@@ -133,7 +133,7 @@ impl<'c> RowScan<'c> {
 /// Returns the records that would change if `rows` were applied to `view`.
 fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec<RecordChange>> {
     let mut draft = Draft::over(view)?;
-    let mut keys = rows.adopt(&mut draft, now)?;
+    let mut keys = Vec::from_iter(rows.adopt(&mut draft, now)?.into_keys());
     keys.extend(rows.tasks_with_mismatched_status(&draft.view())?);
     let change = |key| {
         Ok(RecordChange {

@@ -7,7 +7,7 @@
 //! | `glimpse_records` | Each record with the version that last changed it. A null record has been removed. |
 //! | `glimpse_inbox` | External changes that no node has applied yet. The IDs do not reflect commit order. |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_registry::{
     image::Timestamp,
@@ -254,16 +254,35 @@ fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> 
     })
 }
 
+/// Changed records by key, each encoded by [`Record::encode`]. `None` stands for a removed record.
+pub(crate) type EncodedRecords = BTreeMap<Key, Option<Vec<u8>>>;
+
+/// Encodes the records that `draft` has under `keys`.
+pub(crate) fn encode_records<'k>(
+    draft: &Draft,
+    keys: impl IntoIterator<Item = &'k Key>,
+) -> Result<EncodedRecords> {
+    let mut records = EncodedRecords::new();
+    for key in keys {
+        let encoded = draft
+            .record(key)?
+            .as_ref()
+            .map(Record::encode)
+            .transpose()?;
+        records.insert(key.clone(), encoded);
+    }
+    Ok(records)
+}
+
 /// Writes the changed records, the head and the history entry of the commit `mark`. If a key is configured, records are
 /// encrypted, because they contain locations.
 pub(crate) async fn write_commit(
     db: &mut Connection,
-    records: impl IntoIterator<Item = (&Key, Option<Record>)>,
+    records: EncodedRecords,
     mark: Mark,
 ) -> Result<()> {
     let (cipher, mut rows) = (db.cipher(), Vec::new());
-    for (key, record) in records {
-        let bytes = record.as_ref().map(Record::encode).transpose()?;
+    for (key, bytes) in records {
         let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));
         let bytes = bytes.map(Cell::Bytes);
         rows.push(cells![key.to_string(), mark.version, bytes]);

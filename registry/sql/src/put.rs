@@ -81,7 +81,7 @@ impl Session {
         }
         // Do not prune the history here. The version can jump by a large step, so pruning would make a node that is
         // following the database appear too far behind.
-        let records = changes.iter().map(|it| (&it.key, it.after.clone()));
+        let records = ledger::encode_records(&draft, changes.iter().map(|it| &it.key))?;
         ledger::write_commit(&mut self.db, records, mark).await?;
         self.restore_fence(last_inbox_id, &draft.view()).await?;
         self.db.commit().await?;

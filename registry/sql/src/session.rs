@@ -23,7 +23,7 @@ use crate::{
     connection::{Connection, Isolation},
     error::{Error, Result},
     glance::{LoadedRows, RecordChange, Subjects},
-    ledger::{self, Head, InboxEntry, RecordCursor},
+    ledger::{self, EncodedRecords, Head, InboxEntry, RecordCursor},
     migrate::check_head,
 };
 
@@ -135,7 +135,7 @@ impl Session {
             let entries = ledger::inbox(&mut self.db, limit).await?;
             let is_last = entries.len() < limit;
             let (draft, changed) = self.load_inbox_entries(&entries).await?;
-            let mark = self.write_commit(&head, &draft, &changed).await?;
+            let mark = self.write_commit(&head, &draft, changed).await?;
             self.db.commit().await?;
             self.publish(draft, mark)?;
             if is_last {
@@ -149,13 +149,13 @@ impl Session {
     }
 
     /// Loads the rows that `entries` name into a new draft, and deletes those entries from the inbox. Returns the draft
-    /// and the keys of the changed records.
+    /// and the changed records.
     async fn load_inbox_entries(
         &mut self,
         entries: &[InboxEntry],
-    ) -> Result<(Draft, BTreeSet<Key>)> {
+    ) -> Result<(Draft, EncodedRecords)> {
         let draft = self.mirror.draft()?;
-        let mut adopting = BackgroundWork::spawn(|| Ok((draft, BTreeSet::new())));
+        let mut adopting = BackgroundWork::spawn(|| Ok((draft, EncodedRecords::new())));
         for page in entries.chunks(self.page_size) {
             let rows = LoadedRows::load(&mut self.db, Subjects::from_inbox(page), false).await?;
             let now = self.now();
@@ -196,7 +196,8 @@ impl Session {
         if !changed.is_empty() {
             ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         }
-        let mark = self.write_commit(&head, &draft, &changed).await?;
+        let changed = ledger::encode_records(&draft, &changed)?;
+        let mark = self.write_commit(&head, &draft, changed).await?;
         if let Err(error) = self.db.commit().await {
             if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
                 batch.uncertain_commits.push((mark, outcomes));
@@ -222,15 +223,13 @@ impl Session {
         &mut self,
         head: &Head,
         draft: &Draft,
-        changed: &BTreeSet<Key>,
+        changed: EncodedRecords,
     ) -> Result<Mark> {
         if changed.is_empty() {
             return Ok(head.mark);
         }
         let mark = draft.mark(rand::random());
-        let records = changed.iter().map(|key| Ok((key, draft.record(key)?)));
-        let records = records.collect::<Result<Vec<_>>>()?;
-        ledger::write_commit(&mut self.db, records, mark).await?;
+        ledger::write_commit(&mut self.db, changed, mark).await?;
         ledger::prune_history(&mut self.db, head, self.config.history).await?;
         Ok(mark)
     }
@@ -264,7 +263,7 @@ impl Session {
             // over.
             let newer = rows.adopt(draft, self.now())?;
             if !newer.is_empty() {
-                changed.extend(newer);
+                changed.extend(newer.into_keys());
                 continue;
             }
             if !changes.is_empty() {

@@ -108,13 +108,25 @@ impl Draft {
     pub fn adopt(
         &mut self,
         key: &Key,
-        mut record: Option<Record>,
+        record: Option<Record>,
         now: Timestamp,
     ) -> Result<bool, Fault> {
         let before = self.record(key)?;
         if before == record {
             return Ok(false);
         }
+        self.adopt_change(key, before, record, now).map(|_| true)
+    }
+
+    /// Does the work of [`Draft::adopt`] for a caller that has read the current record, `before`, and found that it
+    /// differs. Returns the new record with its version, encoded as by [`Record::encode`].
+    pub fn adopt_change(
+        &mut self,
+        key: &Key,
+        before: Option<Record>,
+        mut record: Option<Record>,
+        now: Timestamp,
+    ) -> Result<Option<Vec<u8>>, Fault> {
         let version = self.state.meta().applied + 1;
         match &mut record {
             Some(Record::Image(after)) => {
@@ -132,8 +144,9 @@ impl Draft {
             }
             Some(_) | None => {}
         }
-        self.put(key, record, version)?;
-        Ok(true)
+        let encoded = record.as_ref().map(Record::encode).transpose()?;
+        self.replace(key, before, record, version)?;
+        Ok(encoded)
     }
 
     /// Assigns a version to an image that another service wrote, and a row number if the image is new. Rows are

@@ -21,9 +21,20 @@ impl Draft {
         record: Option<Record>,
         version: LogIndex,
     ) -> Result<(), Fault> {
+        self.replace(key, self.record(key)?, record, version)
+    }
+
+    /// Replaces the current record, `before`, with `record`.
+    pub(super) fn replace(
+        &mut self,
+        key: &Key,
+        before: Option<Record>,
+        record: Option<Record>,
+        version: LogIndex,
+    ) -> Result<(), Fault> {
         let applied = &mut self.state.meta_mut().applied;
         *applied = version.max(*applied);
-        if let Some(before) = self.record(key)? {
+        if let Some(before) = before {
             self.update_counters(&before, u64::saturating_sub)?;
             self.remove(key, before)?;
         }

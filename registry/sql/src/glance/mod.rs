@@ -32,6 +32,7 @@ use crate::{
     Config,
     connection::Connection,
     error::{Error, Result},
+    ledger::EncodedRecords,
     target::Dialect,
 };
 
@@ -73,13 +74,13 @@ impl LoadedRows {
     }
 
     /// Updates the records in `draft` to match the rows, and records any inconsistencies in those rows. Returns the
-    /// keys of the records that changed.
-    pub(crate) fn adopt(&self, draft: &mut Draft, now: Timestamp) -> Result<Vec<Key>> {
+    /// records that changed.
+    pub(crate) fn adopt(&self, draft: &mut Draft, now: Timestamp) -> Result<EncodedRecords> {
         let mut adopter = Adopter {
             draft,
             now,
             max_record_bytes: self.max_record_bytes,
-            changed: Vec::new(),
+            changed: EncodedRecords::new(),
         };
         for id in &self.subjects.images {
             let name = images::lookup_key(self.dialect, id);
@@ -103,7 +104,8 @@ impl LoadedRows {
             let mut flaws = Inconsistencies::new();
             for (key, mut record) in metadefs::records(rows, adopter.draft, &mut flaws)? {
                 adopter.shrink_to_limit(&key, &mut record, &mut flaws);
-                adopter.put_record(key, record)?;
+                let before = adopter.draft.record(&key)?;
+                adopter.put_record(key, before, record)?;
             }
             adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
         }
@@ -179,7 +181,7 @@ struct Adopter<'d> {
     draft: &'d mut Draft,
     now: Timestamp,
     max_record_bytes: usize,
-    changed: Vec<Key>,
+    changed: EncodedRecords,
 }
 
 impl Adopter<'_> {
@@ -198,9 +200,7 @@ impl Adopter<'_> {
                 let before = self.draft.record(&key)?;
                 let mut record = record(before.as_ref(), &mut flaws);
                 self.shrink_to_limit(&key, &mut record, &mut flaws);
-                if record != before {
-                    self.put_record(key, record)?;
-                }
+                self.put_record(key, before, record)?;
             }
             None if has_row => flaws.push(
                 "its id is not a lowercase or uppercase UUID, so it is not served".to_owned(),
@@ -229,9 +229,16 @@ impl Adopter<'_> {
         }
     }
 
-    fn put_record(&mut self, key: Key, record: Option<Record>) -> Result<()> {
-        if self.draft.adopt(&key, record, self.now)? {
-            self.changed.push(key);
+    /// Replaces the draft's current record, `before`, unless it equals `record`.
+    fn put_record(
+        &mut self,
+        key: Key,
+        before: Option<Record>,
+        record: Option<Record>,
+    ) -> Result<()> {
+        if before != record {
+            let encoded = self.draft.adopt_change(&key, before, record, self.now)?;
+            self.changed.insert(key, encoded);
         }
         Ok(())
     }
@@ -244,16 +251,14 @@ impl Adopter<'_> {
         flaws.truncate(MAX_INCONSISTENCIES);
         let (key, wrong) = (Key::Note(format!("{FLAW}{subject}")), flaws.join("; "));
         let note = (!flaws.is_empty()).then(|| Record::Note(wrong.clone()));
-        if self.draft.adopt(&key, note, self.now)? {
-            if !flaws.is_empty() {
-                tracing::warn!(
-                    row = subject,
-                    wrong,
-                    "the database has an invalid row; run `glimpse registry check` and correct the row"
-                );
-            }
-            self.changed.push(key);
+        let before = self.draft.record(&key)?;
+        if note.is_some() && note != before {
+            tracing::warn!(
+                row = subject,
+                wrong,
+                "the database has an invalid row; run `glimpse registry check` and correct the row"
+            );
         }
-        Ok(())
+        self.put_record(key, before, note)
     }
 }
