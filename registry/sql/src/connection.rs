@@ -21,6 +21,9 @@ use crate::{
 
 /// Maximum number of bind parameters per statement. SQLite allows 32,766 and MySQL 65,535.
 const MAX_BOUND_VALUES: usize = 8192;
+/// Maximum number of rows per `INSERT`. Rows of the usual sizes reach it before the other limits, so a bulk insert repeats
+/// one statement text, which the server prepares only once.
+const MAX_INSERT_ROWS: usize = 500;
 /// Size in bytes at which a multi-row statement is split.
 const MAX_STATEMENT_BYTES: usize = 1 << 20;
 /// SQLite's limit on the size of a value, in bytes.
@@ -396,7 +399,7 @@ impl Connection {
         let mut rows = rows.into_iter().peekable();
         while let Some(mut values) = rows.next() {
             let (width, mut bytes) = (values.len(), size(&values));
-            while values.len() < MAX_BOUND_VALUES
+            while values.len() < MAX_BOUND_VALUES.min(MAX_INSERT_ROWS * width)
                 && let Some(row) = rows.next_if(|row| bytes + size(row) <= max_bytes)
             {
                 bytes += size(&row);
