@@ -257,23 +257,6 @@ fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> 
 /// Changed records by key, each encoded by [`Record::encode`]. `None` stands for a removed record.
 pub(crate) type EncodedRecords = BTreeMap<Key, Option<Vec<u8>>>;
 
-/// Encodes the records that `draft` has under `keys`.
-pub(crate) fn encode_records<'k>(
-    draft: &Draft,
-    keys: impl IntoIterator<Item = &'k Key>,
-) -> Result<EncodedRecords> {
-    let mut records = EncodedRecords::new();
-    for key in keys {
-        let encoded = draft
-            .record(key)?
-            .as_ref()
-            .map(Record::encode)
-            .transpose()?;
-        records.insert(key.clone(), encoded);
-    }
-    Ok(records)
-}
-
 /// Writes the changed records, the head and the history entry of the commit `mark`. If a key is configured, records are
 /// encrypted, because they contain locations.
 pub(crate) async fn write_commit(

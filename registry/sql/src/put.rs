@@ -15,7 +15,7 @@ use crate::{
         LoadedRows, RecordChange, Subjects,
         soft_deleted::{MissingRow, SoftDeletedRows},
     },
-    ledger,
+    ledger::{self, EncodedRecords},
     migrate::retry_on_conflict,
     session::Session,
     soft_deleted,
@@ -76,12 +76,14 @@ impl Session {
         let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
         rows.store(&mut self.db, &self.config, &changes, mark.time)
             .await?;
+        let mut records = EncodedRecords::new();
         for change in &changes {
+            let encoded = change.after.as_ref().map(Record::encode).transpose()?;
+            records.insert(change.key.clone(), encoded);
             draft.put(&change.key, change.after.clone(), mark.version)?;
         }
         // Do not prune the history here. The version can jump by a large step, so pruning would make a node that is
         // following the database appear too far behind.
-        let records = ledger::encode_records(&draft, changes.iter().map(|it| &it.key))?;
         ledger::write_commit(&mut self.db, records, mark).await?;
         self.restore_fence(last_inbox_id, &draft.view()).await?;
         self.db.commit().await?;

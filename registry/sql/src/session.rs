@@ -11,7 +11,7 @@ use glimpse_registry::{
     image::Timestamp,
     mirror::{Draft, Halfway, Mark, Mirror},
     outcome::Outcome,
-    record::Key,
+    record::{Key, Record},
 };
 use glimpse_replication::Clock;
 use parking_lot::Mutex;
@@ -196,8 +196,16 @@ impl Session {
         if !changed.is_empty() {
             ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         }
-        let changed = ledger::encode_records(&draft, &changed)?;
-        let mark = self.write_commit(&head, &draft, changed).await?;
+        let mut records = EncodedRecords::new();
+        for key in changed {
+            let encoded = draft
+                .record(&key)?
+                .as_ref()
+                .map(Record::encode)
+                .transpose()?;
+            records.insert(key, encoded);
+        }
+        let mark = self.write_commit(&head, &draft, records).await?;
         if let Err(error) = self.db.commit().await {
             if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
                 batch.uncertain_commits.push((mark, outcomes));
