@@ -39,7 +39,17 @@ pub(crate) struct PacedBackend<B> {
     /// per open file. A flush through `backend`'s handle would consume the error, and redb's sync would not see it.
     file: File,
     unflushed: Mutex<Unflushed>,
-    is_urgent: Arc<AtomicBool>,
+    pacing: Arc<Pacing>,
+}
+
+/// Tells a [`PacedBackend`] how much of the disk's time it may take.
+#[derive(Debug, Default)]
+pub(crate) struct Pacing {
+    /// Set while a thread is waiting for writes to the tables, so that they are flushed without pauses. Clear while
+    /// only a background checkpoint is writing.
+    pub(crate) is_urgent: AtomicBool,
+    /// Set if no Raft log is in use on this node. Each sync then gives all pages to the disk at once.
+    pub(crate) is_off: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -49,22 +59,25 @@ struct Unflushed {
 }
 
 impl<B> PacedBackend<B> {
-    /// Wraps `backend`. `file` is a second handle to the backend's file. Pauses are skipped while `is_urgent` is set.
-    pub(crate) fn new(backend: B, file: File, is_urgent: Arc<AtomicBool>) -> Self {
+    /// Wraps `backend`. `file` is a second handle to the backend's file.
+    pub(crate) fn new(backend: B, file: File, pacing: Arc<Pacing>) -> Self {
         Self {
             backend,
             file,
             unflushed: Mutex::default(),
-            is_urgent,
+            pacing,
         }
     }
 
     fn flush_paced(&self) {
         let pieces = std::mem::take(&mut *self.unflushed.lock()).pieces;
+        if self.pacing.is_off.load(Ordering::Relaxed) {
+            return;
+        }
         for piece in pieces {
             let begun = Instant::now();
             write_range(&self.file, piece * FLUSH_BYTES, FLUSH_BYTES);
-            if !self.is_urgent.load(Ordering::Relaxed) {
+            if !self.pacing.is_urgent.load(Ordering::Relaxed) {
                 std::thread::sleep((begun.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
             }
         }

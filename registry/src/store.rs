@@ -7,10 +7,7 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     thread::JoinHandle,
     time::Duration,
 };
@@ -25,7 +22,7 @@ use redb::{
 
 use crate::{
     OpenError,
-    backend::{PacedBackend, SimulatedBackend},
+    backend::{PacedBackend, Pacing, SimulatedBackend},
     base::Base,
     changed_keys::ChangedKeys,
     changes::{ALL, Changes},
@@ -62,9 +59,7 @@ pub struct Store {
     checkpoint_thread: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
     /// If true, checkpoints run synchronously, which keeps simulations deterministic.
     is_synchronous: bool,
-    /// Set while a thread is waiting for writes to the tables, so that they are flushed without pauses. Clear while
-    /// only a background checkpoint is writing.
-    is_urgent: Arc<AtomicBool>,
+    pacing: Arc<Pacing>,
     /// Size of the in-memory changes, in bytes, that triggers a checkpoint.
     checkpoint_threshold: usize,
     /// The path of the tables, if they are in a real file.
@@ -226,11 +221,12 @@ impl Store {
             let file = options.read(true).write(true).open(path).map_err(failed)?;
             let backend = FileBackend::new(file).map_err(OpenError::tables)?;
             let again = options.open(path).map_err(failed)?;
-            let hurry = Arc::new(AtomicBool::new(true));
-            let backend = PacedBackend::new(backend, again, Arc::clone(&hurry));
+            let pacing = Arc::new(Pacing::default());
+            pacing.is_urgent.store(true, Ordering::Relaxed);
+            let backend = PacedBackend::new(backend, again, Arc::clone(&pacing));
             let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
             store.path = Some(path.to_owned());
-            store.is_urgent = hurry;
+            store.pacing = pacing;
             Ok(store)
         };
         // Commit an empty transaction to save redb's allocator state, which the integrity check on opening invalidated.
@@ -320,7 +316,7 @@ impl Store {
             }),
             checkpoint_thread: Ok(None),
             is_synchronous,
-            is_urgent: Arc::default(),
+            pacing: Arc::default(),
             checkpoint_threshold: memory_bytes / 8 * 3,
             path: None,
         })
@@ -329,6 +325,11 @@ impl Store {
     /// Returns a handle for reading these tables.
     pub fn reader(&self) -> Reader {
         Reader(Arc::clone(&self.shared))
+    }
+
+    /// Lets checkpoints write as fast as the disk allows.
+    pub(crate) fn stop_pacing(&self) {
+        self.pacing.is_off.store(true, Ordering::Relaxed);
     }
 
     /// Adopts the changes made in a clone of the state. Nothing may have been applied or frozen since the clone was
@@ -396,7 +397,7 @@ impl Store {
         let Some(thread) = running.map_err(|fault| fault.clone())?.take() else {
             return Ok(());
         };
-        self.is_urgent.store(true, Ordering::Relaxed);
+        self.pacing.is_urgent.store(true, Ordering::Relaxed);
         let written = thread.join();
         let written = written.unwrap_or_else(|_| Err(fault(WHAT)("the writer thread panicked")));
         written.inspect_err(|fault| self.checkpoint_thread = Err(fault.clone()))
@@ -467,7 +468,7 @@ impl StateMachine for Store {
             return Ok(());
         };
         if frozen > 0 {
-            self.is_urgent.store(true, Ordering::Relaxed);
+            self.pacing.is_urgent.store(true, Ordering::Relaxed);
             // Throttle in proportion to the backlog, and wait for the checkpoint once the backlog is 50% over the
             // threshold.
             let most = self.checkpoint_threshold / 2;
@@ -498,7 +499,7 @@ impl StateMachine for Store {
         let writing = self.checkpoint_thread.as_ref().map_err(Fault::clone)?;
         if writing.as_ref().is_some_and(|thread| !thread.is_finished()) {
             // The log cannot be truncated until the running checkpoint ends, so stop pacing it.
-            self.is_urgent.store(true, Ordering::Relaxed);
+            self.pacing.is_urgent.store(true, Ordering::Relaxed);
             return Ok(());
         }
         self.wait_for_checkpoint()?;
@@ -514,7 +515,7 @@ impl StateMachine for Store {
         self.checkpoint_thread = if self.is_synchronous {
             write().map(|()| None)
         } else {
-            self.is_urgent.store(false, Ordering::Relaxed);
+            self.pacing.is_urgent.store(false, Ordering::Relaxed);
             let thread = std::thread::Builder::new().name("tables".to_owned());
             let thread = thread.spawn(write).map(Some);
             thread.map_err(fault("starting a thread"))

@@ -138,10 +138,11 @@ pub fn open(
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
         let (path, memory) = (settings.dir.join(MIRROR), settings.table_cache_bytes);
-        let mut session = match open_session(&config, &cluster_id, &path, memory, own_clock).await {
-            Ok(session) => session,
-            Err(error) => return opened.send(Err(error)).or(Ok(())),
-        };
+        let mut session =
+            match open_session(&config, &cluster_id, &path, memory, own_clock, |_| ()).await {
+                Ok(session) => session,
+                Err(error) => return opened.send(Err(error)).or(Ok(())),
+            };
         drop(opened.send(Ok(session.mirror.reader())));
         let mark = Arc::clone(&session.mark);
         tokio::select! {
@@ -175,15 +176,18 @@ pub fn open(
     Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
 }
 
-/// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt.
+/// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt. `prepare` is
+/// called before anything is loaded into the mirror.
 pub(crate) async fn open_session(
     config: &Config,
     cluster_id: &str,
     path: &Path,
     memory: usize,
     clock: Arc<dyn Clock>,
+    prepare: fn(&Mirror),
 ) -> Result<Session> {
     let start = async |mirror: Mirror| {
+        prepare(&mirror);
         let mut session = Session::new(config, cluster_id, mirror, Arc::clone(&clock))?;
         session.catch_up().await?;
         Ok(session)

@@ -143,7 +143,7 @@ impl Export {
                 // leave a database that looks as if it were in use.
                 Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
             }
-            false => open_session(config, cluster_id, scratch, memory, clock).await?,
+            false => open_session(config, cluster_id, scratch, memory, clock, |_| ()).await?,
         };
         let why = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
         let by = source.note(IMPORTED_BY)?;

@@ -69,7 +69,17 @@ impl Import {
             // Glance.
             require_trigger_privilege(config).await?;
         }
-        let session = open_session(config, &identify(config).await?, path, memory, clock).await?;
+        let cluster_id = identify(config).await?;
+        // No node serves from this data directory yet, so the import may take all of the disk's time.
+        let session = open_session(
+            config,
+            &cluster_id,
+            path,
+            memory,
+            clock,
+            Mirror::stop_pacing,
+        )
+        .await?;
         let mut import = Self {
             soft_deleted: SoftDeletedTracker::new(&session.mirror, config)?,
             name: name.to_owned(),
@@ -256,8 +266,15 @@ pub async fn reopen(
     (scratch, memory): (&Path, usize),
     clock: Arc<dyn Clock>,
 ) -> Result<()> {
-    let mut session =
-        open_session(config, &identify(config).await?, scratch, memory, clock).await?;
+    let mut session = open_session(
+        config,
+        &identify(config).await?,
+        scratch,
+        memory,
+        clock,
+        |_| (),
+    )
+    .await?;
     let guard = |view: &View| match view.note(CLOSED)? {
         Some(why) if why.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
             "{EXPORT_IN_PROGRESS}, so it contains only part of the registry; run the export again"

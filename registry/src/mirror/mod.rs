@@ -63,6 +63,12 @@ impl Mirror {
         Store::open(path, memory_bytes, Remember::STANDARD).map(Self)
     }
 
+    /// Lets checkpoints write as fast as the disk allows. They normally write small pieces one at a time, so that they
+    /// do not delay the commits of a running node.
+    pub fn stop_pacing(&self) {
+        self.0.stop_pacing();
+    }
+
     /// Replaces the mirror's contents with a snapshot taken from either kind of backend. Blocks.
     pub fn load(&mut self, from: &mut dyn io::Read) -> Result<(), Fault> {
         (self.0).replace(|transaction| snapshot::import(transaction, None, from))
