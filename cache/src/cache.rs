@@ -245,11 +245,12 @@ impl Cache {
         // Count the read in the disk tier even if memory serves it. Otherwise the disk tier would evict such chunks as
         // unused.
         let disk = &self.pool.slot_table;
-        let on_disk = disk.find(name);
-        let from_disk = on_disk.as_ref().and_then(|slot| disk.bytes(slot));
-        let found = match from_disk {
-            Some(bytes) => (bytes, Whereabouts::Disk),
-            None => (self.read_from_memory(name, on_disk)?, Whereabouts::Memory),
+        let found = match disk.find(name).map(|slot| disk.try_into_bytes(slot)) {
+            Some(Ok(bytes)) => (bytes, Whereabouts::Disk),
+            unverified => {
+                let on_disk = unverified.and_then(Result::err);
+                (self.read_from_memory(name, on_disk)?, Whereabouts::Memory)
+            }
         };
         add_to_counter(&self.counters.hits, 1);
         Some(found)

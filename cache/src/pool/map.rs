@@ -134,13 +134,13 @@ pub(super) fn open_segment(
     })
 }
 
-/// Creates an in-memory segment of `slots` slots and returns their handles. The memory is locked against swapping if
-/// the process's limit allows it.
+/// Creates an in-memory segment of `slots` slots and returns their handles, and whether the memory is locked against
+/// swapping. It is locked if the process's limit allows that.
 ///
 /// The memory tier's bytes are copied into sockets. Its pages are too small for `sendfile` to save anything, and with
 /// `sendfile` every fill would need new pages (see [`SlotHandle::prepare_overwrite`]), which cost six times as much as
 /// the fill.
-pub(super) fn open_memory(slots: u32) -> io::Result<Vec<SlotHandle>> {
+pub(super) fn open_memory(slots: u32) -> io::Result<(Vec<SlotHandle>, bool)> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
     file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))?;
     let shared = SegmentContext {
@@ -168,7 +168,7 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<SlotHandle>> {
             "cannot lock the memory cache, so it may be swapped out; raise RLIMIT_MEMLOCK to prevent that"
         );
     }
-    Ok(slot_handles(&segment, 0, slots))
+    Ok((slot_handles(&segment, 0, slots), locked == 0))
 }
 
 /// Returns the options for mapping a file of `slots` slots.

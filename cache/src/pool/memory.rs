@@ -23,14 +23,18 @@ pub(crate) struct Memory {
 impl Memory {
     /// Creates a memory tier with as many slots as fit in `size` bytes, possibly none. Memory is allocated on demand.
     pub(crate) fn open(size: u64, intervals: VerifyIntervals) -> Self {
-        let handles = match chunk_index(size) {
-            0 => Ok(Vec::new()),
+        let opened = match chunk_index(size) {
+            0 => Ok((Vec::new(), false)),
             slots => open_memory(slots),
         };
-        let handles = handles.unwrap_or_else(|error| {
+        let (handles, is_locked) = opened.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot allocate the memory cache (cache.memory); continuing without it");
-            Vec::new()
+            (Vec::new(), false)
         });
+        let intervals = match is_locked {
+            true => intervals.for_locked_memory(),
+            false => intervals,
+        };
         let slots = u32::try_from(handles.len()).unwrap_or(u32::MAX);
         let handles = handles.into_iter().map(|handle| (handle, None)).collect();
         let slot_table = SlotTable::new(slots, intervals, handles);

@@ -6,6 +6,7 @@
 
 mod checksum;
 mod index;
+mod keyed_hash;
 mod layout;
 mod map;
 mod mappings;

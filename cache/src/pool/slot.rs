@@ -11,7 +11,7 @@
 //! Residency is checked with mincore(2), at most once per slot per residency interval, because that call costs more
 //! than the rest of a hit. This leaves two gaps in which pages can be reread from disk and go unverified until the
 //! audit interval ends: pages that leave memory and return within one residency interval, and pages of data that is
-//! already being sent to a slow client.
+//! already being sent to a slow client. Locked memory needs no such check.
 //!
 //! If the disk fails while the kernel reads pages for a socket, the write fails and the connection ends. If it fails
 //! while this process reads the mapping, SIGBUS would kill the process. [`Slot::populate`] therefore faults in all
@@ -145,6 +145,14 @@ impl VerifyIntervals {
         }
     }
 
+    /// Turns off residency checks, for pages that cannot leave memory.
+    pub(super) fn for_locked_memory(self) -> Self {
+        Self {
+            residency: PoolMillis::MAX,
+            ..self
+        }
+    }
+
     pub(super) fn now(&self) -> PoolMillis {
         PoolMillis::try_from(self.opened.elapsed().as_millis()).map_or(u64::MAX, |now| now + 1)
     }
@@ -219,7 +227,12 @@ impl Slot {
 
     /// Returns the bytes as a slice of the mapping that pins this slot.
     pub(super) fn pin(self: &Arc<Self>) -> Bytes {
-        Bytes::from_owner(Pin(Arc::clone(self)))
+        Arc::clone(self).into_bytes()
+    }
+
+    /// Converts this reference into a slice of the mapping that pins the slot.
+    pub(super) fn into_bytes(self: Arc<Self>) -> Bytes {
+        Bytes::from_owner(Pin(self))
     }
 
     /// Whether the bytes may be served without verifying them now.

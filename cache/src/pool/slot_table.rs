@@ -17,6 +17,7 @@ use bytes::Bytes;
 use super::{
     checksum,
     index::{IndexEntry, PINNED_PRIORITY, SlotContents},
+    keyed_hash::KeyedHash,
     map::{Residency, SlotHandle},
     slot::{FreeList, Slot, VerifyIntervals},
 };
@@ -45,7 +46,7 @@ pub(crate) struct SlotTable {
 }
 
 struct State {
-    by_name: HashMap<ChunkName, u32>,
+    by_name: HashMap<ChunkName, u32, KeyedHash>,
     /// The slots indexed by number, up to the highest number used so far.
     by_number: Vec<Option<Arc<Slot>>>,
     eviction: Eviction,
@@ -74,7 +75,7 @@ impl SlotTable {
             .clone()
             .filter(|entry| entry.priority == PINNED_PRIORITY);
         let mut state = State {
-            by_name: HashMap::with_capacity(entries.clone().count()),
+            by_name: HashMap::with_capacity_and_hasher(entries.clone().count(), KeyedHash::new()),
             by_number: Vec::new(),
             eviction: Eviction::new(slots),
             pinned: pinned
@@ -116,6 +117,14 @@ impl SlotTable {
     /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
     pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         slot.is_servable(&self.intervals).then(|| slot.pin())
+    }
+
+    /// Converts the slot into a slice that pins it, or returns the slot if it must be verified first.
+    pub(crate) fn try_into_bytes(&self, slot: Arc<Slot>) -> Result<Bytes, Arc<Slot>> {
+        match slot.is_servable(&self.intervals) {
+            true => Ok(slot.into_bytes()),
+            false => Err(slot),
+        }
     }
 
     /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Blocks.
