@@ -14,7 +14,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, Write as _},
+    io::{self, IoSlice, Write as _},
     num::NonZeroU64,
     os::{
         fd::AsRawFd,
@@ -28,7 +28,7 @@ use std::{
 use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::{
     fs::{Advice as FileAdvice, FallocateFlags, MemfdFlags, fadvise, memfd_create},
-    io::Errno,
+    io::{Errno, pwritev},
     param::page_size,
 };
 
@@ -363,14 +363,25 @@ impl SlotHandle {
         let len: usize = pieces.iter().map(|piece| piece.as_ref().len()).sum();
         let len = u32::try_from(len).ok().filter(|len| *len <= CHUNK_SIZE);
         let len = len.ok_or(Errno::FBIG)?;
-        let mut pieces = pieces.iter().map(AsRef::as_ref);
+        let mut pieces = pieces.iter().map(AsRef::<[u8]>::as_ref);
         if let Some(mut room) = self.pages_to_reuse(len) {
             return pieces.try_for_each(|piece| room.write_all(piece));
         }
         let mut offset = self.offset() as u64;
-        for piece in pieces {
-            self.segment.file.write_all_at(piece, offset)?;
-            offset += piece.len() as u64;
+        // Pass all pieces in one call, because the kernel chooses the size of its folios by the length of the write.
+        let pieces = pieces.filter(|piece| !piece.is_empty());
+        let mut slices: Vec<_> = pieces.map(IoSlice::new).collect();
+        let mut rest = slices.as_mut_slice();
+        while !rest.is_empty() {
+            match pwritev(&*self.segment.file, rest, offset) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => {
+                    IoSlice::advance_slices(&mut rest, written);
+                    offset += written as u64;
+                }
+                Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         self.populate(len)
     }
