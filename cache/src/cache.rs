@@ -7,6 +7,7 @@
 mod audit;
 mod fill_task;
 mod hot;
+mod large;
 mod source;
 mod stats;
 mod tiers;
@@ -44,8 +45,8 @@ const LOOKUP_BATCH_SIZE: usize = 4096;
 pub struct Config {
     /// Directory of the disk tier.
     pub dir: PathBuf,
-    /// Hard limit of the memory tier, in bytes. A newly filled chunk is served from memory while it is written to disk.
-    /// With 0 there is no memory tier, and fills wait for the disk write.
+    /// Hard limit of the memory tier, in bytes. A newly filled chunk is served from memory while it is written to disk,
+    /// unless its image is large ([`Source::is_large`]). With 0 there is no memory tier, and fills wait for the disk.
     pub memory: u64,
     /// Hard limit of the disk tier, in bytes (but at least four chunks). Space is allocated on demand, 256 MiB at a
     /// time. If the existing disk tier is larger, the excess is released in the background.
@@ -58,7 +59,7 @@ pub struct Config {
     /// Serve frequently read chunks from the disk tier's pages, if `sendfile` can be used on them. This pays off when
     /// most traffic is unencrypted.
     pub hot_on_disk: bool,
-    /// Concurrency limit for each of these: writes from memory to disk, slot verifications, and source reads together
+    /// Concurrency limit for each of these: writes to the disk tier, slot verifications, and source reads together
     /// with [`Cache::keep`] calls. A source can replace the last two with its own permits ([`Source::permit`]).
     pub max_fills: usize,
     /// A read verifies a chunk again if its last verification is older than this. Zero verifies on every read.
@@ -99,7 +100,7 @@ pub struct Cache {
     fill_permits: Arc<Semaphore>,
     /// Permits for verifying slots. They are separate so that a slow source cannot delay verification.
     check_permits: Arc<Semaphore>,
-    /// Permits for writing chunks from the memory tier to disk.
+    /// Permits for writing chunks to the disk tier.
     write_permits: Arc<Semaphore>,
     /// Remaining budget, in bytes, for chunks held outside both tiers.
     unpooled_budget: Arc<Semaphore>,
@@ -245,7 +246,10 @@ impl Cache {
         // Count the read in the disk tier even if memory serves it. Otherwise the disk tier would evict such chunks as
         // unused.
         let disk = &self.pool.slot_table;
-        let found = match disk.find(name).map(|slot| disk.try_into_bytes(slot)) {
+        let on_disk = disk.find(name).inspect(|slot| {
+            slot.count_read(hot::HOT_READ_THRESHOLD);
+        });
+        let found = match on_disk.map(|slot| disk.try_into_bytes(slot)) {
             Some(Ok(bytes)) => (bytes, Whereabouts::Disk),
             unverified => {
                 let on_disk = unverified.and_then(Result::err);

@@ -18,6 +18,9 @@ use std::{
 
 /// Maximum value of a cached chunk's read counter.
 const MAX_USES: u8 = 15;
+/// The read counter of a chunk that was cached before anyone read it. The first read sets the counter to 0, as a fill
+/// does.
+const UNREAD: u8 = u8::MAX;
 /// Reads that a chunk needs while in the small queue to be promoted to the main queue.
 const PROMOTE_USES: u8 = 1;
 /// The small queue's target size is the number of slots divided by this.
@@ -49,19 +52,38 @@ impl Uses {
     /// Records one read.
     pub(crate) fn increment(&self) {
         let uses = self.0.load(Ordering::Relaxed);
-        if uses < MAX_USES {
+        if uses != MAX_USES {
             // A concurrent increment may be lost. That is fine, since the count is only a hint.
-            self.0.store(uses + 1, Ordering::Relaxed);
+            self.0.store(uses.wrapping_add(1), Ordering::Relaxed);
         }
     }
 
+    /// Records that nobody has read the chunk yet, so that its first read does not count as a repeated one.
+    pub(crate) fn set_unread(&self) {
+        self.0.store(UNREAD, Ordering::Relaxed);
+    }
+
     pub(crate) fn get(&self) -> u8 {
-        self.0.load(Ordering::Relaxed)
+        match self.0.load(Ordering::Relaxed) {
+            UNREAD => 0,
+            uses => uses,
+        }
     }
 
     pub(crate) fn set(&self, uses: u8) {
         self.0.store(uses.min(MAX_USES), Ordering::Relaxed);
     }
+}
+
+/// Which chunks may be evicted to make room for a new one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Victims {
+    /// No chunk. Only free slots are used.
+    None,
+    /// Chunks in the small queue that were read at most once, while that queue is longer than its target.
+    Cold,
+    /// Any chunk that is neither pinned nor being read.
+    Any,
 }
 
 /// The S3-FIFO state: the small, main and ghost queues.
@@ -130,10 +152,12 @@ impl Eviction {
         self.main.retain(|entry| stays(*entry));
     }
 
-    /// Chooses the entry to evict, or returns `None` if every entry is pinned or being read. `look` returns an entry's
-    /// state, or `None` if its chunk is gone. The caller must keep read counts from rising during the call.
+    /// Chooses the entry to evict, or returns `None` if every entry is pinned, being read or not among `victims`. `look`
+    /// returns an entry's state, or `None` if its chunk is gone. The caller must keep read counts from rising during
+    /// the call.
     pub(crate) fn choose_victim<'a>(
         &mut self,
+        victims: Victims,
         look: impl Fn(QueueEntry) -> Option<Candidate<'a>>,
     ) -> Option<QueueEntry> {
         // An entry whose chunk is pinned or being read cannot be evicted, so the loop skips it and queues it again.
@@ -149,6 +173,14 @@ impl Eviction {
                 (true, true) => self.small.len() >= self.small_target,
                 (small_has, _) => small_has,
             };
+            let is_allowed = match victims {
+                Victims::None => false,
+                Victims::Cold => from_small && self.small.len() > self.small_target,
+                Victims::Any => true,
+            };
+            if !is_allowed {
+                return None;
+            }
             let queue = if from_small {
                 &mut self.small
             } else {

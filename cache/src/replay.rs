@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::eviction::{Candidate, Eviction, QueueEntry, Uses};
+use crate::eviction::{Candidate, Eviction, QueueEntry, Uses, Victims};
 
 /// A simulated pool that tracks chunk identifiers but holds no data.
 pub struct Replay {
@@ -119,7 +119,7 @@ impl Replay {
 
     fn evict(&mut self) -> Option<u32> {
         let slots = &self.slots;
-        let ticket = self.eviction.choose_victim(|ticket| {
+        let ticket = self.eviction.choose_victim(Victims::Any, |ticket| {
             let entry = slots.get(ticket.slot as usize)?.as_ref()?;
             (entry.generation == ticket.generation).then_some(Candidate {
                 uses: &entry.uses,

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Cache, Damage, Permit, Source, Tier, Work, stats::add_to_counter, tiers::Filled};
+use super::{
+    Cache, Damage, Permit, Source, Tier, Work, large::DiskFill, stats::add_to_counter,
+    tiers::Filled,
+};
 use crate::{
     chunk::ChunkName,
     errors::Error,
@@ -192,8 +195,21 @@ impl Cache {
                 return Err(failed(format!("received {got} bytes, expected {len}")));
             }
             let (cache, keep) = (Arc::clone(self), source.keep());
+            let on_disk = match source.is_large() {
+                true => self.fill_to_disk(name, &pieces, keep).await,
+                false => DiskFill::Unverified,
+            };
+            let is_verified = match on_disk {
+                DiskFill::Stored(filled) => {
+                    add_to_counter(&self.counters.fill_bytes, len.into());
+                    return Ok(filled);
+                }
+                DiskFill::Verified => true,
+                DiskFill::Unverified => false,
+            };
             let stored = spawn_blocking(move || {
-                (ChunkName::of(&pieces) == name).then(|| cache.admit(name, pieces, keep))
+                let is_intact = is_verified || ChunkName::of(&pieces) == name;
+                is_intact.then(|| cache.admit(name, pieces, keep))
             });
             let stored = stored
                 .await

@@ -1,8 +1,8 @@
 //! Moves frequently read (hot) chunks from the memory tier to the disk tier's page cache.
 //!
 //! The kernel sends a disk file's pages in large folios, which costs a fifth less than copying from memory, and the
-//! move frees a memory slot. If the kernel later evicts those pages, the chunk returns to the memory tier and is not
-//! moved again.
+//! move frees a memory slot. If the kernel evicts the pages of a hot chunk, the chunk is copied to the memory tier and
+//! is not moved again. That also applies to the chunks of large images, which start in the page cache (`large`).
 
 use std::{slice, sync::Arc};
 
@@ -13,7 +13,7 @@ use crate::{chunk::ChunkName, pool::Slot, sync::spawn_blocking};
 
 /// Number of reads after which a chunk is "hot" and moves to the disk tier's page cache. The move costs about as much
 /// as `sendfile` saves on this many reads, so it is not worthwhile for a burst of a few dozen clients.
-const HOT_READ_THRESHOLD: u8 = 64;
+pub(super) const HOT_READ_THRESHOLD: u8 = 64;
 
 impl Cache {
     /// Returns the chunk from the memory tier, and starts moving it to disk if it has become hot. `on_disk` is the disk

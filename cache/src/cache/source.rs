@@ -18,6 +18,12 @@ pub trait Source: Send + Sync + 'static {
         Keep::Both
     }
 
+    /// Returns true if the chunk belongs to an image that is too large to stay in the memory tier. The chunk then goes
+    /// straight to the disk tier if possible.
+    fn is_large(&self) -> bool {
+        false
+    }
+
     /// Reads exactly the `len` bytes of the chunk. A short read is an error.
     fn read(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, String>> + Send;
 

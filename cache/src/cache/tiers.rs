@@ -107,6 +107,6 @@ impl Cache {
     }
 }
 
-fn record_write_failure(error: &io::Error) {
+pub(super) fn record_write_failure(error: &io::Error) {
     tracing::warn!(%error, "a chunk could not be written to the cache");
 }

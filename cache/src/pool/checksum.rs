@@ -12,13 +12,17 @@ use twox_hash::XxHash3_64;
 
 static SEED: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
 
-/// Computes the checksum of `pieces`. Never returns 0, which means "no checksum".
+/// Stands for the checksum of bytes that matched their digest, if none was taken. It equals no checksum, so the next
+/// verification computes the digest and takes the checksum then.
+pub(super) const DEFERRED: u64 = 1;
+
+/// Computes the checksum of `pieces`. Never returns [`DEFERRED`], or 0, which means "no checksum".
 pub(super) fn compute_checksum<T: AsRef<[u8]>>(pieces: &[T]) -> u64 {
     let mut sum = XxHash3_64::with_seed(*SEED);
     for piece in pieces {
         sum.write(piece.as_ref());
     }
-    sum.finish().max(1)
+    sum.finish().max(DEFERRED + 1)
 }
 
 #[cfg(test)]

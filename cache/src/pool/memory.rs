@@ -12,7 +12,10 @@ use super::{
     slot::{Slot, VerifyIntervals},
     slot_table::{Reach, SlotTable},
 };
-use crate::chunk::{ChunkName, chunk_index};
+use crate::{
+    chunk::{ChunkName, chunk_index},
+    eviction::Victims,
+};
 
 /// The memory tier of one cache.
 pub(crate) struct Memory {
@@ -44,7 +47,7 @@ impl Memory {
     /// Stores a copy of a verified chunk, and returns its slot and a slice that pins the slot. Returns `None` if every
     /// slot is pinned, there are no slots, or the write fails.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> Option<(Arc<Slot>, Bytes)> {
-        let evict = || self.slot_table.evict().is_some();
+        let evict = || self.slot_table.evict(Victims::Any).is_some();
         let mut handle = self.slot_table.take_free(evict)?;
         if let Err(error) = handle.write(pieces) {
             // Out of memory, for example. The caller falls back to the disk tier.
@@ -54,7 +57,8 @@ impl Memory {
         }
         let contents = SlotContents::from_pieces(name, pieces);
         let sum = checksum::compute_checksum(pieces);
-        let slot = self.slot_table.insert(handle, contents, sum, true);
+        let now = Some(self.slot_table.now());
+        let slot = self.slot_table.insert(handle, contents, sum, now);
         let bytes = slot.pin();
         Some((slot, bytes))
     }

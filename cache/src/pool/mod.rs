@@ -16,6 +16,7 @@ mod slot;
 mod slot_table;
 #[cfg(test)]
 mod tests;
+mod unnamed;
 
 use std::{
     io,
@@ -46,10 +47,12 @@ pub use self::{
 pub(crate) use self::{
     memory::Memory,
     slot::{Slot, VerifyIntervals},
+    unnamed::UnnamedSlot,
 };
 use crate::{
     chunk::ChunkName,
     errors::{Error, is_transient},
+    eviction::Victims,
     sync::Mutex,
 };
 
@@ -199,23 +202,35 @@ impl Pool {
         sum: u64,
         write: impl FnOnce(&mut SlotHandle) -> io::Result<bool>,
     ) -> io::Result<Option<Arc<Slot>>> {
+        let Some((handle, in_memory)) = self.write_slot(Victims::Any, write)? else {
+            return Ok(None);
+        };
+        let (number, resident_at) = (handle.number(), in_memory.then(|| self.slot_table.now()));
+        let slot = self.slot_table.insert(handle, contents, sum, resident_at);
+        self.mark_dirty(number);
+        Ok(Some(slot))
+    }
+
+    /// Takes a slot, evicting one of `victims` if necessary, and calls `write` on it. Returns the slot and the result
+    /// of `write`, or `Ok(None)` if there is no slot.
+    fn write_slot<T>(
+        &self,
+        victims: Victims,
+        write: impl FnOnce(&mut SlotHandle) -> io::Result<T>,
+    ) -> io::Result<Option<(SlotHandle, T)>> {
         let failed = |_: &io::Error| {
             self.failed_writes.fetch_add(1, Ordering::Relaxed);
         };
-        let Some(mut handle) = self.take_writable_slot().inspect_err(failed)? else {
+        let Some(mut handle) = self.take_writable_slot(victims).inspect_err(failed)? else {
             return Ok(None);
         };
-        let in_memory = match write(&mut handle).inspect_err(failed) {
-            Ok(in_memory) => in_memory,
+        match write(&mut handle).inspect_err(failed) {
+            Ok(result) => Ok(Some((handle, result))),
             Err(error) => {
                 self.slot_table.return_unused(handle);
-                return Err(error);
+                Err(error)
             }
-        };
-        let number = handle.number();
-        let slot = self.slot_table.insert(handle, contents, sum, in_memory);
-        self.mark_dirty(number);
-        Ok(Some(slot))
+        }
     }
 
     /// Marks a slot as changed in the index.
@@ -333,10 +348,10 @@ impl Pool {
     }
 
     /// Takes a slot that can be overwritten, skipping slots that the kernel is still sending from.
-    fn take_writable_slot(&self) -> io::Result<Option<SlotHandle>> {
+    fn take_writable_slot(&self, victims: Victims) -> io::Result<Option<SlotHandle>> {
         let mut busy = Vec::new();
         let found = loop {
-            let Some(handle) = self.allocate_slot() else {
+            let Some(handle) = self.allocate_slot(victims) else {
                 break Ok(None);
             };
             match handle.prepare_overwrite() {
@@ -357,9 +372,10 @@ impl Pool {
         found
     }
 
-    /// Takes a free slot. If there is none, grows the pool or, failing that, evicts a chunk.
-    fn allocate_slot(&self) -> Option<SlotHandle> {
-        self.slot_table.take_free(|| self.grow() || self.evict())
+    /// Takes a free slot. If there is none, grows the pool or, failing that, evicts one of `victims`.
+    fn allocate_slot(&self, victims: Victims) -> Option<SlotHandle> {
+        self.slot_table
+            .take_free(|| self.grow() || self.evict(victims))
     }
 
     /// Adds a segment. Returns `false` if the size limit is reached, the disk has no space to spare, or a recent
@@ -404,9 +420,9 @@ impl Pool {
         }
     }
 
-    /// Evicts the least valuable chunk. Returns `false` if all chunks are pinned.
-    fn evict(&self) -> bool {
-        let number = self.slot_table.evict();
+    /// Evicts the least valuable chunk. Returns `false` if none of `victims` can go.
+    fn evict(&self, victims: Victims) -> bool {
+        let number = self.slot_table.evict(victims);
         number.inspect(|number| self.mark_dirty(*number)).is_some()
     }
 }

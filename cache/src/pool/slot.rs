@@ -103,7 +103,7 @@ impl FreeList {
 }
 
 /// A point in time: milliseconds since the pool was opened, plus one. 0 means never.
-type PoolMillis = u64;
+pub(super) type PoolMillis = u64;
 
 /// How often a tier verifies a slot (`audit`) and checks that its pages are in memory (`residency`), and the clock for
 /// both.
@@ -125,7 +125,7 @@ pub(crate) struct Slot {
     /// When the pages were last known to be in memory.
     resident_at: AtomicU64,
     /// Checksum of the bytes, taken when they matched the digest. 0 if they were never verified, so that only the index
-    /// says what the slot holds.
+    /// says what the slot holds. `checksum::DEFERRED` if they matched, but no checksum has been taken yet.
     checksum: AtomicU64,
     /// Number of reads, counted up to the hot threshold (`cache/hot.rs`). A concurrent increment may be lost.
     reads: AtomicU8,

@@ -19,11 +19,11 @@ use super::{
     index::{IndexEntry, PINNED_PRIORITY, SlotContents},
     keyed_hash::KeyedHash,
     map::{Residency, SlotHandle},
-    slot::{FreeList, Slot, VerifyIntervals},
+    slot::{FreeList, PoolMillis, Slot, VerifyIntervals},
 };
 use crate::{
     chunk::ChunkName,
-    eviction::{Candidate, Eviction, QueueEntry},
+    eviction::{Candidate, Eviction, QueueEntry, Victims},
     sync::RwLock,
 };
 
@@ -171,15 +171,20 @@ impl SlotTable {
         Some(good)
     }
 
-    /// Registers a newly written slot as holding a chunk with checksum `sum`. `in_memory` means that the verified bytes
-    /// are resident and need not be read from disk. If another slot already holds the chunk, frees `handle` and returns
-    /// that slot.
+    /// Returns the current time on this tier's clock.
+    pub(super) fn now(&self) -> PoolMillis {
+        self.intervals.now()
+    }
+
+    /// Registers a newly written slot as holding a chunk with checksum `sum`. `resident_at` is when the verified bytes
+    /// were put into memory, or `None` if they must be read from disk. If another slot already holds the chunk, frees
+    /// `handle` and returns that slot.
     pub(super) fn insert(
         &self,
         handle: SlotHandle,
         contents: SlotContents,
         sum: u64,
-        in_memory: bool,
+        resident_at: Option<PoolMillis>,
     ) -> Arc<Slot> {
         let slot = {
             let mut state = self.state.write();
@@ -193,8 +198,8 @@ impl SlotTable {
             state.insert(handle, contents, &self.free)
         };
         slot.set_checksum(sum);
-        if in_memory {
-            slot.mark_verified(self.intervals.now());
+        if let Some(at) = resident_at {
+            slot.mark_verified(at);
         }
         slot
     }
@@ -224,8 +229,8 @@ impl SlotTable {
         Some((removed.number(), removed.contents().len))
     }
 
-    /// Evicts the least valuable chunk and returns its slot number. Returns `None` if all chunks are pinned.
-    pub(super) fn evict(&self) -> Option<u32> {
+    /// Evicts the least valuable chunk and returns its slot number. Returns `None` if none of `victims` can go.
+    pub(super) fn evict(&self, victims: Victims) -> Option<u32> {
         let removed = {
             let mut state = self.state.write();
             let State {
@@ -234,7 +239,7 @@ impl SlotTable {
                 pinned,
                 ..
             } = &mut *state;
-            let chosen = eviction.choose_victim(|entry| {
+            let chosen = eviction.choose_victim(victims, |entry| {
                 let candidate = eviction_candidate(by_number, entry)?;
                 let is_pinned = pinned.contains(&candidate.key);
                 Some(Candidate {

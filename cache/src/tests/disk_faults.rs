@@ -82,6 +82,10 @@ struct StoreSource {
 }
 
 impl Source for StoreSource {
+    fn is_large(&self) -> bool {
+        self.number % 2 == 1
+    }
+
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         let read = self.store.chunk(self.number);
         let mut data = read.map_err(|error| error.to_string())?;

@@ -139,6 +139,10 @@ struct Alone {
 }
 
 impl Source for Alone {
+    fn is_large(&self) -> bool {
+        any(2) == 0
+    }
+
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         let busy = self.busy.swap(true, Ordering::SeqCst);
         assert!(!busy, "two fills of one chunk at once");

@@ -44,6 +44,9 @@ pub struct CacheConfig {
     /// Size of the memory tier, in bytes. 0 disables it.
     #[serde(with = "values::size")]
     pub memory: u64,
+    /// The chunks of an image of more than this many bytes go straight to the disk tier, through the page cache.
+    #[serde(with = "values::size")]
+    pub large_image_size: u64,
     /// Maximum number of concurrent chunk reads per store, and of concurrent chunk verifications in the disk tier.
     pub max_fills: usize,
     /// Timeout for reading one chunk from one of the image's locations.
@@ -157,6 +160,7 @@ impl Default for CacheConfig {
             keep_free: 1 << 30,
             sendfile: true,
             memory: 512 << 20,
+            large_image_size: 256 << 20,
             max_fills: 16,
             fill_timeout: Duration::from_secs(120),
             outage_pause: Duration::from_secs(5),

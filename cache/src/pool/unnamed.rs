@@ -1,0 +1,72 @@
+//! Writes a chunk to the disk tier in two steps: first its bytes, through the page cache, and then its digest.
+//!
+//! Between the steps the slot is in neither the slot table nor the index, so no reader can find it. After a crash it is
+//! a free slot.
+
+use std::{io, sync::Arc};
+
+use bytes::Bytes;
+
+use super::{Pool, Slot, checksum, index::SlotContents, map::SlotHandle, slot::PoolMillis};
+use crate::{chunk::ChunkName, eviction::Victims};
+
+/// A slot that has a chunk's bytes but no digest. It must be passed to [`Pool::publish`] or [`Pool::discard`].
+pub(crate) struct UnnamedSlot {
+    handle: SlotHandle,
+    len: u32,
+    written_at: PoolMillis,
+}
+
+impl UnnamedSlot {
+    /// Returns the length of the slot's chunk.
+    pub(crate) fn chunk_len(&self) -> u32 {
+        self.len
+    }
+}
+
+impl Pool {
+    /// Writes a chunk to a slot. Returns `Ok(None)` if no slot is free and none of `victims` can be evicted. Blocks.
+    pub(crate) fn write_unnamed(
+        &self,
+        pieces: &[Bytes],
+        victims: Victims,
+    ) -> io::Result<Option<UnnamedSlot>> {
+        let len: usize = pieces.iter().map(Bytes::len).sum();
+        let written = self.write_slot(victims, |handle| handle.write(pieces))?;
+        Ok(written.map(|(handle, ())| UnnamedSlot {
+            handle,
+            len: u32::try_from(len).unwrap_or(u32::MAX),
+            written_at: self.slot_table.now(),
+        }))
+    }
+
+    /// Makes a written chunk readable. `name` must be the digest of the bytes that were written, which count as
+    /// verified at the time of the write. If the chunk is cached already, returns its existing slot.
+    pub(crate) fn publish(&self, unnamed: UnnamedSlot, name: ChunkName) -> Arc<Slot> {
+        let UnnamedSlot {
+            handle,
+            len,
+            written_at,
+        } = unnamed;
+        let (number, contents) = (handle.number(), SlotContents { name, len });
+        let slot = self
+            .slot_table
+            .insert(handle, contents, checksum::DEFERRED, Some(written_at));
+        self.mark_dirty(number);
+        slot
+    }
+
+    /// Publishes a chunk that no client has asked for. For eviction, its first read then counts like a fill.
+    pub(crate) fn publish_unread(&self, unnamed: UnnamedSlot, name: ChunkName) {
+        let number = unnamed.handle.number();
+        let slot = self.publish(unnamed, name);
+        if slot.number() == number {
+            slot.uses().set_unread();
+        }
+    }
+
+    /// Frees a slot without ever making its bytes readable.
+    pub(crate) fn discard(&self, unnamed: UnnamedSlot) {
+        self.slot_table.return_unused(unnamed.handle);
+    }
+}
