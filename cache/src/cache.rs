@@ -8,6 +8,7 @@ mod audit;
 mod fill_task;
 mod hot;
 mod large;
+mod pending;
 mod source;
 mod stats;
 mod tiers;
@@ -25,6 +26,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use self::stats::{Counters, add_to_counter};
 pub use self::{
+    pending::PendingChunks,
     source::{Damage, Keep, Permit, Source, Work},
     stats::Stats,
 };
@@ -102,6 +104,9 @@ pub struct Cache {
     check_permits: Arc<Semaphore>,
     /// Permits for writing chunks to the disk tier.
     write_permits: Arc<Semaphore>,
+    /// Permits for the slots of running uploads ([`PendingChunks`]). These cannot be evicted, so they may fill only half
+    /// of the disk tier.
+    pending_slots: Arc<Semaphore>,
     /// Remaining budget, in bytes, for chunks held outside both tiers.
     unpooled_budget: Arc<Semaphore>,
     unpooled_wait: Duration,
@@ -168,7 +173,10 @@ impl Cache {
         let unpooled = usize::try_from(config.unpooled_size.max(CHUNK_SIZE.into()));
         let unpooled = unpooled.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let permits = config.max_fills.clamp(1, Semaphore::MAX_PERMITS);
+        let (_, slots) = pool.usage();
+        let pending_slots = usize::try_from(slots / 2).unwrap_or(0);
         Ok(Self {
+            pending_slots: Arc::new(Semaphore::new(pending_slots)),
             hot_on_disk: config.hot_on_disk && pool.supports_sendfile(),
             memory,
             pool,

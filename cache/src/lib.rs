@@ -33,7 +33,9 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{Cache, Config, Damage, Keep, Permit, Source, Stats, Whereabouts, Work};
+pub use cache::{
+    Cache, Config, Damage, Keep, PendingChunks, Permit, Source, Stats, Whereabouts, Work,
+};
 pub use chunk::{
     CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, fingerprint, is_zero,
     overlapping_chunks, range_in_chunk,

@@ -47,6 +47,8 @@ pub struct CacheConfig {
     /// The chunks of an image of more than this many bytes go straight to the disk tier, through the page cache.
     #[serde(with = "values::size")]
     pub large_image_size: u64,
+    /// Whether the upload of an image above `large_image_size` leaves its chunks in the disk tier.
+    pub warm_uploads: bool,
     /// Maximum number of concurrent chunk reads per store, and of concurrent chunk verifications in the disk tier.
     pub max_fills: usize,
     /// Timeout for reading one chunk from one of the image's locations.
@@ -161,6 +163,7 @@ impl Default for CacheConfig {
             sendfile: true,
             memory: 512 << 20,
             large_image_size: 256 << 20,
+            warm_uploads: true,
             max_fills: 16,
             fill_timeout: Duration::from_secs(120),
             outage_pause: Duration::from_secs(5),

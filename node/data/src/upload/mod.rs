@@ -24,6 +24,7 @@ pub mod pipeline;
 pub mod resumable;
 pub mod staging;
 mod task;
+mod warm;
 
 pub use task::rules;
 

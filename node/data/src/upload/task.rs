@@ -28,6 +28,7 @@ use super::{
     cleanup::{MAX_RETRY_DELAY, retry_delays},
     commit_outcome::{CommitOutcome, classify_rejection},
     lease::UploadLease,
+    warm::WarmUpload,
 };
 use crate::{
     copies::writer,
@@ -177,9 +178,11 @@ impl UploadTask {
     }
 
     async fn work(&mut self) -> Result<(), UploadError> {
-        match self.store_data().await {
-            Ok((data, manifest)) => self.commit(data, manifest).await,
+        let warm = WarmUpload::start(&self.plane, &self.job);
+        match self.store_data(warm.as_ref()).await {
+            Ok((data, manifest)) => self.commit(data, manifest, warm).await,
             Err(broken) => {
+                drop(warm);
                 self.report_failure(public_cause(&broken));
                 self.discard_body();
                 self.abort_upload().await;
@@ -203,7 +206,10 @@ impl UploadTask {
 
     /// Receives the data and makes it durable (steps 2 and 3). After an error, either nothing is left in the store or
     /// `removal_failed` is set.
-    async fn store_data(&mut self) -> Result<(UploadedData, Manifest), TransferError> {
+    async fn store_data(
+        &mut self,
+        warm: Option<&WarmUpload>,
+    ) -> Result<(UploadedData, Manifest), TransferError> {
         self.key_lock = writer::lock(&self.plane, &self.job.store, self.lease.id).await?;
         let key = self.job.image.id.to_string();
         let config = &self.plane.config;
@@ -221,6 +227,9 @@ impl UploadTask {
         let (store, image, size) = (&self.job.store, &self.job.image, self.job.declared);
         let (mut writer, copies) =
             writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
+        if let Some(warm) = warm {
+            writer = warm.wrap(&self.plane, size, writer);
+        }
         let received = pipeline::receive(
             &mut self.job.body,
             writer.as_mut(),
@@ -260,7 +269,12 @@ impl UploadTask {
     }
 
     /// Commits the upload (step 4), retrying until the registry reports a definite outcome.
-    async fn commit(&mut self, data: UploadedData, manifest: Manifest) -> Result<(), UploadError> {
+    async fn commit(
+        &mut self,
+        data: UploadedData,
+        manifest: Manifest,
+        warm: Option<WarmUpload>,
+    ) -> Result<(), UploadError> {
         let (id, upload) = (self.lease.id, self.lease.upload);
         let since = tokio::time::Instant::now();
         let mut delays = retry_delays();
@@ -314,6 +328,9 @@ impl UploadTask {
             tokio::time::sleep(delays.next().unwrap_or(MAX_RETRY_DELAY)).await;
         }
         let name = ManifestName(data.manifest.name);
+        if let Some(warm) = warm {
+            warm.commit(&self.plane, id, name, &manifest);
+        }
         self.plane.data.manifests.insert(name, manifest);
         Ok(())
     }

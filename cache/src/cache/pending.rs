@@ -1,0 +1,96 @@
+//! Keeps the chunks of an upload in the disk tier, so that the image's first download is a hit.
+//!
+//! The chunks are written while the upload runs, but have no digest, so no reader can find them. They get their digests
+//! from the manifest once the upload has been committed. If it fails, their slots become free again. Nothing here waits:
+//! a chunk is skipped if the disk is busy or has no room.
+
+use std::{
+    mem, slice,
+    sync::{Arc, OnceLock},
+};
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{Cache, tiers::record_write_failure};
+use crate::{
+    chunk::is_zero,
+    eviction::Victims,
+    manifest::Manifest,
+    pool::UnnamedSlot,
+    sync::{Mutex, spawn_blocking},
+};
+
+/// The chunks that one upload has written to the disk tier. When the last reference is dropped, they become readable if
+/// [`PendingChunks::commit`] was called, and are discarded otherwise.
+pub struct PendingChunks {
+    cache: Arc<Cache>,
+    /// Limits this upload's concurrent writes, each of which holds one of its buffers. Closed after a failed write.
+    writes: Arc<Semaphore>,
+    /// Each chunk's index in the image, its slot, and its share of the cache's limit on pending slots.
+    written: Mutex<Vec<(u32, UnnamedSlot, OwnedSemaphorePermit)>>,
+    manifest: OnceLock<Manifest>,
+}
+
+impl PendingChunks {
+    /// Starts collecting the chunks of an upload. At most `max_writes` of them are being written at any time.
+    pub fn new(cache: Arc<Cache>, max_writes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            cache,
+            writes: Arc::new(Semaphore::new(max_writes.min(Semaphore::MAX_PERMITS))),
+            written: Mutex::default(),
+            manifest: OnceLock::new(),
+        })
+    }
+
+    /// Starts writing the image's whole chunk at `index` in the background, or skips it. Evicts only chunks that were
+    /// read at most once.
+    pub fn offer(self: &Arc<Self>, index: u32, chunk: Bytes) {
+        let acquire = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
+        let (Some(own_write), Some(write), Some(room)) = (
+            acquire(&self.writes),
+            acquire(&self.cache.write_permits),
+            acquire(&self.cache.pending_slots),
+        ) else {
+            return;
+        };
+        let pending = Arc::clone(self);
+        // Detach the task. The panic hook reports a panic in it.
+        drop(spawn_blocking(move || {
+            let _permits = (own_write, write);
+            if is_zero(&chunk) {
+                return;
+            }
+            let pool = &pending.cache.pool;
+            match pool.write_unnamed(slice::from_ref(&chunk), Victims::Cold) {
+                Ok(Some(slot)) => pending.written.lock().push((index, slot, room)),
+                Ok(None) => {}
+                Err(error) => {
+                    pending.writes.close();
+                    record_write_failure(&error);
+                }
+            }
+        }));
+    }
+
+    /// Makes the chunks readable as soon as all writes have ended. `manifest` must have been computed from the bytes
+    /// that were offered, because the chunks count as verified against it.
+    pub fn commit(self: Arc<Self>, manifest: &Manifest) {
+        self.manifest.get_or_init(|| manifest.clone());
+    }
+}
+
+impl Drop for PendingChunks {
+    fn drop(&mut self) {
+        let written = mem::take(&mut *self.written.lock());
+        for (index, slot, _room) in written {
+            let manifest = self.manifest.get();
+            let manifest =
+                manifest.filter(|manifest| manifest.chunk_len(index) == slot.chunk_len());
+            match manifest.and_then(|manifest| manifest.chunk(index).name()) {
+                Some(name) => self.cache.pool.publish_unread(slot, name),
+                None => self.cache.pool.discard(slot),
+            }
+        }
+    }
+}
