@@ -24,6 +24,9 @@ use crate::{
     process::{self, Process},
 };
 
+/// Turns off the access log, because the baseline servers do not write one either.
+pub(crate) const NO_ACCESS_LOG: &str = "[log]\naccess = false\n";
+
 /// A running node.
 pub(crate) struct Glimpse {
     pub(crate) process: Process,

@@ -47,7 +47,7 @@ struct Arguments {
 enum Table {
     #[command(flatten)]
     Harness(harness::Command),
-    /// Benchmark one node: metadata, upload, download, ranges, restart and memory
+    /// Benchmark one node: metadata, upload, download, ranges, TLS, restart and memory
     #[command(after_help = "Example:\n  glimpse-bench node --quick")]
     Node(Options),
     /// Benchmark tokens, policy, import, and listing one project among many

@@ -17,6 +17,8 @@ pub(crate) enum PassCriterion {
     Below(f64),
     /// The row is informational. Any ratio passes, but the baseline must have run.
     Informational,
+    /// The row is informational and has no baseline. It passes if Glimpse was measured.
+    Unpaired,
 }
 
 /// One result of Glimpse, compared with that of a baseline (`peer`).
@@ -53,6 +55,7 @@ impl Row {
             PassCriterion::AtMost(x) => (format!("<= {x} x"), ratio.map(|r| r <= x)),
             PassCriterion::Below(x) => (format!("< {x}"), ratio.and(ours).map(|o| o < x)),
             PassCriterion::Informational => ("-".to_owned(), ratio.map(|_| true)),
+            PassCriterion::Unpaired => ("-".to_owned(), ours.map(|_| true)),
         };
         Self {
             id,
@@ -89,12 +92,12 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
 /// Prints the table, writes it to `file` as JSON, and returns whether every row passed.
 pub(crate) fn report(rows: &[Row], file: &Path) -> Result<bool> {
     println!(
-        "\n{:<16} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  holds",
+        "\n{:<18} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  holds",
         "id", "what", "ours", "peer", "unit", "ratio", "bar"
     );
     for row in rows {
         println!(
-            "{:<16} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  {}",
+            "{:<18} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  {}",
             row.id,
             row.what,
             format_number(row.ours),

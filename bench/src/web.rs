@@ -42,6 +42,14 @@ impl HttpServer {
         start_nginx(dir, "nginx", &server, "")
     }
 
+    /// Starts nginx serving the files in `root` over TLS 1.3, with the certificate and key in the given PEM files.
+    pub(crate) fn nginx_tls(dir: &Path, root: &Path, cert: &Path, key: &Path) -> Result<Self> {
+        let server = format!(
+            "sendfile on; root {root:?}; ssl_certificate {cert:?}; ssl_certificate_key {key:?}; ssl_protocols TLSv1.3;"
+        );
+        start_nginx_listening(dir, "nginx-tls", "ssl", &server, "")
+    }
+
     /// Starts nginx serving the files in `root` through buffers, without `sendfile`.
     pub(crate) fn nginx_buffered(dir: &Path, root: &Path) -> Result<Self> {
         let root = root.display();
@@ -150,6 +158,17 @@ pub(crate) fn install_varnish() -> Result<()> {
 
 /// Starts nginx with `server` and `http` as extra directives in the blocks of those names.
 fn start_nginx(dir: &Path, name: &str, server: &str, http: &str) -> Result<HttpServer> {
+    start_nginx_listening(dir, name, "", server, http)
+}
+
+/// Starts nginx with `listen` as extra parameters of that directive, and `server` and `http` as extra directives.
+fn start_nginx_listening(
+    dir: &Path,
+    name: &str,
+    listen: &str,
+    server: &str,
+    http: &str,
+) -> Result<HttpServer> {
     install_nginx()?;
     let own = dir.join(name);
     let _ = fs::remove_dir_all(&own);
@@ -161,7 +180,7 @@ events {{ worker_connections 4096; }}
 http {{ access_log off; tcp_nopush on; default_type application/octet-stream; keepalive_requests 1000000000;
   log_format bytes '$body_bytes_sent'; {http}
   client_body_temp_path {d}/t1; proxy_temp_path {d}/t2; fastcgi_temp_path {d}/t3; uwsgi_temp_path {d}/t4; scgi_temp_path {d}/t5;
-  server {{ listen 127.0.0.1:{port}; {server} }} }}\n"
+  server {{ listen 127.0.0.1:{port} {listen}; {server} }} }}\n"
     );
     let file = own.join("nginx.conf");
     fs::write(&file, config)?;

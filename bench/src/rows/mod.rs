@@ -6,11 +6,15 @@ mod boot;
 mod cache;
 mod cluster;
 mod create;
+mod curl;
 mod database;
 mod edge;
 mod failover;
+mod fresh_image;
+mod instructions;
 mod large;
 mod list_flat;
+mod members;
 mod memory;
 mod migration;
 mod nodes;
@@ -21,6 +25,7 @@ mod serve;
 mod show_list;
 mod side;
 mod stores;
+mod tls;
 mod traces;
 mod two_copies;
 mod upload;
@@ -36,11 +41,18 @@ pub(crate) use restart::crash_tables;
 pub(crate) use stores::stores;
 pub(crate) use workers::workers;
 
-use std::{path::PathBuf, time::Instant};
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+    time::Instant,
+};
 
 use anyhow::Result;
+use rustix::fs::{Advice, fadvise};
 
-use crate::{Options, api::Api, baseline::TRACING_OFF, glance::Glance, glimpse::Glimpse, row::Row};
+use crate::{
+    Options, api::Api, baseline::TRACING_OFF, glance::Glance, glimpse::Glimpse, process, row::Row,
+};
 
 /// The CPU that the server and the client share in the serving benchmarks. On loopback, two CPUs would contend for one
 /// socket, which can reverse the ranking.
@@ -55,6 +67,15 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         "upload",
         "download",
         "ranges",
+        "ranges-4k",
+        "ranges-1m",
+        serve::ALTERNATING,
+        serve::SHOW_STATIC,
+        tls::ROW,
+        fresh_image::UPLOAD,
+        fresh_image::FIRST_DOWNLOAD,
+        members::ROW,
+        instructions::ROW,
         "list-flat",
         "memory",
         "restart",
@@ -96,6 +117,10 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     }
     let mut record = |id, result| record_failure(&mut failed, id, result);
     record("download", serve::run(options, reference, &mut rows));
+    record(tls::ROW, tls::run(options, &mut rows));
+    record(fresh_image::UPLOAD, fresh_image::run(options, &mut rows));
+    record(members::ROW, members::run(options, &mut rows));
+    record(instructions::ROW, instructions::run(options, &mut rows));
     record("list-flat", list_flat::run(options, &mut rows));
     record("memory", memory::run(options, &reference_memory, &mut rows));
     record("restart", restart::run(options, &mut rows));
@@ -135,6 +160,15 @@ fn record_failure(failed: &mut Vec<&'static str>, id: &'static str, result: Resu
     }
 }
 
+/// Pins this process and its descendants to [`PINNED_CPU`] while `measure` runs. A server that starts meanwhile
+/// inherits the CPU, and sizes its thread pools for it.
+fn pinned<T>(measure: impl FnOnce() -> Result<T>) -> Result<T> {
+    process::pin(std::process::id(), PINNED_CPU)?;
+    let result = measure();
+    process::pin(std::process::id(), None)?;
+    result
+}
+
 /// The default number of images that Glimpse and Glance each hold.
 const IMAGES: usize = 1000;
 
@@ -162,9 +196,25 @@ fn random_file(options: &Options, name: &str) -> Result<PathBuf> {
     let path = options.dir.join("www").join(name);
     if std::fs::metadata(&path).map(|m| m.len()).ok() != Some(options.object_bytes()) {
         std::fs::create_dir_all(options.dir.join("www"))?;
-        let mut random =
-            std::io::Read::take(std::fs::File::open("/dev/urandom")?, options.object_bytes());
-        std::io::copy(&mut random, &mut std::fs::File::create(&path)?)?;
+        write_random(&path, options.object_bytes())?;
     }
     Ok(path)
+}
+
+/// Replaces a file with new random bytes. It syncs them, so that their writeback does not disturb a measurement.
+fn write_random(path: &Path, bytes: u64) -> Result<()> {
+    let mut random = std::io::Read::take(File::open("/dev/urandom")?, bytes);
+    let mut file = File::create(path)?;
+    std::io::copy(&mut random, &mut file)?;
+    Ok(file.sync_all()?)
+}
+
+/// Evicts the files from the page cache.
+fn drop_pages(files: &[PathBuf]) -> Result<()> {
+    for file in files {
+        let file = File::open(file)?;
+        file.sync_all()?;
+        fadvise(&file, 0, None, Advice::DontNeed)?;
+    }
+    Ok(())
 }

@@ -1,130 +1,200 @@
-//! The `download` and `ranges` benchmarks: serving a large cached image, compared with Glance and nginx. Servers and
-//! client are pinned to one CPU.
+//! The `download`, `ranges`, `ranges-4k`, `ranges-1m`, `ranges-alternating` and `show-static` benchmarks: serving an
+//! uploaded image from its third download on, compared with nginx, lighttpd and Glance. Servers and client are pinned
+//! to one CPU, and Glimpse and the file servers write no access log.
+
+use std::path::Path;
 
 use anyhow::Result;
 
-use super::side::Side;
+use super::side::{ServerRounds, Side, best, measure};
 use crate::{
     Options,
     glance::Glance,
-    glimpse::Glimpse,
-    process,
+    glimpse::{Glimpse, NO_ACCESS_LOG},
+    load::{self, LoadStats, RequestPattern},
     row::{PassCriterion, Row},
     web::HttpServer,
 };
 
+pub(super) const ALTERNATING: &str = "ranges-alternating";
+pub(super) const SHOW_STATIC: &str = "show-static";
+
 pub(super) const RANGE: u64 = 64 << 10;
+pub(super) const SMALL_RANGE: u64 = 4 << 10;
 pub(super) const RANGE_CONNECTIONS: usize = 32;
+const SHOW_CONNECTIONS: usize = 64;
+
+/// The ID and the range size of each row of ranges, and its goals against nginx and against lighttpd.
+const RANGE_ROWS: [(&str, u64, [f64; 2]); 3] = [
+    ("ranges-4k", SMALL_RANGE, [1.3, 0.85]),
+    ("ranges", RANGE, [1.3, 1.0]),
+    ("ranges-1m", 1 << 20, [1.0, 1.0]),
+];
+
+/// The number of file servers. They follow Glimpse in a list of sides: nginx, then lighttpd.
+const FILE_SERVERS: usize = 2;
 
 pub(super) fn run(
     options: &Options,
     reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
-    if !options.wants("download") && !options.wants("ranges") {
+    let ranges = RANGE_ROWS.map(|(id, ..)| id);
+    let mut ids = ["download", ALTERNATING, SHOW_STATIC]
+        .into_iter()
+        .chain(ranges);
+    if !ids.any(|id| options.wants(id)) {
         return Ok(());
     }
-    let file = super::object_file(options)?;
+    let (file, root) = (super::object_file(options)?, options.dir.join("www"));
     let data = super::fresh_data_dir(options, "glimpse-serve")?;
-    // Pin before starting the servers, so that each sizes its thread pools for one CPU.
-    process::pin(std::process::id(), super::PINNED_CPU)?;
-    let node = Glimpse::start(options, &data)?;
-    let id = node.api.create("object")?;
-    node.api.upload(&id, &file)?;
-    let ours = Side::from_process(
-        "glimpse",
-        &node.process,
-        node.api,
-        &format!("/v2/images/{id}/file"),
-    );
-    let nginx = options.start_peer("nginx", || {
-        HttpServer::nginx(&options.dir, &options.dir.join("www"))
-    });
-    let nginx = nginx
-        .as_ref()
-        .map(|n| Side::from_process("nginx", &n.process, n.api, "/object"));
-    let peer = match reference {
-        Some(r) if options.wants("download") => {
-            let id = r.api.create("object")?;
-            r.api.upload(&id, &file)?;
-            let path = format!("/v2/images/{id}/file");
-            Some(Side::from_process("reference", &r.process, r.api, &path))
-        }
-        _ => None,
-    };
-    process::pin(std::process::id(), super::PINNED_CPU)?;
-    for side in [Some(&ours), nginx.as_ref(), peer.as_ref()]
-        .into_iter()
-        .flatten()
-    {
-        process::pin(side.pid, super::PINNED_CPU)?;
-        side.download_whole(1, 2.0)?;
-        side.download_whole(1, 2.0)?;
-    }
-    if options.wants("download") {
-        for connections in [1, 8] {
-            let (mut we, mut they, mut reference) = (Vec::new(), Vec::new(), Vec::new());
-            for _ in options.each_round() {
-                we.push(
-                    ours.download_whole(connections, options.seconds())?
-                        .cpu_per_gib(),
-                );
-                if let Some(side) = &nginx {
-                    they.push(
-                        side.download_whole(connections, options.seconds())?
-                            .cpu_per_gib(),
-                    );
-                }
-                if let Some(side) = &peer {
-                    reference.push(
-                        side.download_whole(connections, options.seconds())?
-                            .cpu_per_gib(),
-                    );
-                }
-            }
-            let what = format!("warm download, {connections} connections, server CPU");
-            rows.push(Row::new(
-                "download",
-                format!("{what}, reference"),
-                "s/GiB",
-                &we,
-                &reference,
-                PassCriterion::AtMost(0.1),
-            ));
-            rows.push(Row::new(
-                "download",
-                format!("{what}, nginx sendfile"),
-                "s/GiB",
-                &we,
-                &they,
-                PassCriterion::AtMost(1.1),
-            ));
-        }
-    }
-    if options.wants("ranges") {
-        let ranges = |side: &Side| {
-            side.ranges(RANGE, options, RANGE_CONNECTIONS)
-                .map(|f| f.requests_per_second())
+    super::pinned(|| {
+        let servers = match options.has_peers() {
+            true => vec![
+                ("nginx", HttpServer::nginx(&options.dir, &root)?),
+                ("lighttpd", HttpServer::lighttpd(&options.dir, &root)?),
+            ],
+            false => Vec::new(),
         };
-        let (mut we, mut they) = (Vec::new(), Vec::new());
-        for _ in options.each_round() {
-            we.push(ranges(&ours)?);
-            if let Some(side) = &nginx {
-                they.push(ranges(side)?);
-            }
+        let node = Glimpse::start_with(options, &data, NO_ACCESS_LOG)?;
+        let upload = || Side::upload("glimpse", &node.process, node.api, &file);
+        let mut sides = vec![upload()?];
+        for (name, server) in &servers {
+            sides.push(Side::from_process(
+                name,
+                &server.process,
+                server.api,
+                "/object",
+            ));
         }
-        rows.push(Row::new(
-            "ranges",
-            "warm random 64 KiB ranges, 32 connections, nginx sendfile",
-            "1/s",
-            &we,
-            &they,
-            PassCriterion::AtLeast(1.2),
-        ));
-    }
-    process::pin(std::process::id(), None)?;
-    if let Some(side) = &peer {
-        process::pin(side.pid, None)?;
+        if let Some(glance) = reference.filter(|_| options.wants("download")) {
+            sides.push(Side::upload(
+                "reference",
+                &glance.process,
+                glance.api,
+                &file,
+            )?);
+        }
+        sides.iter().try_for_each(Side::warm_up)?;
+        if options.wants("download") {
+            downloads(options, &sides, rows)?;
+        }
+        sides.truncate(1 + FILE_SERVERS);
+        ranges_of_one_image(options, &sides, rows)?;
+        // The remaining rows compare Glimpse with nginx only.
+        sides.truncate(2);
+        if options.wants(SHOW_STATIC) {
+            rows.push(shows(options, &sides, &root)?);
+        }
+        if options.wants(ALTERNATING) {
+            let second = upload()?;
+            second.warm_up()?;
+            rows.push(ranges_of_two_images(options, &sides, &second)?);
+        }
+        Ok(())
+    })
+}
+
+fn downloads(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -> Result<()> {
+    let cpu = LoadStats::cpu_per_gib;
+    for connections in [1, 8] {
+        let (ours, peers) = measure(options, sides, "download", |side| {
+            side.download_whole(connections, options.seconds())
+        })?;
+        let file_servers = peers.get(..FILE_SERVERS).unwrap_or_default();
+        let cheapest = best(file_servers, |peer| -peer.median(cpu));
+        let what = format!("warm download, {connections} connections, server CPU");
+        for (peer, bar) in [(peers.get(FILE_SERVERS), 0.1), (cheapest, 1.0)] {
+            rows.push(ours.compare(
+                "download",
+                &what,
+                "s/GiB",
+                cpu,
+                peer,
+                PassCriterion::AtMost(bar),
+            ));
+        }
     }
     Ok(())
+}
+
+fn ranges_of_one_image(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -> Result<()> {
+    for (id, len, bars) in RANGE_ROWS.into_iter().filter(|(id, ..)| options.wants(id)) {
+        let (ours, peers) = measure(options, sides, id, |side| {
+            side.ranges(len, options, RANGE_CONNECTIONS)
+        })?;
+        let what = format!(
+            "warm random {} KiB ranges, {RANGE_CONNECTIONS} connections",
+            len >> 10
+        );
+        for (peer, bar) in bars.into_iter().enumerate() {
+            rows.push(rate_row(
+                id,
+                &what,
+                &ours,
+                peers.get(peer),
+                PassCriterion::AtLeast(bar),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Measures ranges of which none is for the same image as the previous request on its connection. Both images have the
+/// same data, so the node sends the same chunks as in `ranges-4k`. nginx serves its one file.
+fn ranges_of_two_images(options: &Options, sides: &[Side], second: &Side) -> Result<Row> {
+    let (ours, peers) = measure(options, sides, ALTERNATING, |side| {
+        let other = if side.pid == second.pid { second } else { side };
+        let pattern = RequestPattern::AlternatingRanges {
+            paths: [side.path.clone(), other.path.clone()],
+            len: SMALL_RANGE,
+            size: options.object_bytes(),
+        };
+        load::load(
+            side.pid,
+            side.api,
+            RANGE_CONNECTIONS,
+            options.seconds(),
+            &pattern,
+        )
+    })?;
+    let what = "warm random 4 KiB ranges of two images in turn";
+    Ok(rate_row(
+        ALTERNATING,
+        what,
+        &ours,
+        peers.first(),
+        PassCriterion::Informational,
+    ))
+}
+
+/// Compares image shows with a file server that sends the same bytes from a file in `root`.
+fn shows(options: &Options, sides: &[Side], root: &Path) -> Result<Row> {
+    let mut records = vec![sides[0].with_path(sides[0].image_path())];
+    std::fs::write(
+        root.join("record"),
+        records[0].api.get_bytes(&records[0].path)?,
+    )?;
+    records.extend(sides[1..].iter().map(|side| side.with_path("/record")));
+    let (ours, peers) = measure(options, &records, SHOW_STATIC, |side| {
+        side.download_whole(SHOW_CONNECTIONS, options.seconds())
+    })?;
+    let what = format!("image shows, {SHOW_CONNECTIONS} connections");
+    Ok(rate_row(
+        SHOW_STATIC,
+        &what,
+        &ours,
+        peers.first(),
+        PassCriterion::AtLeast(1.5),
+    ))
+}
+
+fn rate_row(
+    id: &'static str,
+    what: &str,
+    ours: &ServerRounds,
+    peer: Option<&ServerRounds>,
+    bar: PassCriterion,
+) -> Row {
+    ours.compare(id, what, "1/s", LoadStats::requests_per_second, peer, bar)
 }

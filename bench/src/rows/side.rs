@@ -1,4 +1,6 @@
-//! A server that takes part in a comparison, and the standard loads that are applied to it.
+//! A server that takes part in a comparison, the standard loads that are applied to it, and their interleaved rounds.
+
+use std::{path::Path, time::Duration};
 
 use anyhow::Result;
 
@@ -7,7 +9,13 @@ use crate::{
     api::Api,
     load::{self, LoadStats, RequestPattern},
     process::Process,
+    row::{PassCriterion, Row, median},
 };
+
+/// The number of downloads after which an object counts as warm.
+pub(super) const WARM_UP_DOWNLOADS: usize = 2;
+
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A server and the object that it serves.
 pub(super) struct Side {
@@ -32,6 +40,44 @@ impl Side {
         }
     }
 
+    /// Uploads `file` to a new image of the Image API `api`, and returns the server with that image's data.
+    pub(super) fn upload(
+        name: &'static str,
+        process: &Process,
+        api: Api,
+        file: &Path,
+    ) -> Result<Self> {
+        let id = api.create("object")?;
+        api.upload(&id, file)?;
+        Ok(Self::from_process(
+            name,
+            process,
+            api,
+            &format!("/v2/images/{id}/file"),
+        ))
+    }
+
+    /// Returns the path of the image whose data is this server's object.
+    pub(super) fn image_path(&self) -> &str {
+        self.path.trim_end_matches("/file")
+    }
+
+    /// Returns the same server with another object.
+    pub(super) fn with_path(&self, path: &str) -> Self {
+        Self {
+            path: path.to_owned(),
+            ..*self
+        }
+    }
+
+    /// Downloads the whole object [`WARM_UP_DOWNLOADS`] times.
+    pub(super) fn warm_up(&self) -> Result<()> {
+        for _ in 0..WARM_UP_DOWNLOADS {
+            load::fan_in(&[(self.pid, self.api)], 1, &self.path, DOWNLOAD_TIMEOUT)?;
+        }
+        Ok(())
+    }
+
     /// Downloads the whole object repeatedly for `seconds`.
     pub(super) fn download_whole(&self, connections: usize, seconds: f64) -> Result<LoadStats> {
         let ask = RequestPattern::Same(self.path.clone());
@@ -45,11 +91,102 @@ impl Side {
         options: &Options,
         connections: usize,
     ) -> Result<LoadStats> {
+        self.ranges_for(len, options, connections, options.seconds())
+    }
+
+    /// Reads random ranges of `len` bytes for `seconds`.
+    pub(super) fn ranges_for(
+        &self,
+        len: u64,
+        options: &Options,
+        connections: usize,
+        seconds: f64,
+    ) -> Result<LoadStats> {
         let ask = RequestPattern::Ranges {
             path: self.path.clone(),
             len,
             size: options.object_bytes(),
         };
-        load::load(self.pid, self.api, connections, options.seconds(), &ask)
+        load::load(self.pid, self.api, connections, seconds, &ask)
     }
+}
+
+/// One server's measurements from each round.
+pub(super) struct ServerRounds {
+    pub(super) name: &'static str,
+    rounds: Vec<LoadStats>,
+}
+
+impl ServerRounds {
+    pub(super) fn all(&self, figure: fn(&LoadStats) -> f64) -> Vec<f64> {
+        self.rounds.iter().map(figure).collect()
+    }
+
+    pub(super) fn median(&self, figure: fn(&LoadStats) -> f64) -> f64 {
+        median(&self.all(figure)).unwrap_or(0.0)
+    }
+
+    /// Returns a result row with only this server's measurements, and no baseline to compare them with.
+    pub(super) fn row(
+        &self,
+        id: &'static str,
+        what: &str,
+        unit: &'static str,
+        figure: fn(&LoadStats) -> f64,
+    ) -> Row {
+        let rounds = self.all(figure);
+        Row::new(id, what, unit, &rounds, &[], PassCriterion::Informational)
+    }
+
+    /// Returns a result row that compares this server with `peer`, which is `None` if it did not run.
+    pub(super) fn compare(
+        &self,
+        id: &'static str,
+        what: &str,
+        unit: &'static str,
+        figure: fn(&LoadStats) -> f64,
+        peer: Option<&Self>,
+        bar: PassCriterion,
+    ) -> Row {
+        let what = format!("{what}; {}", peer.map_or("no peer", |peer| peer.name));
+        let theirs = peer.map(|peer| peer.all(figure)).unwrap_or_default();
+        Row::new(id, what, unit, &self.all(figure), &theirs, bar)
+    }
+}
+
+/// Measures all servers in interleaved rounds. Returns the results of the first (Glimpse) and of the others.
+pub(super) fn measure(
+    options: &Options,
+    sides: &[Side],
+    id: &str,
+    load: impl Fn(&Side) -> Result<LoadStats>,
+) -> Result<(ServerRounds, Vec<ServerRounds>)> {
+    let mut all: Vec<ServerRounds> = Vec::new();
+    all.extend(sides.iter().map(|side| ServerRounds {
+        name: side.name,
+        rounds: Vec::new(),
+    }));
+    for _ in options.each_round() {
+        for (side, measured) in sides.iter().zip(&mut all) {
+            measured.rounds.push(load(side)?);
+        }
+    }
+    for measured in &all {
+        println!(
+            "{id:<18} {:<16} {:>6.2} GB/s {:>7.4} CPU s/GiB {:>8.0} requests/s",
+            measured.name,
+            measured.median(LoadStats::gigabytes_per_second),
+            measured.median(LoadStats::cpu_per_gib),
+            measured.median(|figures| figures.requests_per_second()),
+        );
+    }
+    Ok((all.remove(0), all))
+}
+
+/// Returns the server with the highest `merit`.
+pub(super) fn best(
+    peers: &[ServerRounds],
+    merit: impl Fn(&ServerRounds) -> f64,
+) -> Option<&ServerRounds> {
+    peers.iter().max_by(|a, b| merit(a).total_cmp(&merit(b)))
 }

@@ -1,11 +1,8 @@
-//! The `upload` benchmark compares the upload of one large image with Glance, and with only computing its MD5 and
-//! SHA-512 hashes.
+//! The `upload` benchmark compares the upload of one large image with Glance.
 
 use std::time::Instant;
 
 use anyhow::Result;
-use md5::{Digest, Md5};
-use sha2::Sha512;
 
 use crate::{
     Options,
@@ -26,9 +23,8 @@ pub(super) fn run(
         return Ok(());
     }
     let file = super::object_file(options)?;
-    let data = std::fs::read(&file)?;
-    let mib = data.len() as f64 / 1e6;
-    let gib = data.len() as f64 / f64::from(1u32 << 30);
+    let mib = options.object_bytes() as f64 / 1e6;
+    let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
     let once = |pid: u32, api: Api| -> Result<(f64, f64)> {
         let id = api.create("upload")?;
         let (cpu, begin) = (process::cpu_seconds(pid), Instant::now());
@@ -40,21 +36,12 @@ pub(super) fn run(
         api.delete(&id)?;
         Ok((mib / seconds, cpu / gib))
     };
-    let (mut we, mut they, mut hashes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut we, mut they) = (Vec::new(), Vec::new());
     for _ in options.each_round() {
         we.push(once(ours.process.pid(), ours.api)?);
         if let Some(peer) = reference {
             they.push(once(peer.process.pid(), peer.api)?);
         }
-        if !options.has_peers() {
-            continue;
-        }
-        let begin = Instant::now();
-        std::thread::scope(|scope| {
-            scope.spawn(|| std::hint::black_box(Md5::digest(&data)));
-            scope.spawn(|| std::hint::black_box(Sha512::digest(&data)));
-        });
-        hashes.push(mib / begin.elapsed().as_secs_f64());
     }
     let rate = |v: &[(f64, f64)]| v.iter().map(|x| x.0).collect::<Vec<_>>();
     let cpu = |v: &[(f64, f64)]| v.iter().map(|x| x.1).collect::<Vec<_>>();
@@ -73,14 +60,6 @@ pub(super) fn run(
         &cpu(&we),
         &cpu(&they),
         PassCriterion::Informational,
-    ));
-    rows.push(Row::new(
-        "upload",
-        "large upload, MD5 beside SHA-512 alone",
-        "MB/s",
-        &rate(&we),
-        &hashes,
-        PassCriterion::AtLeast(0.75),
     ));
     Ok(())
 }

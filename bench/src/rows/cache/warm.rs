@@ -7,45 +7,12 @@ use super::{CacheFixture, Side};
 use crate::{
     Options,
     load::LoadStats,
-    row::{PassCriterion, Row, median},
+    row::{PassCriterion, Row},
+    rows::side::{ServerRounds, best, measure},
     web::HttpServer,
 };
 
 const RANGE_CONNECTIONS: usize = 32;
-
-/// Returns how many seconds to read from each server before measurements start. After serving a chunk 64 times, a node
-/// moves it from the memory tier to the disk tier, and that must not happen during a measurement.
-fn warm_up_seconds(options: &Options) -> f64 {
-    27.0 * options.object_bytes() as f64 / f64::from(1u32 << 30)
-}
-
-/// One server's measurements from each round.
-struct ServerRounds {
-    name: &'static str,
-    rounds: Vec<LoadStats>,
-}
-
-impl ServerRounds {
-    fn all(&self, figure: fn(&LoadStats) -> f64) -> Vec<f64> {
-        self.rounds.iter().map(figure).collect()
-    }
-
-    fn median(&self, figure: fn(&LoadStats) -> f64) -> f64 {
-        median(&self.all(figure)).unwrap_or(0.0)
-    }
-
-    /// Returns a result row with only this server's measurements, and no baseline to compare them with.
-    fn row(
-        &self,
-        id: &'static str,
-        what: &str,
-        unit: &'static str,
-        figure: fn(&LoadStats) -> f64,
-    ) -> Row {
-        let rounds = self.all(figure);
-        Row::new(id, what, unit, &rounds, &[], PassCriterion::Informational)
-    }
-}
 
 pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
     if options.wants("warm-local") {
@@ -76,7 +43,7 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
     };
     sides.extend(servers.iter().map(side));
     for side in &sides {
-        side.download_whole(1, warm_up_seconds(options))?;
+        side.warm_up()?;
     }
     for (id, connections) in whole.into_iter().filter(|(id, _)| wants(id)) {
         let (ours, peers) = measure(options, &sides, id, |side| {
@@ -144,11 +111,9 @@ fn local(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result
         ..stage.glimpse_side(&id)
     };
     let sides = [near, stage.glimpse_side(&stage.id)];
-    // From its second read on, the local image is served from the same cache as the remote one.
-    for _ in 0..3 {
-        for side in &sides {
-            side.download_whole(1, warm_up_seconds(options) / 3.0)?;
-        }
+    // The local image is served from the same cache as the remote one.
+    for side in &sides {
+        side.warm_up()?;
     }
     let (near, far) = measure(options, &sides, "warm-local", |side| {
         side.download_whole(1, options.seconds())
@@ -166,40 +131,6 @@ fn local(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result
         bar,
     ));
     Ok(())
-}
-
-/// Measures all servers in interleaved rounds. Returns the results of the first (Glimpse) and of the others.
-fn measure(
-    options: &Options,
-    sides: &[Side],
-    id: &str,
-    load: impl Fn(&Side) -> Result<LoadStats>,
-) -> Result<(ServerRounds, Vec<ServerRounds>)> {
-    let mut all: Vec<ServerRounds> = Vec::new();
-    all.extend(sides.iter().map(|side| ServerRounds {
-        name: side.name,
-        rounds: Vec::new(),
-    }));
-    for _ in options.each_round() {
-        for (side, measured) in sides.iter().zip(&mut all) {
-            measured.rounds.push(load(side)?);
-        }
-    }
-    for measured in &all {
-        println!(
-            "{id:<10} {:<16} {:>6.2} GB/s {:>7.4} CPU s/GiB {:>8.0} requests/s",
-            measured.name,
-            measured.median(LoadStats::gigabytes_per_second),
-            measured.median(LoadStats::cpu_per_gib),
-            measured.median(|figures| figures.requests_per_second()),
-        );
-    }
-    Ok((all.remove(0), all))
-}
-
-/// Returns the server with the highest `merit`.
-fn best(peers: &[ServerRounds], merit: impl Fn(&ServerRounds) -> f64) -> Option<&ServerRounds> {
-    peers.iter().max_by(|a, b| merit(a).total_cmp(&merit(b)))
 }
 
 /// Adds the result rows for a single connection. Glimpse's CPU cost is compared with that of the cheapest other server,

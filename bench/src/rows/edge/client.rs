@@ -75,7 +75,7 @@ pub(crate) struct VerifyingClient {
 
 impl VerifyingClient {
     /// Connects to a server on the loopback interface.
-    pub(super) fn from_api(api: Api) -> Result<Self> {
+    pub(crate) fn from_api(api: Api) -> Result<Self> {
         Self::connect(api.address(), api.headers)
     }
 
@@ -136,6 +136,25 @@ impl VerifyingClient {
         let head = self.read_response("206", length)?;
         self.stream.read_exact(into)?;
         Ok(head)
+    }
+
+    /// Posts a JSON `body` to `path` and discards the response, whose status must be 200.
+    pub(crate) fn post(&mut self, path: &str, body: &str) -> Result<()> {
+        let lines = format!(
+            "Content-Type: application/json\r\nContent-Length: {}\r\n",
+            body.len()
+        );
+        self.send_request("POST", path, &lines)?;
+        self.stream.get_mut().write_all(body.as_bytes())?;
+        let head = self.read_response("200", 0)?;
+        let length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length:"));
+        let length: usize = length
+            .context("a response without Content-Length")?
+            .trim()
+            .parse()?;
+        Ok(self.stream.read_exact(&mut vec![0; length])?)
     }
 
     fn send_request(&mut self, method: &str, path: &str, more: &str) -> Result<()> {

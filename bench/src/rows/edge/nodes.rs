@@ -13,10 +13,12 @@ use super::{
     network::Host,
     wait_until,
 };
-use crate::{Options, api::Api, glimpse::Glimpse, rows::fresh_data_dir};
-
-/// Turns off the access log, because the baseline servers do not write one either.
-const NO_ACCESS_LOG: &str = "[log]\naccess = false\n";
+use crate::{
+    Options,
+    api::Api,
+    glimpse::{Glimpse, NO_ACCESS_LOG},
+    rows::fresh_data_dir,
+};
 
 /// Settings for an upstream that treats every caller as an admin.
 pub(crate) const ALL_ADMINS: &str = "[auth]\nallow_insecure = true\n";

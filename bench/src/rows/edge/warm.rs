@@ -25,10 +25,6 @@ use crate::{
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 
-/// Seconds of reading from the edge before measurements start. After serving a chunk 64 times, the edge moves it from
-/// the memory tier to the disk tier, and that must not happen during a measurement.
-const WARM_UP: f64 = 27.0;
-
 /// Runs the `warm` benchmark on cached data. The edge has its upstream validate a token from a real Keystone, whereas
 /// the baseline caches check no token.
 pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
@@ -69,12 +65,13 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
                     .map(drop)
             })
         };
+        // These two downloads are also the warm-up.
+        check()?;
         check()?;
         let is_refused = edge.client()?.download(&image).is_err();
         ensure!(is_refused, "the edge serves callers without a token");
         // Flush the data from the cache fills, so that writeback does not disturb a measurement.
         rustix::fs::sync();
-        sides[0].download_whole(1, if options.quick { 1.0 } else { WARM_UP })?;
         let wholes = measure_interleaved(options, &sides, |side| {
             side.download_whole(1, options.seconds())
         })?;

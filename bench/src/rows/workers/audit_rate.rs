@@ -1,10 +1,9 @@
 //! The `audit-rate` benchmark compares the store auditor of an idle node, without rate limits, with single-threaded
 //! `b3sum` on the same files.
 
-use std::{fs::File, path::PathBuf, process::Command, time::Instant};
+use std::{process::Command, time::Instant};
 
 use anyhow::{Result, ensure};
-use rustix::fs::{Advice, fadvise};
 
 use super::{STORE_AUDITOR, WorkerHandle, stored_path, upload_image};
 use crate::{
@@ -12,7 +11,7 @@ use crate::{
     glimpse::Glimpse,
     process,
     row::{PassCriterion, Row},
-    rows::{fresh_data_dir, object_file},
+    rows::{drop_pages, fresh_data_dir, object_file},
 };
 
 const IMAGES: u64 = 2;
@@ -59,14 +58,4 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         &peer,
         PassCriterion::AtLeast(0.7),
     )])
-}
-
-/// Evicts the files from the page cache.
-fn drop_pages(files: &[PathBuf]) -> Result<()> {
-    for file in files {
-        let file = File::open(file)?;
-        file.sync_all()?;
-        fadvise(&file, 0, None, Advice::DontNeed)?;
-    }
-    Ok(())
 }

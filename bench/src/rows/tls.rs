@@ -1,0 +1,84 @@
+//! The `tls` benchmark: the server CPU time of a warm download over TLS, compared with nginx. Servers and client are
+//! pinned to one CPU.
+
+use std::{fs, net::Ipv4Addr};
+
+use anyhow::Result;
+use rcgen::{CertificateParams, KeyPair};
+
+use super::{curl, side::WARM_UP_DOWNLOADS};
+use crate::{
+    Options,
+    glimpse::{Glimpse, NO_ACCESS_LOG},
+    process,
+    row::{PassCriterion, Row},
+    web::HttpServer,
+};
+
+pub(super) const ROW: &str = "tls";
+
+pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+    if !options.wants(ROW) {
+        return Ok(());
+    }
+    curl::install()?;
+    let (dir, file) = (&options.dir, super::object_file(options)?);
+    let (cert, key) = (dir.join("tls-cert.pem"), dir.join("tls-key.pem"));
+    // The key is ECDSA P-256.
+    let pair = KeyPair::generate()?;
+    let params = CertificateParams::new(["localhost".to_owned()])?;
+    fs::write(&cert, params.self_signed(&pair)?.pem())?;
+    fs::write(&key, pair.serialize_pem())?;
+
+    let [ours, theirs] = super::pinned(|| {
+        let nginx = options.start_peer("nginx", || {
+            HttpServer::nginx_tls(dir, &dir.join("www"), &cert, &key)
+        });
+        let data = super::fresh_data_dir(options, "glimpse-tls")?;
+        let settings = format!("[api.tls]\ncert = {cert:?}\nkey = {key:?}\n{NO_ACCESS_LOG}");
+        let node = Glimpse::start_on_address(options, &data, Ipv4Addr::LOCALHOST, &settings)?;
+        let endpoint = format!("https://{}", node.api.address());
+        let url = format!(
+            "{endpoint}/v2/images/{}/file",
+            curl::create_image(&endpoint)?
+        );
+        curl::upload(&url, &file)?;
+
+        let mut sides = vec![(node.process.pid(), url)];
+        if let Some(nginx) = &nginx {
+            sides.push((
+                nginx.process.pid(),
+                format!("https://{}/object", nginx.api.address()),
+            ));
+        }
+        for (_, url) in &sides {
+            for _ in 0..WARM_UP_DOWNLOADS {
+                curl::download(url, options.object_bytes())?;
+            }
+        }
+        let mut rates = [Vec::new(), Vec::new()];
+        for _ in options.each_round() {
+            for ((pid, url), rates) in sides.iter().zip(&mut rates) {
+                rates.push(gib_per_cpu_second(*pid, url, options.object_bytes())?);
+            }
+        }
+        Ok(rates)
+    })?;
+    let what = "warm TLS download, per second of server CPU; nginx";
+    rows.push(Row::new(
+        ROW,
+        what,
+        "GiB/s",
+        &ours,
+        &theirs,
+        PassCriterion::AtLeast(1.3),
+    ));
+    Ok(())
+}
+
+/// Downloads `url` once and returns the GiB that the server `pid` sent per second of its CPU time.
+fn gib_per_cpu_second(pid: u32, url: &str, bytes: u64) -> Result<f64> {
+    let before = process::cpu_seconds(pid);
+    curl::download(url, bytes)?;
+    Ok(bytes as f64 / f64::from(1u32 << 30) / (process::cpu_seconds(pid) - before))
+}
