@@ -1,5 +1,8 @@
 //! The `tracing-off` and `tracing-sampled` benchmarks: what OpenTelemetry traces cost the load of the `ranges` row.
 //! Nodes, client and collector are pinned to one CPU.
+//!
+//! The speed of a shared machine changes from one second to the next by more than these rows have to show. The two
+//! sides therefore take many short turns, in an order that is swapped each time, and each is rated by all of its turns.
 
 use std::{
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
@@ -15,6 +18,7 @@ use anyhow::{Result, ensure};
 
 use super::{
     edge::measure_interleaved,
+    pinned,
     serve::{RANGE, RANGE_CONNECTIONS},
     side::Side,
 };
@@ -22,12 +26,19 @@ use crate::{
     Options,
     baseline::TRACING_OFF,
     glimpse::Glimpse,
-    process,
+    load::LoadStats,
     row::{PassCriterion, Row},
 };
 
 /// The ID of the row that compares tracing with none.
 pub(super) const SAMPLED: &str = "tracing-sampled";
+
+/// The length of one side's turn in seconds.
+const TURN_SECONDS: f64 = 0.2;
+
+/// The average number of ranges that the warm-up reads from each MiB of the image. An older baseline moves a chunk to
+/// another tier at its 64th read, and that must not happen during a measurement.
+const WARM_UP_READS_PER_MIB: u64 = 96;
 
 /// Measures `tracing-off` if `--row` names it. The `--baseline` comparison applies its goal.
 pub(super) fn off(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
@@ -38,17 +49,19 @@ pub(super) fn off(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         options.take_turns,
         "this row needs --baseline with a build that has no tracing"
     );
-    let rates = pinned(|| {
+    let turns = pinned(|| {
         let (_node, side) = start_warm(options, "glimpse-tracing-off", "")?;
-        let rounds = options.each_round().map(|_| rate(options, &side));
-        rounds.collect::<Result<Vec<f64>>>()
+        let turns = options
+            .turns(turn_count(options))
+            .map(|_| take_turn(options, &side));
+        turns.collect::<Result<Vec<LoadStats>>>()
     })?;
     let what = "warm random 64 KiB ranges, tracing off; baseline";
     rows.push(Row::new(
         TRACING_OFF,
         what,
         "1/s",
-        &rates,
+        &[overall_rate(&turns)],
         &[],
         PassCriterion::Informational,
     ));
@@ -66,9 +79,14 @@ pub(super) fn sampled(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         let (_on, on) = start_warm(options, "glimpse-tracing-sampled", &settings)?;
         let (_off, off) = start_warm(options, "glimpse-tracing-off", "")?;
         let before = received.load(Ordering::Relaxed);
-        let [with, without] = measure_interleaved(options, &[on, off], |side| rate(options, side))?;
+        let short_rounds = Options {
+            rounds: turn_count(options),
+            ..options.clone()
+        };
+        let [with, without] =
+            measure_interleaved(&short_rounds, &[on, off], |side| take_turn(options, side))?;
         let bytes = received.load(Ordering::Relaxed) - before;
-        let sampled = with.iter().sum::<f64>() * options.seconds() / 100.0;
+        let sampled = with.iter().map(|turn| turn.requests).sum::<u64>() as f64 / 100.0;
         println!("{SAMPLED}: {bytes} bytes of spans for about {sampled:.0} sampled requests");
         // The IDs and times of one span alone take 40 bytes.
         ensure!(
@@ -82,36 +100,42 @@ pub(super) fn sampled(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         SAMPLED,
         what,
         "1/s",
-        &with,
-        &without,
+        &[overall_rate(&with)],
+        &[overall_rate(&without)],
         PassCriterion::AtLeast(0.95),
     ));
     Ok(())
 }
 
-/// Pins this process while `measure` runs. The nodes that it starts inherit the CPU.
-fn pinned<T>(measure: impl FnOnce() -> Result<T>) -> Result<T> {
-    process::pin(std::process::id(), super::PINNED_CPU)?;
-    let result = measure();
-    process::pin(std::process::id(), None)?;
-    result
-}
-
 /// Starts a node with one large image that has been read before.
 fn start_warm(options: &Options, name: &'static str, settings: &str) -> Result<(Glimpse, Side)> {
     let node = Glimpse::start_with(options, &super::fresh_data_dir(options, name)?, settings)?;
-    let id = node.api.create("object")?;
-    node.api.upload(&id, &super::object_file(options)?)?;
-    let path = format!("/v2/images/{id}/file");
-    let side = Side::from_process(name, &node.process, node.api, &path);
-    side.download_whole(1, 4.0)?;
-    rate(options, &side)?;
+    let side = Side::upload(name, &node.process, node.api, &super::object_file(options)?)?;
+    side.warm_up()?;
+    let mut reads = 0;
+    while reads < WARM_UP_READS_PER_MIB * (options.object_bytes() >> 20) {
+        let requests = side.ranges(RANGE, options, RANGE_CONNECTIONS)?.requests;
+        ensure!(requests > 0, "{name} completed no range");
+        reads += requests;
+    }
+    // Flush what the warm-up wrote, so that writeback does not disturb a measurement.
+    rustix::fs::sync();
     Ok((node, side))
 }
 
-fn rate(options: &Options, side: &Side) -> Result<f64> {
-    let stats = side.ranges(RANGE, options, RANGE_CONNECTIONS)?;
-    Ok(super::cluster::print_stats("ranges", side.name, stats).requests_per_second())
+/// Returns how many turns each side takes.
+fn turn_count(options: &Options) -> usize {
+    options.rounds * if options.quick { 6 } else { 30 }
+}
+
+fn take_turn(options: &Options, side: &Side) -> Result<LoadStats> {
+    side.ranges_for(RANGE, options, RANGE_CONNECTIONS, TURN_SECONDS)
+}
+
+/// Returns the requests per second over all turns. A median would leave out the few turns in which spans are exported.
+fn overall_rate(turns: &[LoadStats]) -> f64 {
+    let requests: u64 = turns.iter().map(|turn| turn.requests).sum();
+    requests as f64 / turns.iter().map(|turn| turn.seconds).sum::<f64>()
 }
 
 /// Starts an OTLP/HTTP collector that discards the spans. Returns its address and the count of the bytes it received.
