@@ -49,6 +49,8 @@ pub struct Locations {
     /// Whether a location is on an external server. If so, the peer that computed the image's manifest has read all of
     /// the data and may still have it cached.
     pub(crate) has_external: bool,
+    /// The size of the image in bytes, or 0 if it is unknown.
+    size: u64,
 }
 
 impl Locations {
@@ -105,6 +107,7 @@ impl Locations {
             limiters,
             reader: Reader::default(),
             has_external,
+            size: image.size.unwrap_or(0),
         }
     }
 
@@ -134,6 +137,11 @@ impl Locations {
             .first()
             .map(|place| place.keep)
             .unwrap_or_default()
+    }
+
+    /// Returns whether the image's chunks should go straight to the disk tier, which a trusted store's never do.
+    pub(crate) fn is_large(&self, large_image_size: u64) -> bool {
+        self.size > large_image_size && self.trusted().is_none()
     }
 
     /// Returns whether the first location counts as local, meaning that its store is on a local disk or is trusted.

@@ -419,6 +419,10 @@ impl Source for ChunkFill {
         (work == Work::Read).then(|| Box::new(()) as Permit)
     }
 
+    fn is_large(&self) -> bool {
+        self.reader.image.size() > self.reader.plane.config.cache.large_image_size
+    }
+
     async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
         let permit = self.permit.lock().take();
         let tries_peers = self.tries_peers.load(Ordering::Relaxed);
