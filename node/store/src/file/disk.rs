@@ -20,6 +20,7 @@ use rustix::{
     io::Errno,
 };
 
+use super::read_buffer::ReadBuffer;
 use crate::buffer::DIRECT_ALIGNMENT;
 
 /// A directory of files without subdirectories.
@@ -295,13 +296,10 @@ impl RealFile {
         self.direct.load(Ordering::Relaxed)
     }
 
-    /// Reads with direct I/O into an aligned part of an oversized buffer.
+    /// Reads with direct I/O into an aligned buffer.
     fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let rounded = len.next_multiple_of(DIRECT_ALIGNMENT);
-        let mut data = vec![0; rounded + DIRECT_ALIGNMENT];
-        let start = data.as_ptr().align_offset(DIRECT_ALIGNMENT);
-        let room = data.get_mut(start..start.saturating_add(rounded));
-        let room = room.ok_or(Errno::INVAL)?;
+        let mut buffer = ReadBuffer::new(len.next_multiple_of(DIRECT_ALIGNMENT));
+        let room = buffer.room();
         let mut read = 0;
         while let Some(rest) = room.get_mut(read..).filter(|rest| !rest.is_empty()) {
             match self.file.read_at(rest, offset + read as u64) {
@@ -315,7 +313,7 @@ impl RealFile {
                 break;
             }
         }
-        Ok(Bytes::from(data).slice(start..start + read.min(len)))
+        Ok(buffer.into_bytes(read.min(len)))
     }
 
     fn disable_direct_io(&self) -> io::Result<()> {

@@ -9,6 +9,7 @@ pub mod disk;
 mod free_space;
 mod location;
 mod owner;
+mod read_buffer;
 mod spread;
 #[cfg(test)]
 mod tests;
