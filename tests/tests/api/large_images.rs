@@ -1,0 +1,86 @@
+//! Tests for images above `cache.large_image_size`, whose chunks go straight to the disk cache when they are uploaded
+//! or read.
+
+use futures_util::stream;
+use glimpse_tests::{Node, Setup, eventually, random_bytes};
+use serde_json::json;
+
+const MIB: usize = 1 << 20;
+/// The size of a large image in these tests. Its last chunk is short.
+const LARGE: usize = 4 * MIB + 100;
+const CHUNKS: f64 = 5.0;
+
+fn setup() -> Setup {
+    Setup::on_disk()
+        .store("cache", "auto")
+        .set("cache.large_image_size", "2MiB")
+        // With this window, all chunks can be written at once, so none is skipped.
+        .set("limits.upload_window", "16MiB")
+}
+
+async fn wait_for_cached_chunks(node: &Node, count: f64) {
+    eventually("the chunks are in the disk cache", async || {
+        (node.metric("cache_used_slots").await == count).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_first_download_after_a_large_upload_reads_no_store() {
+    let mut node = setup().start().await;
+    let (client, data) = (node.client(), random_bytes(LARGE, 1));
+    let id = client.create_active(json!({}), data.clone()).await;
+    wait_for_cached_chunks(&node, CHUNKS).await;
+    let listed = client.get("/v2/cache").await.expect(200).json();
+    assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_eq!(node.metric("cache_fill_bytes_total").await, 0.0);
+    // After a restart, each chunk is verified against its digest.
+    node.stop().await;
+    node.restart().await;
+    let client = node.client();
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_eq!(node.metric("cache_fill_bytes_total").await, 0.0);
+    client.delete(&format!("/v2/cache/{id}")).await.expect(204);
+    wait_for_cached_chunks(&node, 0.0).await;
+}
+
+#[tokio::test]
+async fn a_refused_upload_leaves_nothing_in_the_cache() {
+    let node = setup().start().await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    let pieces = stream::iter([random_bytes(LARGE, 2)]);
+    let upload = client
+        .file(&id)
+        .header("x-openstack-image-size", &(2 * LARGE).to_string());
+    upload.stream(pieces).send().await.expect(400);
+    let data = random_bytes(LARGE, 3);
+    client.upload(&id, data.clone()).await.expect(204);
+    wait_for_cached_chunks(&node, CHUNKS).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_eq!(node.metric("cache_used_slots").await, CHUNKS);
+}
+
+#[tokio::test]
+async fn small_uploads_and_uploads_to_uncached_stores_stay_cold() {
+    for (cache, size) in [("auto", 2 * MIB), ("none", LARGE), ("trust", LARGE)] {
+        let node = setup().store("cache", cache).start().await;
+        let client = node.client();
+        client.create_active(json!({}), random_bytes(size, 4)).await;
+        assert_eq!(node.metric("cache_used_slots").await, 0.0, "{cache}");
+    }
+}
+
+#[tokio::test]
+async fn a_large_image_is_served_from_the_disk_cache_from_its_first_download_on() {
+    let node = setup().set("cache.warm_uploads", false).start().await;
+    let (client, data) = (node.client(), random_bytes(LARGE, 5));
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert_eq!(node.metric("cache_used_slots").await, 0.0);
+    assert!(client.download(&id).await.expect(200).body == data);
+    wait_for_cached_chunks(&node, CHUNKS).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_eq!(node.metric("cache_fill_bytes_total").await, LARGE as f64);
+    assert_eq!(node.metric("cache_checks_total").await, 0.0);
+}
