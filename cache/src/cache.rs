@@ -104,8 +104,8 @@ pub struct Cache {
     check_permits: Arc<Semaphore>,
     /// Permits for writing chunks to the disk tier.
     write_permits: Arc<Semaphore>,
-    /// Permits for the slots of running uploads ([`PendingChunks`]). These cannot be evicted, so they may fill only half
-    /// of the disk tier.
+    /// Permits for the slots of running uploads ([`PendingChunks`]). These cannot be evicted, so they may fill only
+    /// half of the disk tier.
     pending_slots: Arc<Semaphore>,
     /// Remaining budget, in bytes, for chunks held outside both tiers.
     unpooled_budget: Arc<Semaphore>,

@@ -152,9 +152,9 @@ impl Eviction {
         self.main.retain(|entry| stays(*entry));
     }
 
-    /// Chooses the entry to evict, or returns `None` if every entry is pinned, being read or not among `victims`. `look`
-    /// returns an entry's state, or `None` if its chunk is gone. The caller must keep read counts from rising during
-    /// the call.
+    /// Chooses the entry to evict, or returns `None` if every entry is pinned, being read or not among `victims`.
+    /// `look` returns an entry's state, or `None` if its chunk is gone. The caller must keep read counts from rising
+    /// during the call.
     pub(crate) fn choose_victim<'a>(
         &mut self,
         victims: Victims,

@@ -1,8 +1,8 @@
 //! Keeps the chunks of an upload in the disk tier, so that the image's first download is a hit.
 //!
 //! The chunks are written while the upload runs, but have no digest, so no reader can find them. They get their digests
-//! from the manifest once the upload has been committed. If it fails, their slots become free again. Nothing here waits:
-//! a chunk is skipped if the disk is busy or has no room.
+//! from the manifest once the upload has been committed. If it fails, their slots become free again. Nothing here
+//! waits: a chunk is skipped if the disk is busy or has no room.
 
 use std::{
     mem, slice,
