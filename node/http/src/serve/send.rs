@@ -4,10 +4,11 @@
 use std::{
     fs::File,
     io::{self, ErrorKind, IoSlice},
+    mem::MaybeUninit,
     os::fd::AsFd,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use glimpse_cache::Mappings;
@@ -34,18 +35,22 @@ fn find(mappings: &Mappings, slice: &[u8]) -> Option<(Arc<File>, u64)> {
     (slice.len() >= MIN_FILE_SEND_BYTES).then(|| mappings.file_of(slice))?
 }
 
-/// Maximum number of bytes that are read from a file for one write.
-const PIECE_BYTES: usize = 32 << 10;
+/// Maximum number of bytes that are encrypted for one write, which is also the most that a stalled TLS connection
+/// holds. Seven full TLS records fit into two of the kernel's 64 KiB segments; eight would start a third.
+pub(super) const TLS_WRITE_BYTES: usize = 7 * (16 << 10);
 
 /// Writes a prefix of `slices` to a stream that must read the bytes itself, such as TLS, and returns the number
 /// written. Data that is mapped from disk is read from its file, so that a disk failure is an error instead of a signal
 /// that kills the process.
 pub(super) fn poll_copy(
-    stream: Pin<&mut impl AsyncWrite>,
+    mut stream: Pin<&mut impl AsyncWrite>,
     mappings: &Mappings,
     context: &mut Context<'_>,
     slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
+    // Wait until the stream's buffer is empty. It then accepts a whole write, so records are full and no byte is read
+    // from a file twice.
+    ready!(stream.as_mut().poll_flush(context))?;
     let mapped = |slice: &IoSlice<'_>| mappings.file_to_read(slice);
     let from = slices.iter().position(|slice| !slice.is_empty());
     let slices = &slices[from.unwrap_or(0)..];
@@ -53,14 +58,26 @@ pub(super) fn poll_copy(
         let end = slices.iter().position(|slice| mapped(slice).is_some());
         return stream.poll_write_vectored(context, &slices[..end.unwrap_or(slices.len())]);
     };
-    let mut piece = [0; PIECE_BYTES];
-    let wanted = slices[0].len().min(PIECE_BYTES);
-    match rustix::io::pread(&*file, &mut piece[..wanted], offset) {
+    poll_copy_from_file(stream, context, &file, offset, slices[0].len())
+}
+
+/// Writes at most `len` bytes of `file` to the stream. It is never inlined, because every write of the caller would
+/// then have to touch the pages of this large stack frame.
+#[inline(never)]
+fn poll_copy_from_file(
+    stream: Pin<&mut impl AsyncWrite>,
+    context: &mut Context<'_>,
+    file: &File,
+    offset: u64,
+    len: usize,
+) -> Poll<io::Result<usize>> {
+    let mut buffer = [MaybeUninit::<u8>::uninit(); TLS_WRITE_BYTES];
+    let (data, _) = rustix::io::pread(file, &mut buffer[..len.min(TLS_WRITE_BYTES)], offset)?;
+    if data.is_empty() {
         // The file is shorter than its mapping, so it has been truncated.
-        Ok(0) => Poll::Ready(Err(ErrorKind::UnexpectedEof.into())),
-        Ok(count) => stream.poll_write(context, &piece[..count]),
-        Err(cause) => Poll::Ready(Err(cause.into())),
+        return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
     }
+    stream.poll_write(context, data)
 }
 
 /// Writes a prefix of `slices` to a non-blocking socket, and returns the number of bytes written. Fails with
