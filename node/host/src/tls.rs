@@ -9,8 +9,8 @@ use std::{
 
 use parking_lot::Mutex;
 use rustls::{
-    ServerConfig,
-    crypto::ring,
+    CipherSuite, ServerConfig,
+    crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use tokio_util::sync::CancellationToken;
@@ -116,7 +116,7 @@ fn parse(
     secret: &[u8],
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let (chain, secret) = parse_pair(cert, chain, key, secret)?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(listener_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|cause| TlsError::Refused {
@@ -125,7 +125,22 @@ fn parse(
             cause,
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config.ignore_client_order = true;
     Ok(Arc::new(config))
+}
+
+/// Returns ring's algorithms with the AES-128-GCM suites first. Encryption is the largest cost of a download, and
+/// AES-128 has 10 rounds where AES-256, which most clients list first, has 14.
+fn listener_provider() -> CryptoProvider {
+    let preferred = [
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ];
+    let mut provider = ring::default_provider();
+    let suites = &mut provider.cipher_suites;
+    suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
+    provider
 }
 
 /// Checks that a certificate chain and its key can be used by a listener.

@@ -1,10 +1,15 @@
 //! Tests for TLS on the API listener, including certificate renewal.
 
-use std::time::Duration;
+use std::{net::TcpStream, sync::Arc, time::Duration};
 
 use glimpse_tests::{
     Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, eventually, glimpse,
     random_bytes,
+};
+use rustls::{
+    CipherSuite, ClientConfig, ClientConnection, RootCertStore,
+    crypto::ring::default_provider,
+    pki_types::{CertificateDer, pem::PemObject},
 };
 use serde_json::json;
 
@@ -91,6 +96,68 @@ async fn data_comes_back_as_it_was_sent_over_tls() {
     }
     let range = client.range(&id, "bytes=1048000-3145999").await.expect(206);
     assert!(range.body == data[1_048_000..3_146_000]);
+}
+
+/// Each download is larger than the socket's buffers, so the node's writes block while the client reads the others.
+#[tokio::test]
+async fn stalled_downloads_from_the_disk_cache_continue_without_losing_a_byte() {
+    let certificate = TestCertificate::generate();
+    let setup = with_tls(Setup::on_disk(), &certificate);
+    let node = setup.set("cache.memory", 0).start().await;
+    let client = client(&node, &certificate);
+    let data = random_bytes(16 * MIB + 4321, 9);
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    let mut stalled = Vec::new();
+    for _ in 0..3 {
+        stalled.push(client.file(&id).open().await);
+    }
+    for download in stalled {
+        assert!(download.bytes().await.unwrap() == data);
+    }
+}
+
+/// Offers `suites` in this order, and returns the one that the node selects.
+fn negotiate(address: &str, certificate: &TestCertificate, suites: &[CipherSuite]) -> CipherSuite {
+    let mut provider = default_provider();
+    let position = |suite| suites.iter().position(|offered| *offered == suite);
+    provider
+        .cipher_suites
+        .retain(|suite| position(suite.suite()).is_some());
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| position(suite.suite()));
+    let mut roots = RootCertStore::empty();
+    let root = CertificateDer::from_pem_slice(certificate.cert.as_bytes());
+    roots.add(root.unwrap()).unwrap();
+    let config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let name = "127.0.0.1".try_into().unwrap();
+    let mut connection = ClientConnection::new(Arc::new(config), name).unwrap();
+    let mut socket = TcpStream::connect(address).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
+    connection.complete_io(&mut socket).unwrap();
+    connection.negotiated_cipher_suite().unwrap().suite()
+}
+
+#[tokio::test]
+async fn aes_128_is_preferred_and_the_other_ciphers_are_still_accepted() {
+    let certificate = TestCertificate::generate();
+    let node = with_tls(Setup::new(), &certificate).start().await;
+    let suites = [
+        CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
+        CipherSuite::TLS13_AES_256_GCM_SHA384,
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+    ];
+    for last in 0..suites.len() {
+        let selected = negotiate(&node.address(), &certificate, &suites[..=last]);
+        assert_eq!(selected, suites[last]);
+    }
 }
 
 mod with_tools {
