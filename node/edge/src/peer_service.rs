@@ -3,8 +3,9 @@
 //! The configured addresses are only for discovery. An edge proves that it belongs to the site with its certificate,
 //! and can then get cached chunks without a token.
 //!
-//! - `GET /` returns this edge's id for rendezvous hashing.
-//! - `GET /v1/revocations` returns the revoked certificates that this edge knows.
+//! - `GET /` returns this edge's id for rendezvous hashing, and the digest of its member list in a header.
+//! - `GET /v1/members` returns that list (see `data::membership`).
+//! - `GET /v1/revocations` returns the revoked certificates that this edge knows. `POST` first adds those in the body.
 //! - `GET /v1/chunks/{image}/{tag}/{index}/{digest or -}?{length}` returns the chunk, or 504. With
 //!   `Cache-Control: only-if-cached`, the chunk is not fetched, and `HEAD` checks whether it is cached.
 
@@ -18,12 +19,14 @@ use bytes::Bytes;
 use glimpse_cache::{Cache, ChunkName, ChunkRef};
 use glimpse_http::serve::{Client, Service};
 use glimpse_trace::Span;
-use http::{Method, Request, StatusCode, header, request::Parts};
+use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
 
 use crate::{
     Edge,
     data::{
         Reader,
+        membership::{MEMBERS_DIGEST, MEMBERS_PATH},
+        revocation_sync,
         site::{ONLY_IF_CACHED, REVOCATIONS_PATH},
     },
     upstream::Priority,
@@ -35,7 +38,7 @@ pub(crate) struct PeerService(pub(super) Arc<Edge>);
 impl Service for PeerService {
     async fn answer(&self, request: Request<Body>) -> Response {
         let mut span = Span::peer_server(&request);
-        let (edge, (head, _)) = (&self.0, request.into_parts());
+        let (edge, (head, body)) = (&self.0, request.into_parts());
         if let Some(site) = &edge.site {
             let revocations = site.tls.revocations();
             let opened = head.extensions.get::<Client>().map(Client::opened);
@@ -48,8 +51,15 @@ impl Service for PeerService {
                 return (StatusCode::MISDIRECTED_REQUEST, close).into_response();
             }
             match head.uri.path() {
-                "/" => return site.id.to_string().into_response(),
-                REVOCATIONS_PATH => return revocations.to_list().into_response(),
+                "/" => {
+                    let digest = HeaderValue::from(site.member_list.load().digest);
+                    return ([(MEMBERS_DIGEST, digest)], site.id.to_string()).into_response();
+                }
+                MEMBERS_PATH => return site.member_list.load().text.clone().into_response(),
+                REVOCATIONS_PATH => {
+                    let list = revocation_sync::answer(&edge.plane, site, body).await;
+                    return list.into_response();
+                }
                 _ => {}
             }
         }

@@ -5,6 +5,7 @@ mod authorization;
 mod boot_sets;
 mod data;
 mod delta;
+mod large_site;
 mod link;
 mod mock_upstream;
 mod nova;

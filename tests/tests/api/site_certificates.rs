@@ -186,3 +186,20 @@ async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_re
     edges[1].restart().await;
     wait_for_metric(&edges[1], REVOKED, 1.0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_leaves_an_edge_that_no_other_edge_checks() {
+    let (upstream, ca) = (Node::start().await, tempdir().unwrap());
+    let mut edges = start_site(&upstream, ca.path(), &["1h"; 2]).await;
+    edges[1].kill();
+    edges[1].configure("edge.site.peers", vec![address()]);
+    edges[1].restart().await;
+    let (id, dir) = (
+        "0123456789abcdef0123456789abcdef",
+        ca.path().to_str().unwrap(),
+    );
+    let words = ["edge", "revoke", id, "--site-ca", dir];
+    let output = edges[0].command(&words).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    wait_for_metric(&edges[1], REVOKED, 1.0).await;
+}

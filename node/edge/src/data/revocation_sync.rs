@@ -1,14 +1,19 @@
-//! Spreads revocations through a site, and reports the state of this edge's certificate. Each edge polls the others, so
-//! an edge that was stopped or unreachable catches up by itself.
+//! Spreads revocations through a site, and reports the state of this edge's certificate. Each edge regularly sends its
+//! list to its neighbours (see `membership`) and gets theirs, so an edge that was stopped or unreachable catches up by
+//! itself. Because lists travel in both directions, a revocation spreads even if only the revoked edge asks for it.
 
 use std::{sync::Arc, time::Instant};
 
+use axum::body::{Body, to_bytes};
 use futures_util::future::join_all;
 use glimpse_config::peer_tls::revocations::MAX_LIST_BYTES;
 use http::{Method, StatusCode};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::site::{Peer, REVOCATIONS_PATH, Site};
+use super::{
+    membership::{self, Peer},
+    site::{REVOCATIONS_PATH, Site},
+};
 use crate::{caller, data::DataPlane, upstream::PoolKind};
 
 /// The state of the periodic exchange of revocations.
@@ -25,8 +30,12 @@ impl RevocationSync {
     /// Collects the revocations of the operator and of the other edges, saves them and updates the metrics.
     pub(super) async fn step(&mut self, plane: &DataPlane, site: &Site) {
         let limit = plane.config.edge.health_timeout;
-        let peers = site.others().into_iter().filter(|(_, is_up)| *is_up);
-        let lists = join_all(peers.map(|(peer, _)| timeout(limit, fetch_list(peer)))).await;
+        let (peers, own) = (site.peers.load_full(), site.tls.revocations().to_list());
+        let mut exchanges = Vec::new();
+        for at in membership::neighbours(site.id, &peers) {
+            exchanges.push(timeout(limit, exchange_lists(&peers[at], own.clone())));
+        }
+        let lists = join_all(exchanges).await;
         let lists: Vec<String> = lists.into_iter().flatten().flatten().collect();
         let (tls, data_dir, saved) = (
             site.tls.clone(),
@@ -38,18 +47,18 @@ impl RevocationSync {
                 tls.revocations().merge(list);
             }
             let read = tls.read_revocations_file();
-            if tls.revocations().count() != saved {
-                tls.save_revocations(&data_dir)?;
-            }
-            read
+            // Count before saving, because another edge may send a revocation at any time.
+            let revoked = tls.revocations().count();
+            let written = match revoked == saved {
+                true => Ok(()),
+                false => tls.save_revocations(&data_dir),
+            };
+            (revoked, written.and(read).err())
         });
-        let error = merged
-            .await
-            .unwrap_or_else(|cause| Err(cause.to_string()))
-            .err();
+        let merged = merged.await;
+        let (revoked, error) = merged.unwrap_or_else(|cause| (saved, Some(cause.to_string())));
 
         let revocations = site.tls.revocations();
-        let revoked = revocations.count();
         match &error {
             None => self.saved = revoked,
             Some(cause) if error != self.last_error => {
@@ -74,9 +83,22 @@ impl RevocationSync {
     }
 }
 
-/// Fetches the revocations that `peer` knows. An edge of an older version has no such list.
-async fn fetch_list(peer: Peer) -> Option<String> {
-    let request = caller::anonymous(Method::GET, REVOCATIONS_PATH);
+/// Merges the revocations in the body of another edge's request, and returns all that this edge knows.
+pub(crate) async fn answer(plane: &DataPlane, site: &Site, body: Body) -> String {
+    let limit = plane.config.edge.health_timeout;
+    if let Ok(Ok(list)) = timeout(limit, to_bytes(body, MAX_LIST_BYTES)).await
+        && !list.is_empty()
+    {
+        let tls = site.tls.clone();
+        let merge = move || tls.revocations().merge(&String::from_utf8_lossy(&list));
+        drop(spawn_blocking(merge).await);
+    }
+    site.tls.revocations().to_list()
+}
+
+/// Sends `peer` the list `own`, and returns the revocations that `peer` knows. An edge of an older version has no list.
+async fn exchange_lists(peer: &Peer, own: String) -> Option<String> {
+    let request = caller::anonymous(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
     let response = peer.endpoint.send(request, PoolKind::Health).await.ok()?;
     if response.status() != StatusCode::OK {
         return None;

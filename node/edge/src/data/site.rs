@@ -1,6 +1,6 @@
 //! Makes the edges of a site act as one cache. Each chunk has an owner, which every edge can compute on its own by
 //! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
-//! that needs it. `peer_service` describes the protocol.
+//! that needs it. `peer_service` describes the protocol, and `membership` finds out which edges are up.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -11,14 +11,18 @@ use std::{
 use arc_swap::ArcSwap;
 use axum::body::Body;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_config::peer_tls::site::SiteTls;
 use glimpse_protocol::rendezvous;
 use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
 use rustls::ClientConfig;
 use tokio::{net::lookup_host, time::timeout};
 
-use super::{DataPlane, FetchMethod, Image, Reader, revocation_sync::RevocationSync};
+use super::{
+    DataPlane, FetchMethod, Image, Reader,
+    membership::{self, MemberList, Peer},
+    revocation_sync::RevocationSync,
+};
 use crate::{
     caller,
     error::EdgeError,
@@ -34,13 +38,7 @@ pub(crate) struct Site {
     pub(crate) id: u64,
     pub(crate) tls: SiteTls,
     pub(super) peers: ArcSwap<Vec<Peer>>,
-}
-
-#[derive(Clone)]
-pub(crate) struct Peer {
-    /// The peer's id for rendezvous hashing, or `None` if it has never responded.
-    id: Option<u64>,
-    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) member_list: ArcSwap<MemberList>,
 }
 
 impl Site {
@@ -49,6 +47,7 @@ impl Site {
             id,
             tls,
             peers: ArcSwap::default(),
+            member_list: ArcSwap::default(),
         }
     }
 
@@ -56,9 +55,7 @@ impl Site {
     pub(crate) fn others(&self) -> Vec<(Peer, bool)> {
         let peers = self.peers.load();
         let others = peers.iter().filter(|peer| peer.id != Some(self.id));
-        others
-            .map(|peer| (peer.clone(), peer.id.is_some() && peer.endpoint.is_up()))
-            .collect()
+        others.map(|peer| (peer.clone(), peer.is_up())).collect()
     }
 
     /// Ranks the other reachable edges as owners of a chunk, best first. Also returns how many outrank this edge.
@@ -102,7 +99,7 @@ impl Site {
         if fetched.is_none()
             && let Some(holder) = find_holder(&peers, reader, index).await
         {
-            fetched = get(holder, reader, index, true).await;
+            fetched = get(&holder, reader, index, true).await;
         }
         let bytes = fetched?;
         reader
@@ -130,22 +127,22 @@ fn request(method: Method, reader: &Reader, index: u32, only_cached: bool) -> Re
 }
 
 /// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
-async fn find_holder<'p>(
-    peers: &'p [Peer],
-    reader: &Reader,
-    index: u32,
-) -> Option<&'p Arc<Endpoint>> {
+async fn find_holder(peers: &[Peer], reader: &Reader, index: u32) -> Option<Arc<Endpoint>> {
+    let interval = reader.plane.config.edge.health_interval;
     let mut checks = FuturesUnordered::new();
-    for Peer { endpoint, .. } in peers {
-        checks.push(async move {
-            let request = request(Method::HEAD, reader, index, true);
-            let response = endpoint.send(request, PoolKind::Own).await.ok()?;
+    for peer in peers {
+        let endpoint = Arc::clone(&peer.endpoint);
+        let request = request(Method::HEAD, reader, index, true);
+        // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
+        checks.push(tokio::spawn(glimpse_trace::propagate(async move {
+            let sent = endpoint.send(request, PoolKind::Own);
+            let response = endpoint.monitor(interval, sent).await.ok()?;
             (response.status() == StatusCode::OK).then_some(endpoint)
-        });
+        })));
     }
     let first = async {
         loop {
-            if let Some(holder) = checks.next().await? {
+            if let Ok(Some(holder)) = checks.next().await? {
                 return Some(holder);
             }
         }
@@ -162,11 +159,14 @@ async fn get(
     only_cached: bool,
 ) -> Option<Bytes> {
     let len = reader.image.chunk_len(index) as usize;
+    let interval = reader.plane.config.edge.health_interval;
     let fetched = loop {
         let request = request(Method::GET, reader, index, only_cached);
-        match peer.send(request, PoolKind::Own).await {
+        let sent = peer.send(request, PoolKind::Own);
+        match peer.monitor(interval, sent).await {
             Ok(response) if response.status() == StatusCode::OK => {
-                break response.into_body().read_all(len).await;
+                let body = response.into_body().read_all(len);
+                break peer.monitor(interval, body).await;
             }
             Ok(_) => return None,
             // Ask the same edge again. Its full download of the image may not have reached this chunk yet, and a new
@@ -183,7 +183,7 @@ async fn get(
     fetched.ok().filter(|bytes| bytes.len() == len)
 }
 
-/// Periodically resolves the site's addresses and checks the health of each peer, for as long as the edge runs.
+/// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.
 pub(crate) async fn watch(plane: Arc<DataPlane>) {
     let Some(site) = &plane.site else {
         return;
@@ -206,26 +206,16 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
         let urls: BTreeSet<_> = all.map(|address| format!("https://{address}")).collect();
         let known = site.peers.load_full();
         let peers = urls.iter().filter_map(|url| {
-            if let Some(peer) = known.iter().find(|peer| peer.endpoint.url == *url) {
-                return Some(peer.clone());
+            // The known peers are sorted, because they come from such a set.
+            if let Ok(at) = known.binary_search_by(|peer| peer.endpoint.url.cmp(url)) {
+                return Some(known[at].clone());
             }
             let endpoint =
                 Endpoint::peer(url, ClientConfig::clone(&site.tls.client), config).ok()?;
-            Some(Peer { id: None, endpoint })
+            Some(Peer::new(endpoint))
         });
         site.peers.store(Arc::new(peers.collect()));
-        let peers = site.peers.load_full();
-        // Store each peer's id as soon as it responds, without waiting for peers that are down to time out.
-        join_all(peers.iter().enumerate().map(|(at, peer)| async move {
-            let probe = peer.endpoint.check_health(None).await;
-            let id = probe.and_then(|probe| str::from_utf8(probe.body()).ok()?.parse().ok());
-            if id.is_some() && id != peer.id {
-                let mut peers = Vec::clone(&site.peers.load());
-                peers[at].id = id;
-                site.peers.store(Arc::new(peers));
-            }
-        }))
-        .await;
+        membership::check_peers(site, config.health_timeout).await;
         upstream::sleep_health_interval(config).await;
     }
 }

@@ -5,6 +5,7 @@
 //! connections are dropped.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -195,6 +196,36 @@ impl Endpoint {
     /// Returns the reason why the endpoint is down, or `None` if it is up.
     pub(crate) fn down_reason(&self) -> Option<String> {
         self.down_reason.lock().clone()
+    }
+
+    /// Treats the endpoint as up until a health check fails.
+    pub(crate) fn assume_up(&self) {
+        self.set_down_reason(None);
+    }
+
+    /// Awaits `exchange` with this endpoint, and checks the endpoint's health whenever it has been silent for
+    /// `interval` meanwhile. Without regular checks, nothing else would abort a request to an endpoint that is down.
+    pub(crate) async fn monitor<T>(
+        self: &Arc<Self>,
+        interval: Duration,
+        exchange: impl Future<Output = T>,
+    ) -> T {
+        let mut exchange = pin!(exchange);
+        loop {
+            let check = async {
+                sleep(interval).await;
+                let silence = self.last_response.lock().elapsed();
+                if silence >= interval {
+                    // Boxed, because few exchanges get this far and the future is large.
+                    Box::pin(self.check_health(None)).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                result = &mut exchange => return result,
+                () = check => {}
+            }
+        }
     }
 
     pub(super) fn record_response(&self) {

@@ -44,7 +44,7 @@ pub(super) async fn wait_for_peers(edge: &Node, others: usize) {
     .await;
 }
 
-async fn fetched_by(edges: &[Node]) -> usize {
+pub(super) async fn fetched_by(edges: &[Node]) -> usize {
     join_all(edges.iter().map(chunks_fetched))
         .await
         .into_iter()
