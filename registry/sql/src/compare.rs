@@ -6,7 +6,7 @@
 //! difference.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -100,33 +100,62 @@ impl<'c> RowScan<'c> {
             look(db, Subjects::from_ids(METADEFS, &[String::new()])).await?;
         }
         let mut walk = IdScan::new(ScanOrder::ById(share.clone()), self.page_size);
-        while let Some((kind, ids)) = walk.next(db).await? {
-            look(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
-            let more = ids.len() as u64;
-            let total = seen.fetch_add(more, Relaxed) + more;
-            (config.progress)("images and tasks compared", total);
-        }
-        let mut keys = view.keys().peekable();
-        while keys.peek().is_some() {
-            let (mut images, mut tasks) = (Vec::new(), Vec::new());
-            for key in keys.by_ref().take(self.page_size) {
-                match key? {
-                    Key::Image(id) => images.extend(share.contains(&id.0).then(|| id.to_string())),
-                    Key::Task(id) => tasks.extend(share.contains(&id.0).then(|| id.to_string())),
-                    Key::Delete(_)
-                    | Key::ResourceType(_)
-                    | Key::Namespace(_)
-                    | Key::Cluster
-                    | Key::Note(_) => {}
-                }
+        let (mut keys, mut is_last) = (view.keys().peekable(), false);
+        while !is_last {
+            let (page, mut compared) = (walk.next(db).await?, BTreeSet::new());
+            is_last = page.is_none();
+            if let Some((kind, ids)) = page {
+                look(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
+                compared.extend(ids.iter().filter_map(|id| lowercase_key(kind, id)));
+                let more = ids.len() as u64;
+                let total = seen.fetch_add(more, Relaxed) + more;
+                (config.progress)("images and tasks compared", total);
             }
-            for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
-                let ids = without_rows(db, table, ids).await?;
-                look(db, Subjects::from_ids(kind, &ids)).await?;
+            // Find the records that have no row. Records and rows come in nearly the same order, so the page has the rows
+            // of most records up to its end. The server is asked about all others, so the result does not depend on that.
+            let is_reached = |key: &Result<Key, Fault>| match key {
+                Ok(key @ (Key::Image(_) | Key::Task(_))) => is_last || Some(key) <= compared.last(),
+                Ok(_) | Err(_) => true,
+            };
+            while keys.peek().is_some_and(is_reached) {
+                let (mut images, mut tasks) = (Vec::new(), Vec::new());
+                for key in std::iter::from_fn(|| keys.next_if(is_reached)).take(self.page_size) {
+                    match key? {
+                        key if compared.contains(&key) => {}
+                        Key::Image(id) => {
+                            images.extend(share.contains(&id.0).then(|| id.to_string()))
+                        }
+                        Key::Task(id) => {
+                            tasks.extend(share.contains(&id.0).then(|| id.to_string()))
+                        }
+                        Key::Delete(_)
+                        | Key::ResourceType(_)
+                        | Key::Namespace(_)
+                        | Key::Cluster
+                        | Key::Note(_) => {}
+                    }
+                }
+                for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
+                    let ids = without_rows(db, table, ids).await?;
+                    if !ids.is_empty() {
+                        look(db, Subjects::from_ids(kind, &ids)).await?;
+                    }
+                }
+                // Keys outside `share` need no query, and the scan of another range may be running on this thread.
+                tokio::task::yield_now().await;
             }
         }
         trial.join().await?.into_iter().for_each(found);
         Ok(())
+    }
+}
+
+/// Returns the key of the image or task whose row has this ID, if the ID is a UUID in lower case.
+fn lowercase_key(kind: &str, id: &str) -> Option<Key> {
+    match kind {
+        _ if id.bytes().any(|byte| byte.is_ascii_uppercase()) => None,
+        IMAGE => id.parse().ok().map(Key::Image),
+        _ => id.parse().ok().map(Key::Task),
     }
 }
 

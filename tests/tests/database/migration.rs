@@ -17,6 +17,7 @@ on_both!(
     a_backup_of_either_home_begins_either,
     compare_names_what_differs_and_no_value,
     compare_passes_over_no_row_wherever_its_pages_end,
+    compare_finds_every_image_without_a_row_wherever_its_pages_end,
     rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
     an_export_touches_no_database_that_has_another_registry,
 );
@@ -513,6 +514,34 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
         .expect(200);
     assert_eq!(registry(&node, &export).await["records_written"], 1);
     assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
+}
+
+async fn compare_finds_every_image_without_a_row_wherever_its_pages_end(database: Database) {
+    let database = database.migrated();
+    let node = Setup::new()
+        .with_database(&database)
+        .set("registry.page", 2)
+        .start()
+        .await;
+    let mut ids = Vec::new();
+    for _ in 0..12 {
+        ids.push(node.client().create_queued(json!({})).await);
+    }
+    ids.sort();
+    registry(&node, &["backup", "before"]).await;
+
+    // Remove the first row, one inside a page, more than a page between two pages, and the last row.
+    let removed = [0, 2, 4, 5, 6, 11];
+    for place in removed {
+        database.sql(&format!("DELETE FROM images WHERE id = '{}'", ids[place]));
+    }
+
+    let compared = node.command(&["registry", "compare", "before", "this"]);
+    let said = compared.await.stdout;
+    for (place, id) in ids.iter().enumerate() {
+        let reports = said.matches(&format!("image/{id}: only in")).count();
+        assert_eq!(reports, usize::from(removed.contains(&place)), "{said}");
+    }
 }
 
 #[tokio::test]
