@@ -142,11 +142,15 @@ pub(super) async fn load(
     for (table, columns, place) in children {
         let sql =
             format!("SELECT image_id, id, {DELETED}, {columns} FROM {table} WHERE image_id {list}");
-        for mut row in db.query(&sql, &values).await? {
-            let id = row.text_or_empty();
+        let found = db.query(&sql, &values).await?.into_iter();
+        let mut found = found.map(|mut row| (row.text_or_empty(), row)).peekable();
+        while let Some((id, first)) = found.next() {
             let is_its = |rows: &&mut ImageRows| dialect == Dialect::MySql || rows.id == id;
             if let Some(rows) = all.get_mut(&lookup_key(dialect, &id)).filter(is_its) {
-                place(rows).push(parse_child_row(row));
+                // The rows of an image normally arrive together, so one lookup serves them all.
+                let more = std::iter::from_fn(|| found.next_if(|(next, _)| *next == id));
+                let children = std::iter::once(first).chain(more.map(|(_, row)| row));
+                place(rows).extend(children.map(parse_child_row));
             }
         }
         // Sort in Rust, because with ORDER BY the server might scan the whole table.
