@@ -131,8 +131,17 @@ pub(crate) async fn history_contains(db: &mut Connection, mark: Mark) -> Result<
 
 /// Returns up to `limit` inbox entries, lowest ID first.
 pub(crate) async fn inbox(db: &mut Connection, limit: usize) -> Result<Vec<InboxEntry>> {
-    let sql = "SELECT id, kind, subject FROM glimpse_inbox ORDER BY id LIMIT ?";
-    let rows = db.query(sql, &cells![limit as u64]).await?;
+    inbox_after(db, i64::MIN, limit).await
+}
+
+/// Returns up to `limit` inbox entries whose ID is greater than `after`, lowest ID first.
+pub(crate) async fn inbox_after(
+    db: &mut Connection,
+    after: i64,
+    limit: usize,
+) -> Result<Vec<InboxEntry>> {
+    let sql = "SELECT id, kind, subject FROM glimpse_inbox WHERE id > ? ORDER BY id LIMIT ?";
+    let rows = db.query(sql, &cells![after, limit as u64]).await?;
     let entry = |mut row: Row| InboxEntry {
         id: row.number(),
         kind: row.text_or_empty(),
