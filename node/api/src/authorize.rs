@@ -13,7 +13,7 @@ use glimpse_auth::{
 use glimpse_data::stores::location_repair;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
-    View,
+    Confirmed, View,
     image::{Image, ImageId, Visibility},
     query::Scope,
 };
@@ -48,11 +48,21 @@ pub(crate) async fn find_current(
     id: &str,
 ) -> ApiResult<Arc<Image>> {
     let now = app.registry.confirm().await?;
-    let image = match find_local(app, context, id) {
-        Some(image) => image,
-        None => find(&app.registry.read_at(now)?, context, id)?,
-    };
+    let image = find_at(app, context, id, now)?;
     Ok(location_repair::repair_and_save(app, image).await)
+}
+
+/// Like [`find`], in a state at least as new as `now`. Takes a registry view only if it must.
+pub(crate) fn find_at(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    now: Confirmed,
+) -> ApiResult<Arc<Image>> {
+    match find_local(app, context, id) {
+        Some(image) => Ok(image),
+        None => find(&app.registry.read_at(now)?, context, id),
+    }
 }
 
 /// Returns the up-to-date record of the image in the path if it is visible to the caller and the policy allows `rule`.

@@ -32,6 +32,7 @@ use crate::{
         versions::{self, Negotiated, OfferedVersions},
     },
     gzip, openapi,
+    prepared::Candidate,
     request::caller,
     resource::Resource,
     responses, router,
@@ -66,6 +67,11 @@ impl Service for Api {
 
 /// Handles one request, from assigning its ID to logging its response.
 async fn serve(api: &Api, mut request: Request<Body>) -> Response {
+    let client = request.extensions().get::<Client>().cloned();
+    // This comes first, because a candidate must note the configuration's version before anything reads a setting.
+    let mut candidate = client
+        .as_ref()
+        .and_then(|client| Candidate::of(api, client, &request));
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = api.app.config.limits.max_request_id_length;
@@ -78,7 +84,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
     let mut line = AccessLogEntry::new(api.log, method.clone(), id.clone());
-    line.client = request.extensions().get::<Client>().cloned();
+    line.client = client;
     let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
@@ -86,7 +92,12 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
-            let answer = pin!(handle_request(api, request, &mut line));
+            let answer = pin!(handle_request(
+                api,
+                request,
+                &mut line,
+                candidate.as_deref_mut()
+            ));
             let answer = AssertUnwindSafe(trace.scope(answer));
             match answer.catch_unwind().await {
                 Ok(result) => result,
@@ -114,6 +125,9 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
         cors_headers.apply(response.headers_mut());
+    }
+    if let Some(candidate) = candidate {
+        response = candidate.offer(api, &line, response);
     }
     line.record_response(response)
 }
@@ -149,6 +163,7 @@ async fn handle_request(
     api: &Api,
     mut request: Request<Body>,
     line: &mut AccessLogEntry,
+    candidate: Option<&mut Candidate>,
 ) -> ApiResult {
     framing::check(&request)?;
     cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
@@ -249,6 +264,9 @@ async fn handle_request(
                 _ => caller::authenticate_caller(&api.app, &call).await?,
             };
             line.caller = Some(context.clone());
+            if let Some(candidate) = candidate {
+                candidate.context = Some(Arc::clone(&context));
+            }
             router::route_request(api, context, resource, request).await
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! `layers` receives a request, `resource` identifies what its path names, and `router` calls the handler. The handler
 //! returns a response or an [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and
-//! logs the request.
+//! logs the request. `prepared` serves the shows and ranges that a connection repeats.
 
 mod authorize;
 mod cache;
@@ -17,6 +17,7 @@ pub(crate) mod layers;
 pub mod memory;
 mod metadefs;
 mod openapi;
+mod prepared;
 mod request;
 mod resource;
 mod responses;

@@ -134,6 +134,11 @@ impl LiveConfig {
         }
     }
 
+    /// Returns a number that changes whenever the configuration is replaced.
+    pub fn version(&self) -> usize {
+        self.count.load(Ordering::Acquire)
+    }
+
     /// Returns the keys that this node or edge can reload.
     fn reloadable_keys(&self) -> Vec<(&'static str, CopyKey)> {
         if !self.edge.is_on() {

@@ -4,6 +4,7 @@
 //! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
 //! error, which aborts the connection so that the client sees a failed transfer.
 
+pub mod cached_ranges;
 pub mod locations;
 pub mod open;
 pub(crate) mod outages;

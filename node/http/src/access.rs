@@ -67,6 +67,31 @@ impl AccessLogEntry {
         }
     }
 
+    /// Starts the log line and the span for a request that arrived at `started`, once it is certain that a prepared
+    /// read responds to it. Returns `None` if the log is off and the request is not sampled.
+    #[inline]
+    pub fn begun_at(
+        started: Instant,
+        log: &'static AccessLog,
+        request: &Request<()>,
+        id: &HeaderValue,
+    ) -> Option<Self> {
+        let mut span = Span::api_server(request);
+        if !log.is_on() && !span.is_sampled() {
+            return None;
+        }
+        span.backdate(started);
+        let mut entry = Self::new(log, request.method().clone(), id.clone());
+        (entry.started, entry.span) = (started, span);
+        Some(entry)
+    }
+
+    /// Writes the entry for a response whose whole body is handed to the connection at once.
+    pub fn complete(mut self, status: StatusCode, bytes: u64) {
+        (self.status, self.bytes) = (status.as_u16(), bytes);
+        self.outcome = Some("complete");
+    }
+
     /// Starts the server span, if the request is sampled. Returns the context in which to handle the request.
     #[inline]
     pub fn start_span(&mut self, request: &Request<Body>) -> TraceContext {

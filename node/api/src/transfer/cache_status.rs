@@ -12,6 +12,9 @@ use crate::state::ApiState;
 /// Maximum number of chunks to look up in the cache for `Cache-Status`. Longer downloads get no such header.
 const MAX_CHUNKS: u64 = 4096;
 
+/// The value for a range whose chunks are all on this node.
+pub(crate) const HIT: &str = "glimpse; hit";
+
 /// Returns the `Cache-Status` value for a byte range of an image.
 pub(crate) fn header_value(
     app: &ApiState,
@@ -45,7 +48,7 @@ pub(crate) fn header_value(
         false => app.cache.count_held(&wanted),
     };
     Some(HeaderValue::from_static(match held {
-        all if all == wanted.len() => "glimpse; hit",
+        all if all == wanted.len() => HIT,
         0 => "glimpse; fwd=miss",
         _ => "glimpse; fwd=partial",
     }))

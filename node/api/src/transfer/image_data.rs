@@ -304,15 +304,21 @@ pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> ApiResu
 
 /// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
 fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    let project = context.project_id.as_deref();
-    let Some(project) = project.filter(|_| authorize::is_member(context, image)) else {
-        return Ok(());
-    };
-    let member = app.registry.read_local().member(image.id, project)?;
-    if member.is_some_and(|member| member.status == MemberStatus::Rejected) {
+    if has_rejected(app, context, image)? {
+        let project = context.project_id.as_deref();
         tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
     }
     Ok(())
+}
+
+/// Returns whether the caller's project is a member that has rejected the image.
+pub(crate) fn has_rejected(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
+    let project = context.project_id.as_deref();
+    let Some(project) = project.filter(|_| authorize::is_member(context, image)) else {
+        return Ok(false);
+    };
+    let member = app.registry.read_local().member(image.id, project)?;
+    Ok(member.is_some_and(|member| member.status == MemberStatus::Rejected))
 }
 
 fn is_octet_stream(headers: &HeaderMap) -> bool {

@@ -176,6 +176,11 @@ impl Policy {
         self.rules.load_full()
     }
 
+    /// Returns true if no reload has replaced this snapshot.
+    pub fn is_current(&self, rules: &Arc<Rules>) -> bool {
+        Arc::ptr_eq(&self.rules.load(), rules)
+    }
+
     /// Evaluates a rule; see [`Rules::allows`]. A remote check may block the calling thread for up to
     /// `auth.remote.timeout`, after the runtime has moved that thread's other tasks elsewhere.
     pub fn allows(&self, rule: &str, context: &Context, target: &Target<'_>) -> bool {

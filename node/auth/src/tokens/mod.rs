@@ -5,6 +5,7 @@
 //! failure to validate in 503.
 
 pub(crate) mod cache;
+mod cached_token;
 mod rules;
 
 use std::{
@@ -22,6 +23,8 @@ use crate::{
     keystone::{AccessRule, Error, Keystone, Scope, Token},
     policy::{Policy, is_admin},
 };
+
+pub use cached_token::CachedToken;
 
 /// The cached details of a valid token.
 #[derive(Debug)]

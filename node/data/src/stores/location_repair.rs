@@ -50,13 +50,16 @@ pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
         || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
 }
 
-/// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
-pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
+/// Returns true if none of the image's locations will ever need repair under this configuration.
+pub fn is_valid(stores: &Stores, image: &Image) -> bool {
     let is_valid =
         |at: &Location| stores.get(&at.store).is_some() && strip_credentials(&at.url).is_none();
-    if image.locations.iter().all(is_valid)
-        || !matches!(image.status, Status::Active | Status::Deactivated)
-    {
+    image.locations.iter().all(is_valid)
+}
+
+/// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
+pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
+    if is_valid(stores, image) || !matches!(image.status, Status::Active | Status::Deactivated) {
         return None;
     }
     let mut locations = Vec::new();

@@ -2,10 +2,26 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
+
 use super::{
     Metrics,
     labels::{OutcomeLabel, ReasonLabel, RequestLabels, RouteLabel},
 };
+
+/// The request metrics of one route, method and status class, for recording many requests without looking them up.
+pub struct RouteMetrics {
+    requests: Counter,
+    duration: Histogram,
+}
+
+impl RouteMetrics {
+    /// Records a completed request, like [`Metrics::request`].
+    pub fn record(&self, duration: Duration) {
+        self.requests.inc();
+        self.duration.observe(duration.as_secs_f64());
+    }
+}
 
 impl Metrics {
     /// Counts a token validation with the given outcome.
@@ -31,15 +47,27 @@ impl Metrics {
         status: http::StatusCode,
         duration: Duration,
     ) {
-        let labels = RequestLabels {
-            route,
-            method: method_label(method),
-            status: status_class(status),
-        };
+        let labels = request_labels(route, method, status);
         self.http_requests.get_or_create(&labels).inc();
         self.http_request_duration
             .get_or_create(&RouteLabel { route })
             .observe(duration.as_secs_f64());
+    }
+
+    /// Looks up the metrics that [`Metrics::request`] updates for these arguments.
+    pub fn route(
+        &self,
+        route: &'static str,
+        method: &http::Method,
+        status: http::StatusCode,
+    ) -> RouteMetrics {
+        let labels = request_labels(route, method, status);
+        RouteMetrics {
+            requests: self.http_requests.get_or_create_owned(&labels),
+            duration: self
+                .http_request_duration
+                .get_or_create_owned(&RouteLabel { route }),
+        }
     }
 
     /// Counts one request whose handler panicked.
@@ -72,6 +100,18 @@ impl Metrics {
 pub(super) fn unix_seconds() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX)
+}
+
+fn request_labels(
+    route: &'static str,
+    method: &http::Method,
+    status: http::StatusCode,
+) -> RequestLabels {
+    RequestLabels {
+        route,
+        method: method_label(method),
+        status: status_class(status),
+    }
 }
 
 fn method_label(method: &http::Method) -> &'static str {

@@ -1,5 +1,5 @@
 //! Per-connection information for the access log: the client's address, and why the connection was lost. Every request
-//! carries it as an extension. It also lets a handler send interim (1xx) responses.
+//! carries it as an extension. It also lets a handler send interim (1xx) responses and offer a prepared read.
 
 use std::{
     io,
@@ -15,6 +15,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
+
+use super::prepared::Handover;
 
 /// The client of one connection. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -35,6 +37,7 @@ struct Connection {
     interim: Mutex<Option<Interim>>,
     /// True if an interim response is pending. It is an atomic because it is checked for every write.
     has_interim: AtomicBool,
+    handover: Handover,
 }
 
 /// An interim (1xx) response that is waiting to be sent.
@@ -58,7 +61,12 @@ impl Client {
             aborted,
             interim: Mutex::default(),
             has_interim: AtomicBool::new(false),
+            handover: Handover::default(),
         }))
+    }
+
+    pub(super) fn handover(&self) -> &Handover {
+        &self.0.handover
     }
 
     /// Returns when the connection was accepted, which is before its TLS handshake.

@@ -1,11 +1,12 @@
-//! Serves one connection with hyper, and shuts it down gracefully when the listener drains.
+//! Serves one connection with hyper and with the prepared reads that the service offers, and shuts it down
+//! gracefully when the listener drains.
 
 use std::{
     convert::Infallible,
     future::{Future, poll_fn},
     io,
     net::{IpAddr, SocketAddr},
-    pin::pin,
+    pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -35,6 +36,7 @@ use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 use super::{
     Client, Counters, LOCAL, Service, Settings, Tls,
     peers::{PeerLimiter, PeerPermit},
+    prepared::Offer,
     proxy::{self, HeaderError},
     reject::ConnectionRejector,
     socket::{CountedStream, Stream},
@@ -64,6 +66,8 @@ pub(super) struct ConnectionError {
 pub(super) enum FailureCause {
     #[error(transparent)]
     Http(hyper::Error),
+    #[error(transparent)]
+    PreparedRead(io::Error),
     #[error("TLS: {0}")]
     Handshake(io::Error),
     #[error("PROXY protocol: {0}")]
@@ -75,6 +79,7 @@ impl FailureCause {
     pub(super) fn is_wrong_protocol(&self) -> bool {
         match self {
             Self::Http(cause) => cause.is_parse(),
+            Self::PreparedRead(_) => false,
             Self::Handshake(cause) => cause.kind() == io::ErrorKind::InvalidData,
             Self::Proxy(cause) => !matches!(cause, HeaderError::Io(_)),
         }
@@ -103,7 +108,7 @@ pub(super) struct ListenerState<S> {
     header_timeout: Duration,
     idle_grace: Duration,
     slow_client_timeout: Duration,
-    draining: AtomicBool,
+    draining: Arc<AtomicBool>,
     drain: Notify,
     aborted: Arc<AtomicBool>,
 }
@@ -137,7 +142,7 @@ impl<S: Service> ListenerState<S> {
             header_timeout: settings.header_timeout,
             idle_grace: settings.idle_grace,
             slow_client_timeout: settings.slow_client_timeout,
-            draining: AtomicBool::new(false),
+            draining: Arc::default(),
             drain: Notify::new(),
             aborted: Arc::default(),
         }
@@ -221,33 +226,49 @@ impl<S: Service> ListenerState<S> {
                 Err(cause) => return Err(failed(FailureCause::Handshake(cause))),
             },
         };
+        let mut stream = CountedStream::new(
+            stream,
+            &self.counters,
+            client,
+            self.mappings.clone(),
+            (peer == LOCAL).then_some(self.slow_client_timeout),
+        );
+        // Poll `drained` once, so that a drain wakes this task. After that only the `draining` flag is checked, which
+        // adds almost no cost to a request.
+        let mut drained = pin!(self.drain.notified());
+        let _: Poll<()> = poll_fn(|context| Poll::Ready(drained.as_mut().poll(context))).await;
+        loop {
+            let served = self.serve_with_hyper(stream).await;
+            let Some((offer, idle)) = served.map_err(|cause| failed(FailureCause::Http(cause)))?
+            else {
+                return Ok(());
+            };
+            let draining = Arc::clone(&self.draining);
+            let served = offer.serve(idle, self.header_bytes, self.header_timeout, draining);
+            stream = served
+                .await
+                .map_err(|cause| failed(FailureCause::PreparedRead(cause)))?;
+        }
+    }
+
+    /// Serves requests until the connection closes, or until a response that offers a prepared read has been sent.
+    async fn serve_with_hyper(
+        &self,
+        stream: CountedStream,
+    ) -> Result<Option<(Offer, CountedStream)>, hyper::Error> {
+        let client = stream.client().clone();
         // The service is cloned for each request. It holds only references and this connection's own list of credential
         // header names, so the clone allocates nothing and does not contend with other connections.
         let service =
             tower::service_fn(|request: Request<Incoming>| self.respond(client.clone(), request));
         let service = SetSensitiveRequestHeaders::new(service, CREDENTIAL_HEADERS);
         let service = TowerToHyperService::new(service);
-        let socket = TokioIo::new(CountedStream::new(
-            stream,
-            &self.counters,
-            client.clone(),
-            self.mappings.clone(),
-            (peer == LOCAL).then_some(self.slow_client_timeout),
-        ));
-        let mut connection = pin!(self.http.serve_connection(socket, service));
-        let mut drained = pin!(self.drain.notified());
-        // Poll `drained` once before checking the `draining` flag, so that a drain that starts in between still wakes
-        // this task. Later polls check only the flag, which adds almost no cost to a request.
-        let mut registered = false;
+        let mut connection = self.http.serve_connection(TokioIo::new(stream), service);
         let mut finishing = false;
         let mut grace = None;
-        poll_fn(|context| {
-            if !registered {
-                registered = true;
-                let _: Poll<()> = drained.as_mut().poll(context);
-            }
+        let offer = poll_fn(|context| {
             // Poll the connection first, so that a request that has already arrived is served instead of dropped.
-            let mut ended = connection.as_mut().poll(context);
+            let mut ended = Pin::new(&mut connection).poll(context);
             if ended.is_pending()
                 && !finishing
                 && self.draining.load(Ordering::Acquire)
@@ -258,13 +279,24 @@ impl<S: Service> ListenerState<S> {
                     .is_ready()
             {
                 finishing = true;
-                connection.as_mut().graceful_shutdown();
-                ended = connection.as_mut().poll(context);
+                Pin::new(&mut connection).graceful_shutdown();
+                ended = Pin::new(&mut connection).poll(context);
             }
-            ended
+            if ended.is_pending()
+                && let Some(offer) = client.handover().take_offer()
+            {
+                return Poll::Ready(Ok(Some(offer)));
+            }
+            ended.map_ok(|()| None)
         })
-        .await
-        .map_err(|cause| failed(FailureCause::Http(cause)))
+        .await?;
+        let Some(offer) = offer else {
+            return Ok(None);
+        };
+        let parts = connection.into_parts();
+        let mut stream = parts.io.into_inner();
+        stream.put_back(&parts.read_buf);
+        Ok(Some((offer, stream)))
     }
 
     async fn respond(
@@ -272,9 +304,10 @@ impl<S: Service> ListenerState<S> {
         client: Client,
         mut request: Request<Incoming>,
     ) -> Result<Response, Infallible> {
-        request.extensions_mut().insert(client);
+        request.extensions_mut().insert(client.clone());
         let mut response = self.service.answer(request.map(Body::new)).await;
         if self.draining.load(Ordering::Relaxed) {
+            client.handover().cancel();
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }

@@ -4,7 +4,10 @@ use glimpse_tests::Origin;
 use serde_json::{Value, json};
 
 use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
-use crate::http_store::{create_with_location, web};
+use crate::{
+    http_store::{create_with_location, web},
+    prepared_reads::prepared,
+};
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
 async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
@@ -136,4 +139,19 @@ async fn the_credentials_in_a_location_or_an_import_uri_are_in_no_event() {
         assert!(bodies.iter().any(|body| body.contains(kind)), "{kind}");
     }
     assert_eq!(bodies.iter().find(|body| body.contains("planted")), None);
+}
+
+#[tokio::test]
+async fn each_repeated_range_is_announced() {
+    const RANGES: usize = 10;
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; 4096]).await;
+    for _ in 0..RANGES {
+        client.range(&id, "bytes=0-9").await.expect(206);
+    }
+    let (kinds, _) = received(&receiver, 6 + RANGES).await;
+    let sends = kinds.iter().filter(|kind| kind.ends_with("image.send"));
+    assert_eq!((sends.count(), prepared(&node).await), (RANGES, 0.0));
 }

@@ -1,0 +1,130 @@
+//! Serves the repetitions of a show or a range request, and records each as `layers` does for other requests.
+
+use std::{io, panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use glimpse_data::download::cached_ranges::CachedRanges;
+use glimpse_host::{metrics::RouteMetrics, telemetry::AccessLog};
+use glimpse_http::{
+    access::AccessLogEntry,
+    admin::panic_message,
+    range,
+    request_id::adopt_or_generate,
+    serve::prepared::{PreparedConnection, PreparedRead, ResponseParts},
+};
+use glimpse_protocol::chunk_use::ChunkUse;
+use http::{HeaderValue, Request, StatusCode};
+
+use super::decision::Decision;
+use crate::state::ApiState;
+
+/// Everything that is the same for all repetitions of a request.
+pub(super) struct PreparedReads {
+    pub(super) app: Arc<ApiState>,
+    pub(super) log: &'static AccessLog,
+    pub(super) request: Request<()>,
+    pub(super) route: &'static str,
+    pub(super) status: StatusCode,
+    pub(super) metrics: RouteMetrics,
+    pub(super) decision: Decision,
+    pub(super) content: Content,
+}
+
+/// Where the response bodies come from.
+pub(super) enum Content {
+    /// The image's record as JSON.
+    Record(Bytes),
+    Ranges(CachedRanges),
+}
+
+impl PreparedRead for PreparedReads {
+    fn serve(
+        mut self: Box<Self>,
+        connection: &mut PreparedConnection,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let served = {
+                let serving = pin!(self.serve_all(connection));
+                // Unwinding is safe, because the connection is closed afterwards.
+                AssertUnwindSafe(serving).catch_unwind().await
+            };
+            served.unwrap_or_else(|panic| {
+                tracing::error!(panic = panic_message(panic.as_ref()), "a handler panicked");
+                self.app.metrics.note_panic();
+                Err(io::Error::other("a handler panicked"))
+            })
+        })
+    }
+}
+
+impl PreparedReads {
+    /// Responds to requests until one needs the usual handlers. Nothing is recorded of that one.
+    async fn serve_all(&mut self, connection: &mut PreparedConnection) -> io::Result<()> {
+        let (app, nothing) = (&*self.app, Bytes::new());
+        while let Some(request) = connection.next_request().await? {
+            let started = Instant::now();
+            let limits = &app.config.limits;
+            let sent_id = request
+                .request_id
+                .and_then(|id| HeaderValue::from_str(id).ok());
+            let Ok(id) = adopt_or_generate(sent_id.as_ref(), limits.max_request_id_length) else {
+                break;
+            };
+            if !self.decision.still_holds(app).await {
+                break;
+            }
+            let pieces;
+            let (body, content_range, chunks) = match &self.content {
+                Content::Record(json) => ([json, &nothing], None, None),
+                Content::Ranges(ranges) => {
+                    let wanted = request.range.unwrap_or_default();
+                    let Some(part) = range::parse_range(wanted, ranges.length()) else {
+                        break;
+                    };
+                    if app.overload.should_reject(limits.max_lateness)
+                        && !range::is_small_value(wanted)
+                    {
+                        break;
+                    }
+                    let chunks = Arc::new(ChunkUse::new(id.clone()));
+                    let Some(read) = ranges.read(part.clone(), &chunks).await else {
+                        break;
+                    };
+                    pieces = read;
+                    (
+                        pieces.each_ref(),
+                        Some((part, ranges.length())),
+                        Some(chunks),
+                    )
+                }
+            };
+            let elapsed = started.elapsed();
+            app.overload.record_request(elapsed);
+            self.metrics.record(elapsed);
+            app.metrics.http_prepared_responses.inc();
+            if let Some(token) = &self.decision.token {
+                token.count_hit();
+            }
+            if let Some(mut line) = AccessLogEntry::begun_at(started, self.log, &self.request, &id)
+            {
+                line.route = self.route;
+                line.client = Some(connection.client().clone());
+                line.caller = Some(self.decision.context.clone());
+                line.image = Some(self.decision.image());
+                line.chunks = chunks;
+                line.complete(
+                    self.status,
+                    body.iter().map(|piece| piece.len() as u64).sum(),
+                );
+            }
+            let parts = ResponseParts {
+                request_id: &id,
+                content_range,
+                body,
+            };
+            connection.respond(&parts).await?;
+        }
+        Ok(())
+    }
+}

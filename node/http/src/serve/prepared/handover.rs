@@ -1,0 +1,168 @@
+//! Decides when a connection should get a prepared read, and finds the moment at which hyper can give up its stream.
+//!
+//! hyper parses the next request only after it has flushed the previous response, and it flushes the stream only when
+//! its own buffer is empty. So the first flush after hyper has dropped the response's body is that moment. The stream
+//! reports that flush as pending, which stops hyper with nothing left to write and no request in progress.
+
+use std::{
+    fmt,
+    pin::Pin,
+    sync::atomic::{AtomicU8, Ordering},
+    task::{Context, Poll},
+};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use http::{Method, Request};
+use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
+
+use super::{Offer, PreparedRead, RequestTemplate, ResponseTemplate};
+use crate::serve::Client;
+
+/// After each attempt to prepare a read that served no request, twice as many repetitions are needed for the next one.
+/// This is the maximum number of doublings.
+const MAX_DOUBLINGS: u32 = 6;
+
+/// The length up to which a path is remembered. A longer one never counts as repeated.
+const MAX_PATH_BYTES: usize = 256;
+
+/// The stages of a handover: no offer, its response is being sent, hyper has all of the body, and all is flushed.
+const NONE: u8 = 0;
+const OFFERED: u8 = 1;
+const BUFFERED: u8 = 2;
+const FLUSHED: u8 = 3;
+
+/// One connection's progress towards a prepared read. Only the connection's own task uses it.
+#[derive(Default)]
+pub(in crate::serve) struct Handover {
+    stage: AtomicU8,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The path of the previous request, or empty if that was not a GET.
+    path: String,
+    repetitions: u32,
+    doublings: u32,
+    offer: Option<Offer>,
+}
+
+impl fmt::Debug for Handover {
+    /// Leaves out the offer, which contains the caller's token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handover").finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Records a request of this connection. Returns true if the connection has sent a GET for this path often enough
+    /// in a row that preparing the read is likely to pay.
+    pub fn is_repeating<B>(&self, request: &Request<B>) -> bool {
+        let path = request.uri().path();
+        let is_eligible = request.method() == Method::GET && path.len() <= MAX_PATH_BYTES;
+        let mut state = self.handover().state.lock();
+        if !is_eligible || state.path != path {
+            state.path.clear();
+            state.path.push_str(if is_eligible { path } else { "" });
+            state.repetitions = 0;
+            return false;
+        }
+        state.repetitions += 1;
+        if state.repetitions < 1 << state.doublings {
+            return false;
+        }
+        state.repetitions = 0;
+        state.doublings = (state.doublings + 1).min(MAX_DOUBLINGS);
+        true
+    }
+
+    /// Offers `read` for the requests that follow `response`, whose headers must be final. The offer is ignored if the
+    /// request has a body or may end the connection.
+    pub fn offer<B>(
+        &self,
+        read: Box<dyn PreparedRead>,
+        request: &Request<B>,
+        response: Response,
+    ) -> Response {
+        let Some(request) = RequestTemplate::of(request) else {
+            return response;
+        };
+        let handover = self.handover();
+        handover.state.lock().offer = Some(Offer {
+            read,
+            request,
+            response: ResponseTemplate::of(&response),
+        });
+        handover.stage.store(OFFERED, Ordering::Relaxed);
+        let client = self.clone();
+        response.map(|body| Body::new(LastBody { body, client }))
+    }
+}
+
+impl Handover {
+    /// Cancels the handover, because the response closes the connection.
+    pub(in crate::serve) fn cancel(&self) {
+        self.stage.store(NONE, Ordering::Relaxed);
+    }
+
+    /// Records that the stream is flushed. Returns true if hyper must stop here.
+    pub(in crate::serve) fn stops_at_flush(&self) -> bool {
+        let stops = self.stage.load(Ordering::Relaxed) >= BUFFERED;
+        if stops {
+            self.stage.store(FLUSHED, Ordering::Relaxed);
+        }
+        stops
+    }
+
+    /// Returns the offer once hyper has stopped.
+    pub(in crate::serve) fn take_offer(&self) -> Option<Offer> {
+        if self.stage.load(Ordering::Relaxed) != FLUSHED {
+            return None;
+        }
+        self.stage.store(NONE, Ordering::Relaxed);
+        self.state.lock().offer.take()
+    }
+
+    /// Records that a prepared read has served a request, so that the next one is prepared without delay.
+    pub(super) fn record_success(&self) {
+        self.state.lock().doublings = 0;
+    }
+}
+
+/// The body of the last response that hyper sends before a handover.
+struct LastBody {
+    body: Body,
+    client: Client,
+}
+
+impl http_body::Body for LastBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for LastBody {
+    /// hyper also drops a body that has failed, but then it ends the connection without a flush.
+    fn drop(&mut self) {
+        let stage = &self.client.handover().stage;
+        if stage.load(Ordering::Relaxed) == OFFERED {
+            stage.store(BUFFERED, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Tests that a prepared read sends and records what the usual handlers would.
+
+mod changes;
+mod connections;
+mod reader;
+
+use glimpse_tests::{Node, Persona, Setup, eventually};
+use serde_json::{Value, json};
+
+pub(crate) use self::reader::prepared;
+use self::reader::{MIB, Reader, Response, any_image, identity, warm_image};
+use crate::traces::Collector;
+
+const REQUEST_ID: &str = "X-OpenStack-Request-ID: req-same\r\n";
+
+fn assert_same(prepared: &Response, usual: &Response) {
+    let undated = |response: &Response| {
+        let date = response.header("date").unwrap();
+        assert!(date.len() == 29 && date.ends_with(" GMT"), "{date}");
+        response.head.replace(date, "")
+    };
+    assert_eq!(undated(prepared), undated(usual));
+    assert!(prepared.body == usual.body, "{}", prepared.head);
+}
+
+#[tokio::test]
+async fn every_range_gets_the_same_bytes_as_on_a_new_connection() {
+    // Without a memory tier, large ranges are sent from the cache's files.
+    for setup in [Setup::new(), Setup::on_disk().set("cache.memory", 0)] {
+        let node = setup.start().await;
+        let (id, data) = any_image(&node).await;
+        let mut reader = Reader::of_data(&node, &id, REQUEST_ID).await;
+        let mut cases = vec![
+            ("bytes=-10".to_owned(), data.len() - 10..data.len()),
+            (format!("bytes={}-", 3 * MIB - 1), 3 * MIB - 1..data.len()),
+            (
+                format!("BYTES={}-{}", 3 * MIB, u64::MAX),
+                3 * MIB..data.len(),
+            ),
+        ];
+        for start in [0, 1, MIB - 1, MIB, 2 * MIB - 4000, 2 * MIB, 2 * MIB + 1] {
+            for length in [1, 4096, 64 << 10, MIB] {
+                let range = format!("bytes={start}-{}", start + length - 1);
+                cases.push((range, start..start + length));
+            }
+        }
+        reader.prepare(&node).await;
+        for (range, bytes) in cases {
+            let before = prepared(&node).await;
+            let response = reader.range(&range).await;
+            let mut new = Reader::of_data(&node, &id, REQUEST_ID).await;
+            assert_same(&response, &new.range(&range).await);
+            assert!(response.body == data[bytes], "{range}");
+            assert_eq!(prepared(&node).await, before + 1.0, "{range}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_range_that_is_long_or_invalid_goes_to_the_usual_handler() {
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, REQUEST_ID).await;
+    for (range, status) in [
+        ("bytes=0-1048576", 206),
+        ("bytes=0-", 206),
+        ("bytes = 0-1", 206),
+        ("bytes=0-1,5-6", 400),
+        ("bytes=9-1", 416),
+        ("bytes=99999999-", 416),
+        ("pages=0-1", 416),
+    ] {
+        reader.prepare(&node).await;
+        let before = prepared(&node).await;
+        let response = reader.range(range).await;
+        assert_eq!((response.status, prepared(&node).await), (status, before));
+        let mut new = Reader::of_data(&node, &id, REQUEST_ID).await;
+        assert_same(&response, &new.range(range).await);
+    }
+}
+
+#[tokio::test]
+async fn a_show_is_the_same_as_on_a_new_connection_and_has_its_own_request_id() {
+    let node = Node::start().await;
+    let id = node
+        .client()
+        .create_queued(json!({"name": "\"é\"", "a": "b"}))
+        .await;
+    let mut reader = Reader::of_record(&node, &id, REQUEST_ID).await;
+    let mut new = Reader::of_record(&node, &id, REQUEST_ID).await;
+    assert_same(&reader.prepare(&node).await, &new.get().await);
+
+    reader.headers = REQUEST_ID.replace("req-same", "other");
+    let (response, is_prepared) = reader.probe(&node).await;
+    assert!(is_prepared);
+    assert_eq!(response.header("x-openstack-request-id"), Some("req-other"));
+    reader.headers = REQUEST_ID.replace("same", &"x".repeat(1000));
+    assert_eq!(reader.get().await.status, 431);
+
+    let mut reader = Reader::of_record(&node, &id, "").await;
+    let responses = [reader.prepare(&node).await, reader.get().await];
+    let [first, second] = responses
+        .each_ref()
+        .map(|it| it.header("x-openstack-request-id"));
+    assert!(first != second && second.unwrap().len() == 40);
+}
+
+#[tokio::test]
+async fn a_response_that_may_vary_is_not_prepared() {
+    let setup = Setup::new().set("api.gzip", true).store("cache", "trust");
+    let node = setup.start().await;
+    let (id, _) = any_image(&node).await;
+    Reader::of_record(&node, &id, "")
+        .await
+        .assert_never_prepared(&node)
+        .await;
+    Reader::of_data(&node, &id, "")
+        .await
+        .assert_never_prepared(&node)
+        .await;
+
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "Cache-Control: max-stale=5\r\n").await;
+    reader.assert_never_prepared(&node).await;
+}
+
+#[tokio::test]
+async fn a_prepared_range_is_counted_logged_traced_and_explained() {
+    const COUNTERS: [(&str, f64); 6] = [
+        ("http_prepared_responses_total", 1.0),
+        ("http_requests_total", 1.0),
+        ("http_request_duration_seconds_count", 1.0),
+        ("cache_hits_total", 1.0),
+        ("cache_misses_total", 0.0),
+        ("download_bytes_total", 4096.0),
+    ];
+    let collector = Collector::start().await;
+    let node = collector.attach(Setup::trusted(), 1.0).start().await;
+    let owner = Persona::member("p");
+    let (id, _) = warm_image(&node, &owner, json!({})).await;
+    let mut reader = Reader::of_data(&node, &id, &identity(&owner)).await;
+    reader.prepare(&node).await;
+    let mut expected = Vec::new();
+    for (name, step) in COUNTERS {
+        expected.push((name, node.metric(name).await + step));
+    }
+    let response = reader.get().await;
+    for (name, value) in expected {
+        assert_eq!(node.metric(name).await, value, "{name}");
+    }
+
+    let request = response.header("x-openstack-request-id").unwrap();
+    let line: Value = eventually("the request is logged", async || {
+        let log = node.log();
+        serde_json::from_str(log.lines().find(|line| line.contains(request))?).ok()
+    })
+    .await;
+    let fields = json!({
+        "http.method": "GET", "http.route": "/v2/images/{id}/file", "http.status": 206, "http.bytes": 4096,
+        "outcome": "complete", "cache": "hit", "project.id": "p", "image.id": id, "client.address": "127.0.0.1",
+    });
+    for (key, value) in fields.as_object().unwrap() {
+        assert_eq!(&line[key], value, "{line}");
+    }
+    let span = eventually("the span is exported", async || {
+        let mut spans = collector.spans().into_iter();
+        spans.find(|span| {
+            span.attributes
+                .get("request.id")
+                .is_some_and(|id| id == request)
+        })
+    })
+    .await;
+    assert_eq!(span.name, "GET /v2/images/{id}/file");
+    assert_eq!(span.attributes["cache"], "hit");
+    let path = format!("/v2/cache/explain/{request}");
+    let explained = node.client_of(&Persona::admin()).get(&path).await;
+    assert_eq!(explained.expect(200).json()["explained"][0]["held"], 1);
+}
+
+#[tokio::test]
+async fn a_chunk_that_has_left_the_cache_is_fetched_and_counted_once() {
+    let node = Node::start().await;
+    let (id, data) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    reader.prepare(&node).await;
+    node.client().delete("/v2/cache").await.expect(204);
+    let requests = node.metric("http_requests_total").await;
+    let (response, is_prepared) = reader.probe(&node).await;
+    assert!(!is_prepared && response.body == data[100..4196]);
+    assert_eq!(response.header("cache-status"), Some("glimpse; fwd=miss"));
+    assert_eq!(node.metric("http_requests_total").await, requests + 1.0);
+    reader.prepare(&node).await;
+}
+
+#[tokio::test]
+async fn a_prepared_range_needs_a_download_permit() {
+    let setup = Setup::new()
+        .set("limits.concurrent_downloads", 1)
+        .set("limits.concurrent_downloads_per_project", 1);
+    let node = setup.start().await;
+    let large = node
+        .client()
+        .create_active(json!({}), vec![0_u8; 48 * MIB])
+        .await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    reader.prepare(&node).await;
+    let _stalled = node.stalled_download(&large).await;
+    assert_eq!(reader.get().await.status, 503);
+    assert_eq!(node.metric("download_refused_total").await, 1.0);
+}

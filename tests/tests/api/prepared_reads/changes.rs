@@ -1,0 +1,201 @@
+//! Tests that an acknowledged change affects the very next request of a connection with a prepared read.
+
+use std::fs;
+
+use glimpse_tests::{Node, Persona, Setup, eventually};
+use serde_json::json;
+
+use super::reader::{Reader, any_image, identity, warm_image};
+use crate::{
+    cluster,
+    keystone::{MockKeystone, token},
+};
+
+/// Changes an image through `writer` in every way that affects a member who reads it from `node`.
+async fn assert_changes_take_effect(writer: &Node, node: &Node) {
+    let (owner, member) = (Persona::member("owner"), Persona::member("guest"));
+    let (id, _) = warm_image(writer, &owner, json!({"visibility": "shared", "a": "1"})).await;
+    let (client, admin) = (
+        writer.client_of(&owner),
+        writer.client_of(&Persona::admin()),
+    );
+    client.share(&id, "guest").await.expect(200);
+    let mut data = Reader::of_data(node, &id, &identity(&member)).await;
+    let mut record = Reader::of_record(node, &id, &identity(&member)).await;
+    for change in [
+        "unrelated",
+        "property",
+        "deactivate",
+        "private",
+        "member",
+        "delete",
+    ] {
+        data.prepare(node).await;
+        record.prepare(node).await;
+        match change {
+            "unrelated" => {
+                client.create_queued(json!({})).await;
+                assert!(data.probe(node).await.1 && record.probe(node).await.1);
+            }
+            "property" => {
+                client.replace(&id, "a", json!("2")).await.expect(200);
+                assert_eq!(record.get().await.json()["a"], "2");
+            }
+            "deactivate" => {
+                admin.post_action(&id, "deactivate").await.expect(204);
+                assert_eq!(data.get().await.status, 403);
+                assert_eq!(record.get().await.json()["status"], "deactivated");
+                admin.post_action(&id, "reactivate").await.expect(204);
+            }
+            "private" => {
+                client
+                    .replace(&id, "visibility", json!("private"))
+                    .await
+                    .expect(200);
+                assert_eq!(
+                    (data.get().await.status, record.get().await.status),
+                    (404, 404)
+                );
+                client
+                    .replace(&id, "visibility", json!("shared"))
+                    .await
+                    .expect(200);
+            }
+            "member" => {
+                client
+                    .delete(&format!("/v2/images/{id}/members/guest"))
+                    .await
+                    .expect(204);
+                assert_eq!(
+                    (data.get().await.status, record.get().await.status),
+                    (404, 404)
+                );
+                client.share(&id, "guest").await.expect(200);
+            }
+            _ => {
+                client.remove(&id).await.expect(204);
+                assert_eq!(
+                    (data.get().await.status, record.get().await.status),
+                    (404, 404)
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_change_of_the_image_or_its_members_affects_the_next_request() {
+    let node = Setup::trusted().start().await;
+    assert_changes_take_effect(&node, &node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_through_another_node_affects_the_next_request() {
+    let shared = tempfile::tempdir().unwrap();
+    let setup = || cluster::setup(shared.path()).set("auth.mode", "trusted-headers");
+    let nodes = cluster::start_each(3, setup).await;
+    let leader = cluster::leader(&nodes).await;
+    assert_changes_take_effect(&nodes[leader], &nodes[(leader + 1) % 3]).await;
+}
+
+#[tokio::test]
+async fn another_caller_on_the_same_connection_gets_its_own_decision() {
+    let node = Setup::trusted().start().await;
+    let owner = Persona::member("one");
+    let (id, _) = warm_image(&node, &owner, json!({"visibility": "private"})).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    for (headers, status) in [
+        (identity(&Persona::member("two")), 404),
+        (String::new(), 401),
+        (identity(&owner) + "If-None-Match: *\r\n", 304),
+    ] {
+        reader.headers = identity(&owner);
+        reader.prepare(&node).await;
+        reader.headers = headers;
+        assert_eq!(reader.get().await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn a_reload_of_the_policy_or_the_configuration_affects_the_next_request() {
+    let setup = Setup::trusted();
+    let policy = setup.folder().join("policy.yaml");
+    fs::write(&policy, "download_image: \"@\"\n").unwrap();
+    let mut node = setup
+        .set("auth.policy_file", policy.to_str().unwrap())
+        .start()
+        .await;
+    let owner = Persona::member("p");
+    let (id, _) = warm_image(&node, &owner, json!({})).await;
+    let mut record = Reader::of_record(&node, &id, &identity(&owner)).await;
+    assert!(record.prepare(&node).await.json()["direct_url"].is_null());
+    node.configure("api.show_image_direct_url", true);
+    node.write_config_file();
+    assert_eq!(node.command(&["reload"]).await.code, Some(0));
+    assert!(record.get().await.json()["direct_url"].is_string());
+
+    let mut data = Reader::of_data(&node, &id, &identity(&owner)).await;
+    data.prepare(&node).await;
+    fs::write(&policy, "download_image: \"!\"\n").unwrap();
+    assert_eq!(node.command(&["reload"]).await.code, Some(0));
+    assert_eq!(data.get().await.status, 403);
+
+    // The first check decides, so the server is never asked.
+    let remote = format!(
+        "download_image: \"role:member or http://{}/\"\n",
+        node.admin_address()
+    );
+    fs::write(&policy, remote).unwrap();
+    assert_eq!(node.command(&["reload"]).await.code, Some(0));
+    let mut data = Reader::of_data(&node, &id, &identity(&owner)).await;
+    data.assert_never_prepared(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_token_is_refused_when_its_cache_entry_expires() {
+    let keystone = MockKeystone::start().await;
+    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    let node = keystone
+        .setup()
+        .set("auth.keystone.token_cache_time", "1s")
+        .start()
+        .await;
+    let client = node.client().with_header("x-auth-token", "one");
+    let id = client.create_queued(json!({})).await;
+    let mut reader = Reader::of_record(&node, &id, "X-Auth-Token: one\r\n").await;
+    reader.prepare(&node).await;
+    keystone.respond_with("404 Not Found", "");
+    eventually("another connection is refused", async || {
+        (client.show(&id).await.status == 401).then_some(())
+    })
+    .await;
+    assert_eq!(reader.get().await.status, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_token_on_the_same_connection_is_validated() {
+    let keystone = MockKeystone::start().await;
+    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    let node = keystone.setup().start().await;
+    let client = node.client().with_header("x-auth-token", "one");
+    let id = client.create_queued(json!({})).await;
+    let mut reader = Reader::of_record(&node, &id, "X-Auth-Token: one\r\n").await;
+    reader.prepare(&node).await;
+    let hits = node.metric("auth_cache_hits_total").await;
+    assert!(reader.probe(&node).await.1);
+    assert_eq!(node.metric("auth_cache_hits_total").await, hits + 1.0);
+    keystone.respond_with("404 Not Found", "");
+    reader.headers = "X-Auth-Token: ONE\r\n".to_owned();
+    assert_eq!(reader.get().await.status, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_quorum_serves_no_prepared_read() {
+    let (_shared, mut nodes) = cluster::start(3).await;
+    let (id, _) = any_image(&nodes[0]).await;
+    let mut reader = Reader::of_data(&nodes[0], &id, "").await;
+    reader.prepare(&nodes[0]).await;
+    nodes[1].kill();
+    nodes[2].kill();
+    assert_eq!(reader.get().await.status, 503);
+}

@@ -1,0 +1,181 @@
+//! Tests that a connection behaves the same while it passes between hyper and a prepared read.
+
+use glimpse_tests::{Client, Node, Setup, TestCertificate, eventually, random_bytes};
+use serde_json::json;
+
+use super::reader::{MIB, RANGE, Reader, any_image, prepared, wait_for_no_connection};
+
+#[tokio::test]
+async fn pipelined_requests_get_their_responses_in_order() {
+    let node = Node::start().await;
+    let (id, data) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    // More than one read's worth of requests, among them others and some with a body.
+    let other = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
+                 content-length: 2\r\n\r\n{}";
+    let is_other = |number: usize| number % 100 == 7;
+    let requests = (0..300).map(|number| match is_other(number) {
+        true => other.to_owned(),
+        false => reader.request(&format!("bytes={number}-{}", number + 9)),
+    });
+    let requests: String = requests.collect();
+    assert!(reader.connection.send(requests).await);
+    for number in 0..300 {
+        let response = reader.receive().await;
+        match is_other(number) {
+            true => assert_eq!(response.status, 201),
+            false => assert_eq!(response.body, data[number..number + 10]),
+        }
+    }
+    assert!(prepared(&node).await > 200.0);
+}
+
+#[tokio::test]
+async fn a_request_may_arrive_in_two_parts() {
+    let node = Node::start().await;
+    let (id, data) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    let request = reader.request(RANGE);
+    for at in [
+        1,
+        20,
+        request.len() - 6,
+        request.len() - 2,
+        request.len() - 1,
+    ] {
+        reader.prepare(&node).await;
+        let received = node.metric("http_received_bytes_total").await;
+        assert!(reader.connection.send(&request[..at]).await);
+        eventually("the first part is read", async || {
+            (node.metric("http_received_bytes_total").await > received).then_some(())
+        })
+        .await;
+        assert!(reader.exchange(&request[at..]).await.body == data[100..4196]);
+        let total = node.metric("http_received_bytes_total").await;
+        assert_eq!(total, received + request.len() as f64);
+    }
+}
+
+#[tokio::test]
+async fn a_body_is_not_mistaken_for_a_request_and_a_request_to_close_is_honored() {
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    reader.prepare(&node).await;
+    let (body, before) = (reader.request(RANGE), prepared(&node).await);
+    reader.headers = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
+    let request = reader.request(RANGE) + &body;
+    assert_eq!(reader.exchange(&request).await.status, 400);
+    assert!(reader.connection.read_to_end().await.is_empty());
+    assert_eq!(prepared(&node).await, before);
+
+    // The second request of a connection is the first that may be prepared.
+    for (from, to) in [
+        ("Host: a", "Host: a\r\nConnection: close"),
+        ("HTTP/1.1", "HTTP/1.0"),
+    ] {
+        let mut reader = Reader::of_data(&node, &id, "").await;
+        reader.get().await;
+        let request = reader.request(RANGE).replace(from, to);
+        assert_eq!(reader.exchange(&request.repeat(2)).await.status, 206);
+        assert!(reader.connection.read_to_end().await.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn ranges_are_prepared_over_tls() {
+    let (setup, certificate) = (Setup::on_disk(), TestCertificate::generate());
+    let (cert, key) = certificate.write(setup.folder());
+    let setup = setup
+        .set("cache.memory", 0)
+        .set("api.tls.cert", cert.to_str().unwrap())
+        .set("api.tls.key", key.to_str().unwrap());
+    let node = setup.start().await;
+    let client = Client::secure(&format!("https://{}", node.address()), &certificate, None);
+    let data = random_bytes(2 * MIB, 3);
+    let id = client.create_active(json!({}), data.clone()).await;
+    for start in (0..MIB).step_by(MIB / 32) {
+        let response = client
+            .range(&id, &format!("bytes={start}-{}", start + MIB - 1))
+            .await;
+        assert!(response.expect(206).body == data[start..start + MIB]);
+    }
+    assert!(prepared(&node).await > 0.0);
+    client.show(&id).await.expect(200);
+}
+
+#[tokio::test]
+async fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
+    let node = Setup::new()
+        .set("limits.header_timeout", "2s")
+        .start()
+        .await;
+    let (id, _) = any_image(&node).await;
+    let mut busy = Reader::of_data(&node, &id, "").await;
+    busy.prepare(&node).await;
+    let mut idle = Reader::of_data(&node, &id, "").await;
+    idle.prepare(&node).await;
+    tokio::select! {
+        unread = idle.connection.read_to_end() => assert!(unread.is_empty()),
+        () = async { while busy.probe(&node).await.1 {} } => panic!("the busy connection lost its prepared read"),
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_leaves_is_no_failure() {
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    reader.prepare(&node).await;
+    drop(reader);
+    wait_for_no_connection(&node).await;
+    assert_eq!(node.metric("http_failed_connections_total").await, 0.0);
+}
+
+#[tokio::test]
+async fn a_draining_node_closes_an_idle_connection_and_serves_one_more_request() {
+    let setup = Setup::new()
+        .set("limits.header_timeout", "10m")
+        .set("limits.idle_grace", "2s");
+    let mut node = setup.start().await;
+    let (id, _) = any_image(&node).await;
+    let mut idle = Reader::of_data(&node, &id, "").await;
+    let mut busy = Reader::of_data(&node, &id, "").await;
+    idle.prepare(&node).await;
+    busy.prepare(&node).await;
+    node.terminate();
+    loop {
+        let response = busy.get().await;
+        assert_eq!(response.status, 206);
+        if response.header("connection") == Some("close") {
+            break;
+        }
+    }
+    assert!(idle.connection.read_to_end().await.is_empty());
+    assert!(node.wait_for_exit().await.success());
+}
+
+#[tokio::test]
+async fn a_slow_reader_gets_every_byte_and_one_that_reads_nothing_is_disconnected() {
+    // Far more than the socket buffers hold.
+    const COUNT: usize = 48;
+    let setup = Setup::new()
+        .set("limits.header_timeout", "10m")
+        .set("limits.slow_client_timeout", "2s");
+    let node = setup.start().await;
+    let (id, data) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    let requests = reader
+        .request(&format!("bytes=5-{}", MIB + 4))
+        .repeat(COUNT);
+    reader.prepare(&node).await;
+    let before = prepared(&node).await;
+    assert!(reader.connection.send(&requests).await);
+    assert!(reader.connection.read_slowly().await);
+    for _ in 0..COUNT {
+        assert!(reader.receive().await.body == data[5..MIB + 5]);
+    }
+    assert_eq!(prepared(&node).await, before + COUNT as f64);
+    assert!(reader.connection.send(&requests).await);
+    wait_for_no_connection(&node).await;
+}
