@@ -45,28 +45,33 @@ pub(crate) struct LazyImage {
     data: Bytes,
 }
 
+/// Makes an edge fill `nova`'s image cache. `rules` is a TOML assignment to the key `rules`.
+pub(crate) fn edge_setup(setup: Setup, nova: &Compute, rules: &str) -> Setup {
+    let mut rules: toml::Table = rules.parse().unwrap();
+    setup
+        .set(
+            "edge.nova.instances_path",
+            nova.instances().to_str().unwrap(),
+        )
+        .set("edge.nova.nova_config", "")
+        .set("edge.nova.min_free_space", 0)
+        .set("edge.nova.images", rules.remove("rules").unwrap())
+}
+
 impl Host {
     pub(crate) async fn start(force_raw_images: bool) -> Self {
         let (upstream, nova) = (Node::start().await, Compute::new(force_raw_images));
         let link = FaultProxy::start(upstream.address(), Fault::Cut, 0, 0).await;
-        let mut rules: toml::Table = RULES.parse().unwrap();
-        let edge = Setup::on_disk()
+        let edge = edge_setup(Setup::on_disk(), &nova, RULES)
             .set("cache.size", "256MiB")
             .set("edge.upstream", link.url())
             // A paused link is slow, but not down.
             .set("edge.health_timeout", "2m")
             // With more, chunks that the guest has not asked for would use up most of each step.
             .set("edge.link.max_parallel", 2)
-            .set(
-                "edge.nova.instances_path",
-                nova.instances().to_str().unwrap(),
-            )
             .set("edge.nova.force_raw_images", force_raw_images)
-            .set("edge.nova.nova_config", "")
             .set("edge.nova.poll_interval", "500ms")
             .set("edge.nova.completion_delay", "0s")
-            .set("edge.nova.min_free_space", 0)
-            .set("edge.nova.images", rules.remove("rules").unwrap())
             .prepare();
         let log = File::create(edge.folder().join("mount.log")).unwrap();
         let mount = command(

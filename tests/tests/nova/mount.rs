@@ -22,7 +22,7 @@ use tokio::{
     task::{JoinHandle, spawn_blocking},
 };
 
-use crate::compute::Compute;
+use crate::{compute::Compute, host::edge_setup};
 
 const MIB: usize = 1 << 20;
 
@@ -422,19 +422,11 @@ async fn without_fuse_the_mount_names_the_device_and_the_edge_says_so_and_still_
     let public = |name: &str| json!({"name": name, "visibility": "public"});
     let lazy = client.create_active(public("lazy"), "data").await;
     let seeded = client.create_active(public("seeded"), "data").await;
-    let rules = ["name = 'seeded'\nmode = 'seed'", "mode = 'lazy'"];
-    let rules = rules.map(|rule| rule.parse::<toml::Table>().unwrap());
-    let mut edge = Setup::new()
+    let rules = "rules = [{ name = 'seeded', mode = 'seed' }, { mode = 'lazy' }]";
+    let mut edge = edge_setup(Setup::new(), &nova, rules)
         .set("edge.upstream", format!("http://{}", node.address()))
         .set("cache.size", "128MiB")
-        .set(
-            "edge.nova.instances_path",
-            nova.instances().to_str().unwrap(),
-        )
-        .set("edge.nova.nova_config", "")
         .set("edge.nova.poll_interval", "50ms")
-        .set("edge.nova.min_free_space", 0)
-        .set("edge.nova.images", rules.to_vec())
         .prepare();
     let words = ["mount", "--nova", "--config", "glimpse.toml"];
     let output = run_without_devices(edge.folder(), &words).await;

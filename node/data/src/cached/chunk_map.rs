@@ -29,10 +29,7 @@ pub struct ChunkStateRun {
 /// Returns the states of an image's chunks, or `None` if this node does not have its manifest. Blocks on disk I/O.
 pub fn chunk_runs(plane: &DataPlane, image: &Image) -> Option<Vec<ChunkStateRun>> {
     let manifest = local_manifest(plane, image)?;
-    let node = plane.config.node.name.as_str();
-    let mut copies = image.copies();
-    let has_own_copy = copies.any(|copy| copy.holder() == Some(node) && copy.defect().is_none());
-    let is_local = has_own_copy || Locations::of(image, &plane.stores, &[]).are_near();
+    let is_local = Locations::of(image, &plane.stores, &[]).are_near();
     let mut runs: Vec<ChunkStateRun> = Vec::new();
     for index in 0..manifest.chunk_count() {
         let state = match manifest.chunk(index) {

@@ -142,8 +142,8 @@ pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u
 
 /// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
 pub(super) fn signed_room(nova: &Nova, used: u64) -> io::Result<i128> {
-    let on_disk =
-        i128::from(free_space(&nova.base.instances)?) - i128::from(nova.config.min_free_space);
+    let free = DiskSpace::of(&nova.base.instances)?.free;
+    let on_disk = i128::from(free) - i128::from(nova.config.min_free_space);
     Ok(on_disk.min(i128::from(nova.config.budget) - i128::from(used)))
 }
 
@@ -168,11 +168,6 @@ pub(super) fn lock(nova: &Nova) -> io::Result<File> {
         Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use by another edge")),
         Err(TryLockError::Error(cause)) => Err(cause),
     }
-}
-
-/// Returns the bytes that an unprivileged user can still write to the file system of `path`.
-pub(super) fn free_space(path: &Path) -> io::Result<u64> {
-    Ok(DiskSpace::of(path)?.free)
 }
 
 pub(super) fn is_on_network(path: &Path) -> io::Result<bool> {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use glimpse_cache::{CHUNK_SIZE, chunk_offset};
+use glimpse_host::disk_space::DiskSpace;
 use glimpse_protocol::hashes::Hashers;
 use http::StatusCode;
 
@@ -21,7 +22,7 @@ use super::{
     Nova, blocking,
     catalog::Offer,
     format::{self, FormatCheck, RAW},
-    inventory::{self, free_space},
+    inventory,
 };
 use crate::{
     account::AccountError,
@@ -170,7 +171,7 @@ async fn download(
 /// Appends a chunk, leaving holes for its blocks of zeros.
 fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     // Instances' disks grow too, so the room at the start is no guarantee.
-    if free_space(&nova.base.instances)? < nova.config.min_free_space {
+    if DiskSpace::of(&nova.base.instances)?.free < nova.config.min_free_space {
         return Err(io::Error::other(
             "less than edge.nova.min_free_space is free",
         ));

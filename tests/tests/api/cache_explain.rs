@@ -1,0 +1,23 @@
+//! Tests the states that `glimpse cache explain` reports for the chunks of an image.
+
+use glimpse_tests::{Setup, random_bytes};
+use serde_json::json;
+
+use crate::{
+    cluster::{start_each, with_long_election_timeout},
+    durable_uploads::holders,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nodes_own_copy_in_a_store_that_is_cached_like_a_remote_one_is_not_in_the_cache() {
+    let setup = || with_long_election_timeout(Setup::new().store("cache", "pool"));
+    let nodes = start_each(3, setup).await;
+    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert!(holders(&nodes, &id, &data).contains(&0));
+    client.download(&id).await.expect(200);
+    client.delete("/v2/cache").await.expect(204);
+    let response = client.get(&format!("/v2/cache/explain/{id}")).await;
+    let state = &response.expect(200).json()["explained"][0]["chunks"][0]["state"];
+    assert!(state == "absent" || state == "evicted", "{state}");
+}
