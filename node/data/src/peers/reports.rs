@@ -79,7 +79,18 @@ pub(super) async fn local_image(plane: &Arc<DataPlane>, id: ImageId) -> ImageRep
     let plane = Arc::clone(plane);
     let runs = tokio::task::spawn_blocking(move || {
         let image = plane.registry.image_local(id).ok()??;
-        chunk_runs(&plane, &image)
+        let mut runs = chunk_runs(&plane, &image)?;
+        // `chunk_runs` reports `store` only for a store that is read without the disk cache.
+        let name = plane.config.node.name.as_str();
+        let mut copies = image.copies();
+        if copies.any(|copy| copy.holder() == Some(name) && copy.defect().is_none()) {
+            for run in &mut runs {
+                if matches!(run.state.as_str(), "absent" | "evicted") {
+                    "store".clone_into(&mut run.state);
+                }
+            }
+        }
+        Some(runs)
     });
     ImageReport {
         runs: runs.await.unwrap_or_default(),
