@@ -172,7 +172,7 @@ impl Default for CacheConfig {
             audit_interval: Duration::from_secs(600),
             audit_rate: 64 << 20,
             cold_audit_interval: Duration::from_hours(30 * 24),
-            residency_interval: Duration::from_secs(1),
+            residency_interval: Duration::from_millis(100),
             read_ahead: 8,
             unpooled_memory: 64 << 20,
             unpooled_wait: Duration::from_secs(5),
