@@ -361,9 +361,9 @@ pub(crate) const STAGES: &[Stage] = &[
     },
     Stage {
         name: "site",
-        description: "ten edges behind one slow link: its traffic, an outage, an edge killed",
+        description: "edges behind a slow link: its traffic, an outage, an edge killed, more edges",
         kind: Kind::Servers,
-        seconds: 40,
+        seconds: 80,
         setup_seconds: 0,
         paths: &["node/edge/src/", "bench/src/rows/edge/"],
         run: servers::site,
