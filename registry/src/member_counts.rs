@@ -1,7 +1,7 @@
 //! Remembers how many members an image has, so that the quota check of a new member does not count them again.
 //!
-//! The counts are kept in memory only and always equal the number of rows in the table. A command therefore has the same
-//! outcome whether or not a node remembers the count.
+//! The counts are kept in memory only and always equal the number of rows in the table. A command therefore has the
+//! same outcome whether or not a node remembers the count.
 
 use std::{collections::HashMap, ops::Bound};
 

@@ -111,8 +111,8 @@ impl<'c> RowScan<'c> {
                 let total = seen.fetch_add(more, Relaxed) + more;
                 (config.progress)("images and tasks compared", total);
             }
-            // Find the records that have no row. Records and rows come in nearly the same order, so the page has the rows
-            // of most records up to its end. The server is asked about all others, so the result does not depend on that.
+            // Find the records that have no row. Records and rows come in nearly the same order, so the page has the
+            // rows of most records up to its end. The server is asked about all others, so any order is correct.
             let is_reached = |key: &Result<Key, Fault>| match key {
                 Ok(key @ (Key::Image(_) | Key::Task(_))) => is_last || Some(key) <= compared.last(),
                 Ok(_) | Err(_) => true,

@@ -21,8 +21,8 @@ use crate::{
 
 /// Maximum number of bind parameters per statement. SQLite allows 32,766 and MySQL 65,535.
 const MAX_BOUND_VALUES: usize = 8192;
-/// Maximum number of rows per `INSERT`. Rows of the usual sizes reach it before the other limits, so a bulk insert repeats
-/// one statement text, which the server prepares only once.
+/// Maximum number of rows per `INSERT`. Rows of the usual sizes reach it before the other limits, so a bulk insert
+/// repeats one statement text, which the server prepares only once.
 const MAX_INSERT_ROWS: usize = 500;
 /// Size in bytes at which a multi-row statement is split.
 const MAX_STATEMENT_BYTES: usize = 1 << 20;

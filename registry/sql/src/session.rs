@@ -123,8 +123,8 @@ impl Session {
     ///
     /// This locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
     async fn apply_inbox(&mut self, until: Option<Instant>) -> Result<()> {
-        // Continue after the last applied entry, or the server would step over every deleted entry that it has not purged
-        // yet. An entry that appears with a lower ID was committed during this call, and may wait for the next.
+        // Continue after the last applied entry, or the server would step over every deleted entry that it has not
+        // purged yet. An entry that appears with a lower ID was committed during this call, and may wait for the next.
         let mut after = i64::MIN;
         loop {
             self.db.begin(Isolation::RepeatableRead).await?;
