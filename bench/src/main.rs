@@ -85,6 +85,9 @@ enum Table {
         #[arg(long, default_value = "target/bench")]
         dir: PathBuf,
     },
+    /// Internal to `cargo xtask pgo`: runs the workload from which the compiler's profile is recorded.
+    #[command(hide = true)]
+    Train(Options),
     /// Internal to `node`: opens a copy of the tables and is killed with SIGKILL.
     #[command(hide = true)]
     CrashTables {
@@ -217,6 +220,7 @@ fn main() -> ExitCode {
         Table::Edge(options) => run("edge", rows::edge, options),
         Table::Boot(options) => run("boot", rows::boot, options),
         Table::Database(options) => run("database", rows::database, options),
+        Table::Train(options) => rows::train(options).map(|()| true),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),
     };
     match result {

@@ -80,6 +80,15 @@ impl Process {
         self.kill();
     }
 
+    /// Stops the process group, and fails unless the child exits with code 0.
+    pub(crate) fn stop_normally(&mut self) -> Result<()> {
+        self.stop();
+        match self.child.wait()? {
+            status if status.success() => Ok(()),
+            status => bail!("a process did not exit normally ({status})"),
+        }
+    }
+
     /// Suspends the process group while `meanwhile` runs.
     pub(crate) fn while_paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         self.signal(Signal::STOP);

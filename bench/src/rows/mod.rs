@@ -27,6 +27,7 @@ mod side;
 mod stores;
 mod tls;
 mod traces;
+mod training;
 mod two_copies;
 mod upload;
 mod workers;
@@ -39,6 +40,7 @@ pub(crate) use database::database;
 pub(crate) use edge::edge;
 pub(crate) use restart::crash_tables;
 pub(crate) use stores::stores;
+pub(crate) use training::train;
 pub(crate) use workers::workers;
 
 use std::{

@@ -29,7 +29,6 @@ use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::{
     fs::{Advice as FileAdvice, FallocateFlags, MemfdFlags, fadvise, memfd_create},
     io::{Errno, pwritev},
-    param::page_size,
 };
 
 use super::mappings::Mappings;
@@ -43,6 +42,13 @@ const DIRECT_IO_ALIGNMENT: u32 = 4 << 10;
 
 /// The smallest page size on any machine, in bytes.
 const MIN_PAGE_BYTES: usize = 4 << 10;
+
+/// Returns this machine's page size in bytes. `rustix::param::page_size` would crash under Valgrind, because it also
+/// reads the vDSO, which Valgrind unmaps.
+fn page_size() -> usize {
+    // SAFETY: `sysconf` takes no pointers and has no preconditions.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(MIN_PAGE_BYTES)
+}
 
 /// One mapped file of slots. The file is never truncated while this value exists: this crate does not do so, and the
 /// segment holds the pool's lock, which keeps other processes out.

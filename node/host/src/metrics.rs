@@ -24,6 +24,7 @@ pub use self::labels::{
     BuildLabel, CallLabels, DestinationLabel, OutcomeLabel, PeerLabel, ReasonLabel, RequestLabels,
     RouteLabel, StateLabel, StoreLabel, WorkerLabels,
 };
+pub use self::recording::RouteMetrics;
 pub use self::registration::Description;
 use self::registration::{NewMetric, metrics, register};
 
@@ -89,6 +90,9 @@ metrics! {
         "Requests that got a response, by route template, method and status class";
     http_request_duration: Family<RouteLabel, Histogram> = "http_request_duration_seconds",
         "Time from receiving the request headers to sending the response headers, by route template";
+    http_prepared_responses: Counter = "http_prepared_responses_total",
+        "Shows and ranges that a connection repeated and that were served by a prepared read. http_requests_total \
+         includes them";
     http_held: Gauge = "http_held_bytes",
         "Memory used by large JSON request bodies and responses (limits.json_memory)";
     http_refused_memory: Counter = "http_refused_memory_total",

@@ -436,6 +436,11 @@ impl Source for ChunkSource {
         }
     }
 
+    fn is_large(&self) -> bool {
+        let large_image_size = self.plane.config.cache.large_image_size;
+        self.locations.is_large(large_image_size)
+    }
+
     fn keep(&self) -> Keep {
         match *self.supplied_by.lock() {
             Some(_) => self.locations.keep(),
