@@ -134,12 +134,28 @@ pub(crate) async fn inbox(db: &mut Connection, limit: usize) -> Result<Vec<Inbox
     inbox_after(db, i64::MIN, limit).await
 }
 
-/// Returns up to `limit` inbox entries whose ID is greater than `after`, lowest ID first.
-pub(crate) async fn inbox_after(
+/// Returns up to `limit` inbox entries. If they are fewer than `limit`, the inbox has no others.
+///
+/// Starts after the ID `last_applied` while enough entries follow it, because a read from the start steps over every
+/// deleted entry that the server has not purged yet.
+pub(crate) async fn next_inbox_entries(
     db: &mut Connection,
-    after: i64,
+    last_applied: Option<i64>,
     limit: usize,
 ) -> Result<Vec<InboxEntry>> {
+    if let Some(after) = last_applied {
+        let entries = inbox_after(db, after, limit).await?;
+        if entries.len() == limit {
+            return Ok(entries);
+        }
+    }
+    // An entry with a lower ID may have been committed meanwhile. Without it, readers would see later changes but not
+    // this one.
+    inbox(db, limit).await
+}
+
+/// Returns up to `limit` inbox entries whose ID is greater than `after`, lowest ID first.
+async fn inbox_after(db: &mut Connection, after: i64, limit: usize) -> Result<Vec<InboxEntry>> {
     let sql = "SELECT id, kind, subject FROM glimpse_inbox WHERE id > ? ORDER BY id LIMIT ?";
     let rows = db.query(sql, &cells![after, limit as u64]).await?;
     let entry = |mut row: Row| InboxEntry {

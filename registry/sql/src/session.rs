@@ -123,9 +123,7 @@ impl Session {
     ///
     /// This locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
     async fn apply_inbox(&mut self, until: Option<Instant>) -> Result<()> {
-        // Continue after the last applied entry, or the server would step over every deleted entry that it has not
-        // purged yet. An entry that appears with a lower ID was committed during this call, and may wait for the next.
-        let mut after = i64::MIN;
+        let mut last_applied = None;
         loop {
             self.db.begin(Isolation::RepeatableRead).await?;
             // The snapshot starts at the first read after this lock is taken.
@@ -135,8 +133,8 @@ impl Session {
             // mirrors.
             let limit = (self.page_size * PAGES_PER_TRANSACTION)
                 .min(self.page_size.max(self.config.history as usize));
-            let entries = ledger::inbox_after(&mut self.db, after, limit).await?;
-            after = entries.last().map_or(after, |entry| entry.id);
+            let entries = ledger::next_inbox_entries(&mut self.db, last_applied, limit).await?;
+            last_applied = entries.last().map(|entry| entry.id);
             let is_last = entries.len() < limit;
             let (draft, changed) = self.load_inbox_entries(&entries).await?;
             let mark = self.write_commit(&head, &draft, changed).await?;
