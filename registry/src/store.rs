@@ -335,6 +335,7 @@ impl Store {
     /// Adopts the changes made in a clone of the state. Nothing may have been applied or frozen since the clone was
     /// made.
     pub(crate) fn adopt_changes(&mut self, draft: State) {
+        self.member_counts = MemberCounts::default();
         let gone = self.shared.current.write().adopt_changes(draft);
         drop(gone);
         self.signal_events();
