@@ -2,7 +2,7 @@
 //!
 //! The chunks are written while the upload runs, but have no digest, so no reader can find them. They get their digests
 //! from the manifest once the upload has been committed. If it fails, their slots become free again. Nothing here
-//! waits: a chunk is skipped if the disk is busy or has no room.
+//! waits for the disk: a chunk is skipped if the disk is busy or has no room.
 
 use std::{
     mem, slice,
@@ -21,8 +21,8 @@ use crate::{
     sync::{Mutex, spawn_blocking},
 };
 
-/// The chunks that one upload has written to the disk tier. When the last reference is dropped, they become readable if
-/// [`PendingChunks::commit`] was called, and are discarded otherwise.
+/// The chunks that one upload has written to the disk tier. They are discarded when the last reference is dropped,
+/// unless [`PendingChunks::commit`] was called.
 pub struct PendingChunks {
     cache: Arc<Cache>,
     /// Limits this upload's concurrent writes, each of which holds one of its buffers. Closed after a failed write.
@@ -73,15 +73,17 @@ impl PendingChunks {
         }));
     }
 
-    /// Makes the chunks readable as soon as all writes have ended. `manifest` must have been computed from the bytes
-    /// that were offered, because the chunks count as verified against it.
-    pub fn commit(self: Arc<Self>, manifest: &Manifest) {
+    /// Makes the written chunks readable. Those that are still being written follow when the last write ends.
+    /// `manifest` must have been computed from the offered bytes, because the chunks count as verified against it.
+    pub async fn commit(self: Arc<Self>, manifest: &Manifest) {
         self.manifest.get_or_init(|| manifest.clone());
+        // Each chunk takes the slot table's lock, which adds up to too long for the async runtime. Ignore the result:
+        // the panic hook has already reported a panic in the task.
+        drop(spawn_blocking(move || self.publish_or_discard()).await);
     }
-}
 
-impl Drop for PendingChunks {
-    fn drop(&mut self) {
+    /// Publishes the written chunks that the committed manifest lists, and frees the slots of all others.
+    fn publish_or_discard(&self) {
         let written = mem::take(&mut *self.written.lock());
         for (index, slot, _room) in written {
             let manifest = self.manifest.get();
@@ -92,5 +94,11 @@ impl Drop for PendingChunks {
                 None => self.cache.pool.discard(slot),
             }
         }
+    }
+}
+
+impl Drop for PendingChunks {
+    fn drop(&mut self) {
+        self.publish_or_discard();
     }
 }

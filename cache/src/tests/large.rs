@@ -123,12 +123,40 @@ async fn the_chunks_of_an_upload_are_readable_only_after_its_commit() {
     }
     let (pending, builder) = upload(&cache, &[2, 3, 4]).await;
     assert!(cache.names().is_empty());
-    pending.commit(&builder.finish());
+    pending.commit(&builder.finish()).await;
     for number in [2, 3] {
         let (name, data) = full_chunk(number);
         assert!(cache.get(name).unwrap() == data);
     }
     assert!(!is_held(&cache, 4), "more than half of the slots");
+}
+
+#[tokio::test]
+async fn a_commit_does_not_wait_for_a_write_that_is_still_running() {
+    let dir = dir_on_disk();
+    let cache = open(dir.path());
+    let (pending, builder) = upload(&cache, &[0]).await;
+    // A running write holds such a reference.
+    let _write = Arc::clone(&pending);
+    pending.commit(&builder.finish()).await;
+    assert!(is_held(&cache, 0));
+}
+
+#[tokio::test]
+async fn a_chunk_of_an_upload_is_verified_after_it_left_memory() {
+    let dir = dir_on_disk();
+    let cache = open(dir.path());
+    let (pending, builder) = upload(&cache, &[0]).await;
+    pending.commit(&builder.finish()).await;
+    let name = full_chunk(0).0;
+    cache.corrupt_on_disk(name);
+    wait_until("its pages left", || {
+        cache.page_out(name);
+        cache.get(name).is_none()
+    })
+    .await;
+    fill(&cache, 0).await;
+    assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
 #[tokio::test]
@@ -140,7 +168,7 @@ async fn an_upload_evicts_only_chunks_that_were_read_once() {
     }
     wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
     let (pending, builder) = upload(&cache, &[10, 11]).await;
-    pending.commit(&builder.finish());
+    pending.commit(&builder.finish()).await;
     let held = [0, 1, 2, 3, 10, 11].map(|number| is_held(&cache, number));
     assert_eq!(held, [true, true, false, true, true, false]);
 }

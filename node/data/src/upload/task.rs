@@ -329,7 +329,7 @@ impl UploadTask {
         }
         let name = ManifestName(data.manifest.name);
         if let Some(warm) = warm {
-            warm.commit(&self.plane, id, name, &manifest);
+            warm.commit(&self.plane, id, name, &manifest).await;
         }
         self.plane.data.manifests.insert(name, manifest);
         Ok(())

@@ -50,7 +50,7 @@ impl WarmUpload {
     }
 
     /// Makes the chunks readable, and tracks the image so that the cache API can list and evict it.
-    pub(super) fn commit(
+    pub(super) async fn commit(
         self,
         plane: &DataPlane,
         image: ImageId,
@@ -58,7 +58,7 @@ impl WarmUpload {
         manifest: &Manifest,
     ) {
         if manifest.length() > plane.config.cache.large_image_size {
-            self.0.commit(manifest);
+            self.0.commit(manifest).await;
             let now = plane.registry.clock();
             plane.data.cached.note_fetched(image, name, None, now);
         }
