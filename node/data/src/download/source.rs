@@ -303,10 +303,12 @@ impl ChunkSource {
         let limiter = self.locations.local_limiter();
         // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
         // full chunk with its own request, so that timings are comparable.
-        if let Some(limiter) = limiter.filter(|_| index == 0)
-            && (is_overloaded || read.is_ok() && len == CHUNK_SIZE && !is_from_run)
-        {
-            limiter.note(read.is_ok().then(|| began.elapsed()));
+        if let Some(limiter) = limiter.filter(|_| index == 0) {
+            if read.is_ok() && is_from_run {
+                limiter.note_untimed();
+            } else if is_overloaded || read.is_ok() && len == CHUNK_SIZE {
+                limiter.note(read.is_ok().then(|| began.elapsed()));
+            }
         }
         if let Some((outages, request)) = outages.filter(|_| !is_overloaded) {
             outages.record(&request, read.as_ref().err());

@@ -156,6 +156,13 @@ impl ReadLimiter {
         });
     }
 
+    /// Records a successful read whose time says nothing about the store, because it shared a request. Such reads must
+    /// raise the limit too, or it would stay low after an outage.
+    pub(crate) fn note_untimed(&self) {
+        self.permits
+            .with_policy(|policy, in_use| policy.limit.record_untimed_read(in_use));
+    }
+
     /// Returns the recent average time to get a chunk, including the wait for a permit.
     pub fn usual(&self) -> Option<Duration> {
         self.permits.with_policy(|policy, _| policy.average_latency)
@@ -262,6 +269,8 @@ struct AdaptiveLimit {
     reads: (usize, Duration),
     /// Whether all permits were in use at some point since the limit was last evaluated.
     was_full: bool,
+    /// The number of reads without a time that found all permits in use, since they last raised the limit.
+    untimed_reads: usize,
 }
 
 impl AdaptiveLimit {
@@ -273,6 +282,7 @@ impl AdaptiveLimit {
             since: None,
             reads: (0, Duration::ZERO),
             was_full: false,
+            untimed_reads: 0,
         }
     }
 
@@ -302,7 +312,16 @@ impl AdaptiveLimit {
         self.was_full = false;
     }
 
+    fn record_untimed_read(&mut self, in_use: usize) {
+        self.untimed_reads += usize::from(in_use >= self.permits);
+        if self.untimed_reads >= self.permits {
+            self.permits = (self.permits + 1).min(self.max_permits);
+            self.untimed_reads = 0;
+        }
+    }
+
     fn record_failure(&mut self) {
+        self.untimed_reads = 0;
         self.permits = (self.permits * 3 / 4).max(1);
         self.reads = (0, Duration::ZERO);
     }
@@ -407,6 +426,16 @@ mod tests {
         drop(held);
         assert_eq!(limiter.usage(), (1, 0));
         limiter.take(&whole).await;
+    }
+
+    #[test]
+    fn untimed_reads_restore_the_limit_after_an_outage_if_it_is_reached() {
+        let mut limit = AdaptiveLimit::new(16);
+        (0..20).for_each(|_| limit.record_failure());
+        (0..200).for_each(|_| limit.record_untimed_read(1));
+        assert_eq!(limit.permits, 2);
+        (0..200).for_each(|_| limit.record_untimed_read(16));
+        assert_eq!(limit.permits, 16);
     }
 
     /// Simulates a store that serves up to `at_full_speed` concurrent reads without slowing, and returns the limit that
