@@ -1,6 +1,7 @@
 //! Runs a Glimpse cluster with all nodes on this machine.
 
 use std::{
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -44,6 +45,17 @@ impl Nodes {
         filled: Option<&Path>,
         settings: &str,
     ) -> Result<Self> {
+        Self::start_on_address(options, count, filled, Ipv4Addr::LOCALHOST, settings)
+    }
+
+    /// Starts a cluster as [`Self::start`] does, with APIs that listen on the address `api`.
+    pub(super) fn start_on_address(
+        options: &Options,
+        count: usize,
+        filled: Option<&Path>,
+        api: Ipv4Addr,
+        settings: &str,
+    ) -> Result<Self> {
         let folder = options.dir.join("cluster");
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir_all(&folder)?;
@@ -74,9 +86,9 @@ impl Nodes {
                 let join = ["cluster", "join", &nodes.join_address];
                 process::run(&mut glimpse::command(options, &join, &config))?;
             }
-            nodes
-                .all
-                .push(Glimpse::start_with(options, data, &settings)?);
+            let node = Glimpse::start_on_address(options, data, api, &settings)?;
+            node.api.get("/versions")?;
+            nodes.all.push(node);
             nodes.settings.push(settings);
         }
         let deadline = Instant::now() + Duration::from_secs(600);

@@ -72,7 +72,7 @@ fn is_measured_in_process(options: &Options, row: &str) -> bool {
 }
 
 /// Returns the settings of a node with a file store in `images` and an HTTP store.
-fn settings(images: &Path) -> String {
+pub(super) fn settings(images: &Path) -> String {
     format!(
         "show_multiple_locations = true\n[import.uri_filter]\nallowed_hosts = [\"127.0.0.1\"]\nallowed_ports = []
 [[stores]]\nname = \"local\"\ntype = \"file\"\npath = {images:?}\ndefault = true

@@ -12,6 +12,7 @@ pub(super) mod network;
 pub(super) mod nodes;
 mod offline;
 mod overload;
+mod scale;
 mod site;
 mod trace;
 mod upload;
@@ -55,6 +56,7 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
         (&["overload"], overload::run),
         (&["cut"], offline::run),
         (&["told"], invalidation::run),
+        (&["scale"], scale::run),
     ];
     run_selected(options, &all)
 }

@@ -199,7 +199,7 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) ->
 }
 
 /// Creates a CA and one certificate for all edges, and returns the settings that refer to them.
-fn tls(dir: &Path) -> Result<String> {
+pub(super) fn tls(dir: &Path) -> Result<String> {
     let (mut authority, signer) = (CertificateParams::new(Vec::new())?, KeyPair::generate()?);
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let (ca, key) = (authority.self_signed(&signer)?, KeyPair::generate()?);
