@@ -130,14 +130,10 @@ pub async fn bytes_read_from(node: &Node, store: &str) -> usize {
         .await as usize
 }
 
-/// Asserts that the node has read exactly `bytes` from the store. Swift and S3 get some slack, because a multi-chunk
-/// request may include a chunk that was just read on its own.
+/// Asserts that the node has read exactly `bytes` from the store. Swift gets some slack, because a multi-chunk request
+/// may include a chunk that was just read on its own.
 pub async fn assert_read_once(node: &Node, store: &str, bytes: usize) {
-    let twice = if matches!(store, "swift" | "s3") {
-        bytes / 3
-    } else {
-        0
-    };
+    let twice = if store == "swift" { bytes / 3 } else { 0 };
     let read = bytes_read_from(node, store).await;
     assert!(
         (bytes..=bytes + twice).contains(&read),
