@@ -211,3 +211,32 @@ async fn a_prepared_range_needs_a_download_permit() {
     assert_eq!(reader.get().await.status, 503);
     assert_eq!(node.metric("download_refused_total").await, 1.0);
 }
+
+#[tokio::test]
+async fn a_prepared_range_counts_against_the_limit_of_its_own_project() {
+    let setup = Setup::trusted()
+        .set("limits.concurrent_downloads", 2)
+        .set("limits.concurrent_downloads_per_project", 1);
+    let node = setup.start().await;
+    let (busy, other) = (Persona::member("busy"), Persona::member("other"));
+    let large = node
+        .client_of(&busy)
+        .create_active(json!({}), vec![0_u8; 48 * MIB])
+        .await;
+    let (id, _) = warm_image(&node, &Persona::admin(), json!({"visibility": "public"})).await;
+    let mut limited = Reader::of_data(&node, &id, &identity(&busy)).await;
+    let mut unaffected = Reader::of_data(&node, &id, &identity(&other)).await;
+    limited.prepare(&node).await;
+    unaffected.prepare(&node).await;
+
+    let mut stalled = Reader::of_data(&node, &large, &identity(&busy)).await;
+    let request = stalled.request("bytes=0-");
+    assert!(stalled.connection.send(request).await);
+    let head = stalled.connection.head().await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 206"), "{head}");
+    let refused = limited.get().await;
+    assert_eq!(refused.status, 503);
+    assert!(refused.header("retry-after").is_some());
+    assert_eq!(node.metric("download_refused_total").await, 1.0);
+    assert!(unaffected.probe(&node).await.1);
+}

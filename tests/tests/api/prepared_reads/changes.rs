@@ -173,6 +173,26 @@ async fn a_revoked_token_is_refused_when_its_cache_entry_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_token_is_refused_when_it_expires_although_it_is_still_cached() {
+    let keystone = MockKeystone::start().await;
+    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    let setup = keystone.setup().set("limits.header_timeout", "10m");
+    let node = setup.start().await;
+    let client = node.client().with_header("x-auth-token", "lasting");
+    let id = client.create_queued(json!({})).await;
+    let expires_at = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(4);
+    let expiring = token(json!({"expires_at": format!("{expires_at:.6}")}));
+    keystone.respond_with("200 OK", &expiring.to_string());
+    let mut reader = Reader::of_record(&node, &id, "X-Auth-Token: expiring\r\n").await;
+    reader.prepare(&node).await;
+    eventually("the token has expired", async || {
+        (jiff::Timestamp::now() > expires_at).then_some(())
+    })
+    .await;
+    assert_eq!(reader.get().await.status, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn another_token_on_the_same_connection_is_validated() {
     let keystone = MockKeystone::start().await;
     keystone.respond_with("200 OK", &token(json!({})).to_string());

@@ -122,6 +122,28 @@ async fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
 }
 
 #[tokio::test]
+async fn an_idle_timeout_counts_the_same_with_and_without_a_prepared_read() {
+    const FAILED: &str = "http_failed_connections_total";
+    let setup = Setup::new().set("limits.header_timeout", "2s");
+    let node = setup.start().await;
+    let (id, _) = any_image(&node).await;
+    wait_for_no_connection(&node).await;
+    let failed = node.metric(FAILED).await;
+    let mut usual = Reader::of_data(&node, &id, "").await;
+    usual.get().await;
+    let mut repeating = Reader::of_data(&node, &id, "").await;
+    repeating.prepare(&node).await;
+    let requests = node.metric("http_requests_total").await;
+    assert!(usual.connection.read_to_end().await.is_empty());
+    assert!(repeating.connection.read_to_end().await.is_empty());
+    eventually("both timeouts are counted", async || {
+        (node.metric(FAILED).await == failed + 2.0).then_some(())
+    })
+    .await;
+    assert_eq!(node.metric("http_requests_total").await, requests);
+}
+
+#[tokio::test]
 async fn a_client_that_leaves_is_no_failure() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;

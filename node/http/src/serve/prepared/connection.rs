@@ -98,7 +98,8 @@ impl PreparedConnection {
         Ok(Some(request))
     }
 
-    /// Fills the buffer with one read. It stays empty if the stream has ended or failed, which hyper then finds too.
+    /// Fills the buffer with one read. It stays empty if the stream has ended or failed. The stream then goes back to
+    /// hyper, which does not count the loss of an idle connection as a failure.
     async fn receive(&mut self) -> io::Result<()> {
         let deadline = Instant::now() + self.header_timeout;
         poll_fn(|context| {
