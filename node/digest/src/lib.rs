@@ -1,18 +1,19 @@
 //! Computes MD5 and SHA-512 of the same bytes in one pass on one core.
 //!
-//! These hashes are most of the cost of an upload. This crate reaches 0.62 GB/s, while the library implementations
-//! reach 0.32 GB/s in sequence and 0.6 GB/s in parallel on two cores. It requires x86-64 with AVX-512 (VL). Elsewhere
-//! [`OnePass`] is unavailable and the caller uses the libraries. The libraries also process the final blocks here, and
-//! the tests compare all results with them.
+//! These hashes are most of the cost of an upload. [`OnePass`] requires x86-64 with AVX-512 (VL), and [`Timings`] tells
+//! whether it is faster than the libraries on this machine. The libraries also process the final blocks here, and the
+//! tests compare all results with them.
 //!
-//! This is a separate crate so that its single `unsafe` call is isolated and so that debug builds can optimize it.
+//! This is a separate crate so that its `unsafe` code is isolated and so that debug builds can optimize it.
 #![cfg(target_arch = "x86_64")]
 #![expect(
     unsafe_code,
-    reason = "one call, of code for a processor that was asked whether it can"
+    reason = "one call of code that needs detected CPU features, and empty assembly statements"
 )]
 
 mod compress;
+mod md5_steps;
+mod sha512_rounds;
 
 use bytemuck::cast;
 
