@@ -14,10 +14,12 @@
 mod compress;
 mod md5_steps;
 mod sha512_rounds;
+mod timing;
 
 use bytemuck::cast;
 
 use compress::{BLOCK, compress, is_cpu_supported};
+pub use timing::{SAMPLE_BYTES, Timings};
 
 /// An incremental hasher that computes both MD5 and SHA-512.
 pub struct OnePass {

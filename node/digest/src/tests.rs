@@ -1,11 +1,13 @@
 //! Compares the results with the library implementations. On a CPU without the required instructions there is nothing
 //! to compare.
 
+use std::time::Duration;
+
 use md5::Md5;
 use proptest::{collection::vec, prelude::*};
 use sha2::{Digest, Sha512};
 
-use super::OnePass;
+use super::{OnePass, Timings};
 
 fn in_one_pass(pieces: &[&[u8]]) -> Option<([u8; 16], [u8; 64])> {
     let mut both = OnePass::new()?;
@@ -41,6 +43,30 @@ fn it_agrees_with_the_libraries_over_many_blocks() {
     .collect();
     if let Some(hashes) = in_one_pass(&[&data]) {
         assert_eq!(hashes, expected(&data));
+    }
+}
+
+#[test]
+fn two_threads_are_preferred_only_if_they_are_clearly_faster_on_the_available_cores() {
+    for (one_pass, cores, expected) in [
+        (90, 64, true),
+        (105, 64, true),
+        (130, 64, false),
+        (130, 2, true),
+        (170, 2, false),
+        (170, 1, true),
+        (250, 1, false),
+    ] {
+        let timings = Timings {
+            one_pass: Duration::from_micros(one_pass),
+            md5: Duration::from_micros(80),
+            sha512: Duration::from_micros(100),
+        };
+        assert_eq!(
+            timings.prefers_one_pass(cores),
+            expected,
+            "{timings:?}, {cores} cores"
+        );
     }
 }
 

@@ -1,10 +1,11 @@
 //! Computes the digests of an upload on dedicated threads, because MD5 and the configured hash are the slowest part of
 //! an upload.
 //!
-//! MD5 and SHA-512 are computed in a single pass if the CPU supports it (`glimpse-digest`). Otherwise MD5 and the
-//! configured hash get a thread each. Another thread computes the chunk digests for the manifest. Tokio's blocking pool
-//! is not used: if hashers waiting for data filled it, store writes would get no thread and the uploads would deadlock.
+//! MD5 and the configured hash share a thread or get one each (`pair.rs`). Another thread computes the chunk digests
+//! for the manifest. Tokio's blocking pool is not used: if hashers waiting for data filled it, store writes would get
+//! no thread and the uploads would deadlock.
 
+mod pair;
 #[cfg(test)]
 mod tests;
 
@@ -170,6 +171,14 @@ impl<T: Send + 'static> HashThread<T> {
 /// Returns a thread body that computes one digest.
 fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
     move |pieces| {
+        // ring's assembly code is faster than sha2's for this algorithm.
+        if algorithm == Algorithm::Sha512 {
+            let mut context = ring::digest::Context::new(&ring::digest::SHA512);
+            for bytes in pieces {
+                context.update(&bytes);
+            }
+            return context.finish().as_ref().to_vec();
+        }
         let mut digest = algorithm.start();
         for bytes in pieces {
             digest.update(&bytes);
@@ -179,68 +188,27 @@ fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) 
 }
 
 /// The one or two threads that compute MD5 and the configured hash.
-pub enum ImageHashers {
-    /// One thread computes both digests in a single pass.
-    SinglePass(HashThread<(Vec<u8>, Vec<u8>)>),
-    /// Each digest has its own thread.
-    Separate {
-        /// The thread that computes MD5.
-        md5: HashThread<Vec<u8>>,
-        /// The thread that computes the configured hash.
-        hash: HashThread<Vec<u8>>,
-    },
-}
+pub struct ImageHashers(HashThread<Option<pair::Pair>>);
 
 impl ImageHashers {
-    /// Starts the threads, using only one if both digests can be computed in a single pass.
+    /// Starts the first thread, which starts a second one if that is faster.
     pub fn start(algorithm: Algorithm) -> io::Result<Self> {
-        #[cfg(target_arch = "x86_64")]
-        if let (Algorithm::Sha512, Some(mut both)) = (algorithm, glimpse_digest::OnePass::new()) {
-            let work = move |pieces: &mut dyn Iterator<Item = Bytes>| {
-                for bytes in pieces {
-                    both.update(&bytes);
-                }
-                let (md5, sha512) = both.finish();
-                (md5.to_vec(), sha512.to_vec())
-            };
-            return HashThread::start("upload-hashes", work).map(Self::SinglePass);
-        }
-        if algorithm == Algorithm::Md5 {
-            let work = move |pieces: &mut dyn Iterator<Item = Bytes>| {
-                let md5 = digest(algorithm)(pieces);
-                (md5.clone(), md5)
-            };
-            return HashThread::start("upload-hashes", work).map(Self::SinglePass);
-        }
-        Ok(Self::Separate {
-            md5: HashThread::start("upload-md5", digest(Algorithm::Md5))?,
-            hash: HashThread::start("upload-hash", digest(algorithm))?,
+        HashThread::start("upload-hashes", move |pieces| {
+            pair::compute(algorithm, pieces)
         })
+        .map(Self)
     }
 
-    /// Sends the next buffer of image data to the hash threads, waiting if a thread's queue is full.
+    /// Sends the next buffer of image data to the hash threads, waiting if their queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
-        match self {
-            Self::SinglePass(hasher) => send(&hasher.pieces, piece).await,
-            Self::Separate { md5, hash } => {
-                send(&md5.pieces, piece).await?;
-                send(&hash.pieces, piece).await
-            }
-        }
+        send(&self.0.pieces, piece).await
     }
 
     /// Ends the input and returns the MD5 digest and the configured hash.
     pub async fn finish(self) -> Result<(Vec<u8>, Vec<u8>), HashThreadDied> {
-        match self {
-            Self::SinglePass(hasher) => {
-                drop(hasher.pieces);
-                hasher.result.await.map_err(|_| HashThreadDied)
-            }
-            Self::Separate { md5, hash } => {
-                drop((md5.pieces, hash.pieces));
-                tokio::try_join!(md5.result, hash.result).map_err(|_| HashThreadDied)
-            }
-        }
+        let HashThread { pieces, result } = self.0;
+        drop(pieces);
+        result.await.ok().flatten().ok_or(HashThreadDied)
     }
 }
 

@@ -30,3 +30,22 @@ async fn every_pair_of_hashes_and_that_of_a_signature_are_those_of_the_libraries
         assert_eq!((digests.md5, digests.hash), (md5, hash), "{algorithm:?}");
     }
 }
+
+#[test]
+fn one_pass_and_two_threads_agree_whichever_the_timing_chooses() {
+    let data = Bytes::from((0..300_000u32).map(|i| (i >> 2) as u8).collect::<Vec<_>>());
+    for length in [0, 1, 128, 513, 4096, data.len()] {
+        let data = data.slice(..length);
+        let pieces = || data.chunks(7001).map(Bytes::copy_from_slice);
+        let expected = (
+            md5::Md5::digest(&data).to_vec(),
+            sha2::Sha512::digest(&data).to_vec(),
+        );
+        #[cfg(target_arch = "x86_64")]
+        if let Some(hashes) = pair::in_one_pass(&mut pieces()) {
+            assert_eq!(hashes, expected, "{length} bytes");
+        }
+        let hashes = pair::on_two_threads(Algorithm::Sha512, &mut pieces());
+        assert_eq!(hashes, Some(expected), "{length} bytes");
+    }
+}
