@@ -344,7 +344,9 @@ impl<S: Service> ListenerState<S> {
 
     /// Performs the TLS handshake. Returns `None` if the listener is draining.
     async fn handshake(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
-        let accept = TlsAcceptor::from(tls.certificate.config()).accept(stream);
+        let accept = TlsAcceptor::from(tls.certificate.config()).accept_with(stream, |session| {
+            session.set_buffer_limit(Some(super::send::TLS_WRITE_BYTES));
+        });
         tokio::select! {
             biased;
             () = self.wait_for_drain() => Ok(None),

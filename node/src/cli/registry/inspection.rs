@@ -98,7 +98,7 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
 /// One of the two registries that `glimpse registry compare` compares.
 enum Side {
     Database(Box<Database>),
-    Copy(Mirror),
+    Copy(Box<Mirror>),
 }
 
 fn open_side(
@@ -109,14 +109,14 @@ fn open_side(
 ) -> Result<Side> {
     Ok(match (name, context.configured_database()?) {
         ("this", Some(database)) => Side::Database(Box::new(database)),
-        ("this", None) => Side::Copy(context.connect_node()?.snapshot(scratch)?.1),
+        ("this", None) => Side::Copy(Box::new(context.connect_node()?.snapshot(scratch)?.1)),
         _ if name.contains("://") => Side::Database(Box::new(context.database_at(name, secrets)?)),
         _ => {
             let opened = backup::open(Path::new(name));
             let (_, mut snapshot) = opened.map_err(|error| Error::Refused(error.to_string()))?;
             let mut copy = scratch.mirror()?;
             copy.load(&mut snapshot)?;
-            Side::Copy(copy)
+            Side::Copy(Box::new(copy))
         }
     })
 }
@@ -135,8 +135,8 @@ pub(super) async fn compare(
             let found = glimpse_sql::differences([&a.view(), &b.view()], ["A", "B"])?;
             return Ok(CommandOutput::Findings(found, "differences"));
         }
-        (Side::Copy(a), Side::Database(b)) => (a, b, ["A", "B"]),
-        (Side::Database(a), Side::Copy(b)) => (b, a, ["B", "A"]),
+        (Side::Copy(a), Side::Database(b)) => (*a, b, ["A", "B"]),
+        (Side::Database(a), Side::Copy(b)) => (*b, a, ["B", "A"]),
         (Side::Database(a), Side::Database(b)) => (read(&a, &scratch).await?.0, b, ["A", "B"]),
     };
     let found = glimpse_sql::compare(&copy.view(), &rows, names, now()).await?;
