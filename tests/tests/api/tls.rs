@@ -110,7 +110,8 @@ async fn stalled_downloads_from_the_disk_cache_continue_without_losing_a_byte() 
     assert!(client.download(&id).await.expect(200).body == data);
     let mut stalled = Vec::new();
     for _ in 0..3 {
-        stalled.push(client.file(&id).open().await);
+        let download = client.call("GET", &format!("/v2/images/{id}/file"));
+        stalled.push(download.open().await);
     }
     for download in stalled {
         assert!(download.bytes().await.unwrap() == data);
