@@ -187,13 +187,20 @@ async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_re
     wait_for_metric(&edges[1], REVOKED, 1.0).await;
 }
 
+/// Only the first edge knows the others, and they are more than its four neighbours.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_leaves_an_edge_that_no_other_edge_checks() {
+async fn a_revocation_reaches_all_peers_of_an_edge_that_no_other_edge_checks() {
     let (upstream, ca) = (Node::start().await, tempdir().unwrap());
-    let mut edges = start_site(&upstream, ca.path(), &["1h"; 2]).await;
-    edges[1].kill();
-    edges[1].configure("edge.site.peers", vec![address()]);
-    edges[1].restart().await;
+    let mut edges = start_site(&upstream, ca.path(), &["1h"; 6]).await;
+    for edge in &mut edges {
+        edge.kill();
+    }
+    for edge in &mut edges[1..] {
+        edge.configure("edge.site.peers", vec![address()]);
+        edge.restart().await;
+    }
+    edges[0].restart().await;
+    wait_for_peers(&edges[0], 5).await;
     let (id, dir) = (
         "0123456789abcdef0123456789abcdef",
         ca.path().to_str().unwrap(),
@@ -201,5 +208,7 @@ async fn a_revocation_leaves_an_edge_that_no_other_edge_checks() {
     let words = ["edge", "revoke", id, "--site-ca", dir];
     let output = edges[0].command(&words).await;
     assert_eq!(output.code, Some(0), "{output:?}");
-    wait_for_metric(&edges[1], REVOKED, 1.0).await;
+    for edge in &edges[1..] {
+        wait_for_metric(edge, REVOKED, 1.0).await;
+    }
 }

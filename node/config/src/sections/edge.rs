@@ -24,7 +24,7 @@ pub struct EdgeConfig {
     pub http2_only: bool,
     /// Origins that the upstream may redirect to.
     pub allowed_redirects: Vec<String>,
-    /// How often this edge checks the health of each upstream address and of each edge in `edge.site.peers`.
+    /// How often this edge checks the health of each upstream address and of a few edges in `edge.site.peers`.
     #[serde(with = "values::duration")]
     pub health_interval: Duration,
     /// How long an upstream address or a peer edge may stay silent before it is considered down.

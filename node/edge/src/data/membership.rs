@@ -5,6 +5,9 @@
 //! changed. From the list it takes the ids of peers that it has not reached yet. Where the list contradicts what the
 //! edge knows, the edge checks that peer itself in the next round. A change thus spreads from neighbour to neighbour,
 //! and no edge considers another down only because a third edge says so.
+//!
+//! An edge of release 8c8fe7e has no list and passes on no revocations, so it does not count as a neighbour. An edge
+//! that has found such a peer checks it in every round.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -46,8 +49,10 @@ pub(crate) struct Peer {
     neighbour_rank: u64,
     /// The digest of the last member list that this edge took from the peer.
     merged_digest: Option<u64>,
-    /// True if a member list has contradicted this edge's view of the peer since the peer's last check.
+    /// True if this edge has had reason to doubt its view of the peer since the peer's last check.
     is_disputed: bool,
+    /// True if the peer has responded without a digest, as an edge of release 8c8fe7e does.
+    lacks_list: bool,
 }
 
 impl Peer {
@@ -58,6 +63,7 @@ impl Peer {
             neighbour_rank: rand::random(),
             merged_digest: None,
             is_disputed: false,
+            lacks_list: false,
         }
     }
 
@@ -92,7 +98,10 @@ impl MemberList {
 /// Returns the positions in `peers` of the neighbours of the edge `own_id`. One is the reachable peer with the next
 /// higher id, so that every edge is some edge's neighbour. The others are random, so that news needs few hops.
 pub(super) fn neighbours(own_id: u64, peers: &[Peer]) -> Vec<usize> {
-    let is_candidate = |at: &usize| peers[*at].is_up() && peers[*at].id != Some(own_id);
+    let is_candidate = |at: &usize| {
+        let peer = &peers[*at];
+        peer.is_up() && !peer.lacks_list && peer.id != Some(own_id)
+    };
     let mut chosen = Vec::from_iter((0..peers.len()).filter(is_candidate));
     let distance = |at: &usize| peers[*at].id.map(|id| id.wrapping_sub(own_id));
     let successor = chosen.iter().copied().min_by_key(distance);
@@ -106,15 +115,17 @@ fn choose_checks(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
     let mut retried = Vec::from_iter((0..peers.len()).filter(|&at| !peers[at].is_up()));
     retried.sort_by_cached_key(|_| rand::random::<u64>());
     retried.truncate(MAX_RETRIED_PEERS);
-    let disputed = (0..peers.len()).filter(|&at| peers[at].is_disputed);
+    let is_due = |peer: &Peer| peer.is_disputed || (peer.lacks_list && peer.is_up());
+    let due = (0..peers.len()).filter(|&at| is_due(&peers[at]));
     let regular = neighbours(own_id, peers).into_iter().chain(retried);
-    regular.chain(disputed).collect()
+    regular.chain(due).collect()
 }
 
 /// Runs one round of health checks, and then publishes this edge's member list. Waits at most `list_timeout` for a
 /// peer's list. Nothing else may change `site.peers` meanwhile.
 pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
     let peers = site.peers.load_full();
+    let watched = neighbours(site.id, &peers);
     let (peers, checked) = (&peers, &choose_checks(site.id, &peers));
     // Store each result as soon as it arrives, without waiting for peers that are down to time out.
     let checks = checked.iter().copied().map(|at| async move {
@@ -122,15 +133,16 @@ pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
         let probe = peer.endpoint.check_health(None).await;
         let probe = probe.as_ref();
         let id = probe.and_then(|probe| parse_number(probe.body()));
-        if peer.is_disputed || (id.is_some() && id != peer.id) {
+        let digest = probe.and_then(|probe| probe.headers().get(MEMBERS_DIGEST));
+        let digest = digest.and_then(|digest| parse_number(digest.as_bytes()));
+        let lacks_list = id.map_or(peer.lacks_list, |_| digest.is_none());
+        if peer.is_disputed || lacks_list != peer.lacks_list || (id.is_some() && id != peer.id) {
             update_peers(site, |peers| {
                 peers[at].id = id.or(peer.id);
+                peers[at].lacks_list = lacks_list;
                 peers[at].is_disputed = false;
             });
         }
-        // An edge of an older version sends no digest, and has no list.
-        let digest = probe.and_then(|probe| probe.headers().get(MEMBERS_DIGEST));
-        let digest = digest.and_then(|digest| parse_number(digest.as_bytes()));
         if digest.is_some()
             && digest != peer.merged_digest
             && let Ok(Some(list)) = timeout(list_timeout, fetch_list(&peer.endpoint)).await
@@ -142,6 +154,14 @@ pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
         }
     });
     join_all(Vec::from_iter(checks)).await;
+    // An edge that has lost all of its neighbours at once may be cut off from many more, and nobody would tell it.
+    if !watched.is_empty() && watched.iter().all(|&at| !peers[at].is_up()) {
+        update_peers(site, |peers| {
+            for peer in peers {
+                peer.is_disputed |= peer.is_up();
+            }
+        });
+    }
     let list = MemberList::new(&site.peers.load());
     site.member_list.store(Arc::new(list));
 }

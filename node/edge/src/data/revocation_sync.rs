@@ -1,8 +1,12 @@
-//! Spreads revocations through a site, and reports the state of this edge's certificate. Each edge regularly sends its
-//! list to its neighbours (see `membership`) and gets theirs, so an edge that was stopped or unreachable catches up by
-//! itself. Because lists travel in both directions, a revocation spreads even if only the revoked edge asks for it.
+//! Spreads revocations through a site, and reports the state of this edge's certificate. An edge that learns of a
+//! revocation sends its list once to every peer that is up. Each edge also regularly sends its list to its neighbours
+//! (see `membership`) and gets theirs, so an edge that was stopped or unreachable catches up by itself. Because lists
+//! travel in both directions, a revocation spreads even if only the revoked edge asks for it.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::body::{Body, to_bytes};
 use futures_util::future::join_all;
@@ -70,7 +74,8 @@ impl RevocationSync {
         if revocations.last_added() != self.applied {
             self.applied = revocations.last_added();
             // Forget the peers with their open connections, so that each has to present its certificate again.
-            site.peers.store(Arc::default());
+            let forgotten = site.peers.swap(Arc::default());
+            announce(site, &forgotten, limit);
             tracing::info!(revoked, "applied the site's revocations");
         }
         let (metrics, expires) = (&plane.metrics, site.tls.expires().unwrap_or(0));
@@ -80,6 +85,17 @@ impl RevocationSync {
         metrics
             .edge_site_certificate_expiry
             .set(expires.cast_signed());
+    }
+}
+
+/// Sends this edge's list to all of `peers` that are up, in the background and for at most `limit`.
+fn announce(site: &Site, peers: &[Peer], limit: Duration) {
+    let list = site.tls.revocations().to_list();
+    for peer in peers {
+        if peer.is_up() && peer.id != Some(site.id) {
+            let (peer, list) = (peer.clone(), list.clone());
+            tokio::spawn(async move { timeout(limit, exchange_lists(&peer, list)).await });
+        }
     }
 }
 

@@ -89,6 +89,10 @@ impl Site {
             .iter()
             .filter(|_| !(reader.for_peer || is_offline))
         {
+            // It may have been found to be down while this fetch waited for another edge.
+            if !owner.is_up() {
+                continue;
+            }
             fetched = get(&owner.endpoint, reader, index, false).await;
             if fetched.is_some() {
                 break;
