@@ -14,6 +14,7 @@ fn setup() -> Setup {
     Setup::on_disk()
         .store("cache", "auto")
         .set("cache.large_image_size", "2MiB")
+        .set("cache.warm_uploads", true)
         // With this window, all chunks can be written at once, so none is skipped.
         .set("limits.upload_window", "16MiB")
 }

@@ -171,11 +171,6 @@ impl<'a> StoreFixture<'a> {
         } else {
             let id = api.create(name)?;
             store.with_store_header(api).upload(&id, &file)?;
-            if api.port == self.node.api.port {
-                // The upload has left its chunks in the cache, and the read below must reach the store.
-                self.wait_until_idle()?;
-                api.exchange("DELETE", "/v2/cache", "", b"")?;
-            }
             (id.clone(), id)
         };
         let path = format!("/v2/images/{id}/file");

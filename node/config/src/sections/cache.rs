@@ -163,7 +163,7 @@ impl Default for CacheConfig {
             sendfile: true,
             memory: 512 << 20,
             large_image_size: 256 << 20,
-            warm_uploads: true,
+            warm_uploads: false,
             max_fills: 16,
             fill_timeout: Duration::from_secs(120),
             outage_pause: Duration::from_secs(5),
