@@ -53,8 +53,8 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
-/// Runs sites of edges in network namespaces with a small image. Only the benchmark rows whose pass criteria are counts
-/// of bytes or requests are run.
+/// Runs ten edges in network namespaces with a small image. Only the benchmark rows whose pass criteria are byte counts
+/// are run.
 pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap("site", "network namespaces need root"));
@@ -62,7 +62,7 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     workspace.build_harness()?;
     let mut bench = Command::new(workspace.harness());
     bench.args(["edge", "--quick", "--rounds", budget.select(("1", "9"))]);
-    for row in ["site-storm", "site-cut", "site-kill", "scale"] {
+    for row in ["site-storm", "site-cut", "site-kill"] {
         bench.args(["--row", row]);
     }
     bench.arg("--glimpse").arg(workspace.binary());

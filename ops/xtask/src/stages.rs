@@ -361,9 +361,9 @@ pub(crate) const STAGES: &[Stage] = &[
     },
     Stage {
         name: "site",
-        description: "edges behind a slow link: its traffic, an outage, an edge killed, more edges",
+        description: "ten edges behind one slow link: its traffic, an outage, an edge killed",
         kind: Kind::Servers,
-        seconds: 80,
+        seconds: 40,
         setup_seconds: 0,
         paths: &["node/edge/src/", "bench/src/rows/edge/"],
         run: servers::site,

@@ -18,7 +18,7 @@ use http_body::Body as _;
 
 use self::{
     decision::{Decision, Inputs},
-    reads::{Content, PreparedReads},
+    reads::{Content, PreparedImageRead},
 };
 use crate::{
     images::image_view,
@@ -100,7 +100,7 @@ impl Candidate {
         api: &Api,
         line: &AccessLogEntry,
         response: &Response,
-    ) -> Option<PreparedReads> {
+    ) -> Option<PreparedImageRead> {
         let (app, headers) = (&api.app, response.headers());
         let (resource, status) = match self.is_range {
             true => (Resource::File(""), StatusCode::PARTIAL_CONTENT),
@@ -140,7 +140,7 @@ impl Candidate {
         };
         let headers = self.request.headers();
         let decision = Decision::new(app, self.inputs, context, headers, self.is_range)?;
-        Some(PreparedReads {
+        Some(PreparedImageRead {
             metrics: app.metrics.route(line.route, self.request.method(), status),
             app: Arc::clone(app),
             log: api.log,

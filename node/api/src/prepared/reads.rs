@@ -20,7 +20,7 @@ use super::decision::Decision;
 use crate::state::ApiState;
 
 /// Everything that is the same for all repetitions of a request.
-pub(super) struct PreparedReads {
+pub(super) struct PreparedImageRead {
     pub(super) app: Arc<ApiState>,
     pub(super) log: &'static AccessLog,
     pub(super) request: Request<()>,
@@ -38,7 +38,7 @@ pub(super) enum Content {
     Ranges(CachedRanges),
 }
 
-impl PreparedRead for PreparedReads {
+impl PreparedRead for PreparedImageRead {
     fn serve(
         mut self: Box<Self>,
         connection: &mut PreparedConnection,
@@ -58,7 +58,7 @@ impl PreparedRead for PreparedReads {
     }
 }
 
-impl PreparedReads {
+impl PreparedImageRead {
     /// Responds to requests until one needs the usual handlers. Nothing is recorded of that one.
     async fn serve_all(&mut self, connection: &mut PreparedConnection) -> io::Result<()> {
         let (app, nothing) = (&*self.app, Bytes::new());

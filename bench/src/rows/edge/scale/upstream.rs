@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use serde_json::json;
 
 use crate::{
     Options,
@@ -93,12 +94,20 @@ fn add_image(nodes: &Nodes, store: &HttpServer, root: &Path) -> Result<EdgeImage
     let api = nodes.all[0].api;
     let mut image = EdgeImage::create(api, IMAGE_BYTES)?;
     image.save(&root.join("object"))?;
-    image.id = cache::create_remote_image(api, store, "object")?;
-    api.get_bytes(&image.path())?;
+    image.id = api.create("object")?;
     let record = format!("/v2/images/{}", image.id);
+    let location =
+        json!({"url": format!("http://127.0.0.1:{}/object", store.api.port)}).to_string();
+    api.exchange(
+        "POST",
+        &format!("{record}/locations"),
+        "application/json",
+        location.as_bytes(),
+    )?;
     wait_until("the image's hash", || {
         Ok(api.get(&record)?["os_hash_value"].is_string())
     })?;
+    api.get_bytes(&image.path())?;
     for node in &nodes.all {
         node.api.exchange("DELETE", "/v2/cache", "", b"")?;
     }
