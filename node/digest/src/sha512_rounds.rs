@@ -135,7 +135,7 @@ impl Schedule {
             self.set(2 * pair, _mm256_unpacklo_epi64(even, odd));
             self.set(2 * pair + 1, _mm256_unpackhi_epi64(even, odd));
         }
-        // Each word depends on the second last one, so the last two stay in registers.
+        // Schedule word `t` depends on word `t - 2`, so the two most recent words are kept in registers.
         let mut last = [self.words[14], self.words[15]];
         for pair in 8..ROUNDS / 2 {
             for (round, near) in (2 * pair..).zip(&mut last) {

@@ -530,7 +530,7 @@ async fn compare_finds_every_image_without_a_row_wherever_its_pages_end(database
     ids.sort();
     registry(&node, &["backup", "before"]).await;
 
-    // Remove the first row, one inside a page, more than a page between two pages, and the last row.
+    // Delete the first row, a row in the middle of a page, a run of rows longer than a page, and the last row.
     let removed = [0, 2, 4, 5, 6, 11];
     for place in removed {
         database.sql(&format!("DELETE FROM images WHERE id = '{}'", ids[place]));

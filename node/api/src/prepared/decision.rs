@@ -54,7 +54,7 @@ pub(super) struct Decision {
 }
 
 impl Decision {
-    /// Returns `None` if there is no cheap way to check the decision again.
+    /// Returns `None` if revalidating the decision would need a remote policy check, or if the token is not cached.
     pub(super) fn new(
         app: &ApiState,
         inputs: Inputs,

@@ -57,8 +57,8 @@ impl fmt::Debug for Handover {
 }
 
 impl Client {
-    /// Records a request of this connection. Returns true if the connection has sent a GET for this path often enough
-    /// in a row that preparing the read is likely to pay.
+    /// Counts consecutive GET requests for the same path on this connection. Returns true when the count reaches the
+    /// threshold for offering a prepared read.
     pub fn is_repeating<B>(&self, request: &Request<B>) -> bool {
         let path = request.uri().path();
         let is_eligible = request.method() == Method::GET && path.len() <= MAX_PATH_BYTES;
