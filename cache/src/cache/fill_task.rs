@@ -1,15 +1,12 @@
 //! The task that serves a cache miss (a "fill"). It first tries to verify a cached copy of the chunk, and reads the
 //! chunk from its source if there is no intact copy.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{
-    Cache, Damage, Permit, Source, Tier, Work, large::DiskFill, stats::add_to_counter,
-    tiers::Filled,
-};
+use super::{Cache, Damage, Permit, Source, Tier, Work, stats::add_to_counter, tiers::Filled};
 use crate::{
     chunk::ChunkName,
     errors::Error,
@@ -195,21 +192,20 @@ impl Cache {
                 return Err(failed(format!("received {got} bytes, expected {len}")));
             }
             let (cache, keep) = (Arc::clone(self), source.keep());
-            let on_disk = match source.is_large() {
-                true => self.fill_to_disk(name, &pieces, keep).await,
-                false => DiskFill::Unverified,
-            };
-            let is_verified = match on_disk {
-                DiskFill::Stored(filled) => {
-                    add_to_counter(&self.counters.fill_bytes, len.into());
-                    return Ok(filled);
-                }
-                DiskFill::Verified => true,
-                DiskFill::Unverified => false,
-            };
+            let fetched = Arc::new(Fetched {
+                name,
+                pieces,
+                is_intact: OnceLock::new(),
+            });
+            if source.is_large()
+                && let Some(filled) = self.fill_to_disk(&fetched, keep).await
+            {
+                add_to_counter(&self.counters.fill_bytes, len.into());
+                return Ok(filled);
+            }
             let stored = spawn_blocking(move || {
-                let is_intact = is_verified || ChunkName::of(&pieces) == name;
-                is_intact.then(|| cache.admit(name, pieces, keep))
+                let pieces = fetched.verify()?;
+                Some(cache.admit(name, pieces.to_vec(), keep))
             });
             let stored = stored
                 .await
@@ -257,6 +253,23 @@ impl Cache {
             bytes,
             _permit: room,
         }))
+    }
+}
+
+/// The bytes that a source returned for the chunk `name`. A slow write to the disk tier shares them with its fallback
+/// to the memory tier.
+pub(super) struct Fetched {
+    pub(super) name: ChunkName,
+    pieces: Vec<Bytes>,
+    is_intact: OnceLock<bool>,
+}
+
+impl Fetched {
+    /// Returns the bytes if they match the digest. Only the first call hashes them. Blocks.
+    pub(super) fn verify(&self) -> Option<&[Bytes]> {
+        let compare = || ChunkName::of(&self.pieces) == self.name;
+        let is_intact = *self.is_intact.get_or_init(compare);
+        is_intact.then_some(self.pieces.as_slice())
     }
 }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::{
     Cache, Keep,
+    fill_task::Fetched,
     tiers::{Filled, record_write_failure},
 };
 use crate::{
@@ -22,45 +23,28 @@ use crate::{
 /// takes longer keeps its permit, so a stalled disk soon gets no more of them.
 const MAX_WRITE_WAIT: Duration = Duration::from_millis(250);
 
-/// The result of trying to fill a chunk straight into the disk tier.
-pub(super) enum DiskFill {
-    /// The chunk matches its digest and is stored.
-    Stored(Filled),
-    /// The chunk matches its digest, but the disk tier did not take it.
-    Verified,
-    /// The chunk is not known to match its digest.
-    Unverified,
-}
-
 impl Cache {
     /// Verifies a chunk of a large image and writes it to the disk tier, if `keep` allows that and a write permit is
-    /// free.
+    /// free. Returns `None` if the chunk is corrupt or was not stored in time.
     pub(super) async fn fill_to_disk(
         self: &Arc<Self>,
-        name: ChunkName,
-        pieces: &[Bytes],
+        fetched: &Arc<Fetched>,
         keep: Keep,
-    ) -> DiskFill {
+    ) -> Option<Filled> {
+        let name = fetched.name;
         let victims = match keep {
-            Keep::Memory => return DiskFill::Unverified,
+            Keep::Memory => return None,
             // The source is as fast as the disk tier, so a first read is not worth an eviction.
             Keep::Again if !self.pool.was_evicted(name) => Victims::None,
             Keep::Again | Keep::Both => Victims::Any,
         };
-        let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned() else {
-            return DiskFill::Unverified;
-        };
-        let (cache, pieces) = (Arc::clone(self), pieces.to_vec());
+        let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok()?;
+        let (cache, fetched) = (Arc::clone(self), Arc::clone(fetched));
         let write = spawn_blocking(move || {
             let _permit = permit;
-            if ChunkName::of(&pieces) != name {
-                return DiskFill::Unverified;
-            }
-            let filled = cache.admit_to_disk(name, &pieces, victims);
-            filled.map_or(DiskFill::Verified, DiskFill::Stored)
+            cache.admit_to_disk(name, fetched.verify()?, victims)
         });
-        let written = timeout(MAX_WRITE_WAIT, write).await.ok();
-        written.and_then(Result::ok).unwrap_or(DiskFill::Unverified)
+        timeout(MAX_WRITE_WAIT, write).await.ok()?.ok()?
     }
 
     /// Stores verified bytes in the disk tier, through the page cache. Blocks.
