@@ -6,7 +6,6 @@
 
 mod checksum;
 mod index;
-mod keyed_hash;
 mod layout;
 mod map;
 mod mappings;

@@ -6,18 +6,19 @@
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
+    hash::{BuildHasher as _, RandomState},
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use bytes::Bytes;
+use foldhash::{SharedSeed, fast::SeedableRandomState};
 
 use super::{
     checksum,
     index::{IndexEntry, PINNED_PRIORITY, SlotContents},
-    keyed_hash::KeyedHash,
     map::{Residency, SlotHandle},
     slot::{FreeList, PoolMillis, Slot, VerifyIntervals},
 };
@@ -46,7 +47,7 @@ pub(crate) struct SlotTable {
 }
 
 struct State {
-    by_name: HashMap<ChunkName, u32, KeyedHash>,
+    by_name: HashMap<ChunkName, u32, SeedableRandomState>,
     /// The slots indexed by number, up to the highest number used so far.
     by_number: Vec<Option<Arc<Slot>>>,
     eviction: Eviction,
@@ -75,7 +76,7 @@ impl SlotTable {
             .clone()
             .filter(|entry| entry.priority == PINNED_PRIORITY);
         let mut state = State {
-            by_name: HashMap::with_capacity_and_hasher(entries.clone().count(), KeyedHash::new()),
+            by_name: HashMap::with_capacity_and_hasher(entries.clone().count(), seeded_hasher()),
             by_number: Vec::new(),
             eviction: Eviction::new(slots),
             pinned: pinned
@@ -352,6 +353,16 @@ impl SlotTable {
     pub(super) fn queue_len(&self) -> usize {
         self.state.read().eviction.len()
     }
+}
+
+/// Returns a hasher with secret seeds, because a user could otherwise search for data whose digests share a bucket.
+/// The seeds come from the operating system. foldhash would derive its own from memory addresses.
+fn seeded_hasher() -> SeedableRandomState {
+    fn random() -> u64 {
+        RandomState::new().hash_one(())
+    }
+    static SHARED: LazyLock<SharedSeed> = LazyLock::new(|| SharedSeed::from_u64(random()));
+    SeedableRandomState::with_seed(random(), &SHARED)
 }
 
 /// Reads a whole slot and returns true if it matches its digest, or the checksum of bytes that matched the digest
