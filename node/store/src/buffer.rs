@@ -1,10 +1,11 @@
-//! Reusable buffers for one upload. A buffer is filled from the network, read by the hashers and the store, and returns
-//! to its pool when the last of them drops it.
+//! Reusable buffers for uploads and direct reads. An upload's buffer is filled from the network, read by the hashers
+//! and the store, and returns to its pool when the last of them drops it. Direct reads share one list of idle buffers.
 //!
-//! Buffers are aligned so that a direct write needs no extra copy. They are reused because fresh memory costs a page
-//! fault for every 4 KiB.
+//! Buffers are aligned so that direct I/O needs no extra copy. They are reused because fresh memory is zeroed and costs
+//! a page fault for every 4 KiB.
 
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 /// Required alignment, in bytes, of the addresses, lengths and offsets of direct I/O.
@@ -12,6 +13,12 @@ pub const DIRECT_ALIGNMENT: usize = 4096;
 
 /// Bytes per write. At this size, direct writes cost a third as much as buffered writes.
 pub const BLOCK: usize = 1 << 20;
+
+/// Maximum number of idle blocks for direct reads. It equals the default limit on a store's concurrent reads.
+const MAX_IDLE_READ_BLOCKS: usize = 16;
+
+/// The idle blocks for direct reads, all of size [`BLOCK`].
+static IDLE_READ_BLOCKS: Mutex<Vec<Block>> = Mutex::new(Vec::new());
 
 /// A fixed-size buffer at an aligned address, filled from the front.
 pub(crate) struct Block {
@@ -33,6 +40,19 @@ impl Block {
         }
     }
 
+    /// Returns an empty block of `size` bytes for a direct read, and reuses an idle one if possible.
+    pub(crate) fn for_read(size: usize) -> Self {
+        let idle = (size == BLOCK).then(|| IDLE_READ_BLOCKS.lock().pop());
+        idle.flatten().unwrap_or_else(|| Self::new(size))
+    }
+
+    /// Returns the first `len` bytes, which a read must have overwritten. The block becomes idle when they are dropped.
+    pub(crate) fn finish_read(mut self, len: usize) -> Bytes {
+        self.len = len.min(self.size);
+        let (block, pool) = (Some(self), None);
+        Bytes::from_owner(BorrowedBlock { block, pool })
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -50,8 +70,8 @@ impl Block {
         self.memory.get(self.start..end).unwrap_or_default()
     }
 
-    /// Moves as many bytes as fit from the front of `data` into the block.
-    pub(crate) fn fill(&mut self, data: &mut Bytes) {
+    /// Returns the part of the block that is not filled yet. It may hold the data of an earlier use.
+    pub(crate) fn room(&mut self) -> &mut [u8] {
         if self.memory.is_empty() {
             self.memory = vec![0; self.size + DIRECT_ALIGNMENT];
             let start = self.memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
@@ -59,7 +79,12 @@ impl Block {
         }
         let from = self.start + self.len;
         let to = self.start + self.size;
-        let room = self.memory.get_mut(from..to).unwrap_or_default();
+        self.memory.get_mut(from..to).unwrap_or_default()
+    }
+
+    /// Moves as many bytes as fit from the front of `data` into the block.
+    pub(crate) fn fill(&mut self, data: &mut Bytes) {
+        let room = self.room();
         let taken = room.len().min(data.len());
         let (room, _) = room.split_at_mut(taken);
         data.copy_to_slice(room);
@@ -99,8 +124,7 @@ impl Buffers {
             }
             Err(_) => self.free.recv().await,
         };
-        let mut block = block.unwrap_or_else(|| Block::new(self.size));
-        block.clear();
+        let block = block.unwrap_or_else(|| Block::new(self.size));
         let pool = self.pool.clone();
         Buffer { block, pool }
     }
@@ -126,7 +150,7 @@ impl Buffer {
 
     /// Converts the buffer's contents into `Bytes`. The buffer returns to its pool when the last clone is dropped.
     pub fn freeze(self) -> Bytes {
-        let (block, pool) = (Some(self.block), self.pool);
+        let (block, pool) = (Some(self.block), Some(self.pool));
         Bytes::from_owner(BorrowedBlock { block, pool })
     }
 }
@@ -134,7 +158,8 @@ impl Buffer {
 /// A block that is on loan and returns to its pool when dropped.
 struct BorrowedBlock {
     block: Option<Block>,
-    pool: mpsc::UnboundedSender<Block>,
+    /// The pool of an upload, or `None` for the block of a direct read.
+    pool: Option<mpsc::UnboundedSender<Block>>,
 }
 
 impl AsRef<[u8]> for BorrowedBlock {
@@ -145,9 +170,18 @@ impl AsRef<[u8]> for BorrowedBlock {
 
 impl Drop for BorrowedBlock {
     fn drop(&mut self) {
-        if let Some(block) = self.block.take() {
+        let Some(mut block) = self.block.take() else {
+            return;
+        };
+        block.clear();
+        if let Some(pool) = &self.pool {
             // Ignore a failure, which only means that the upload has ended and dropped its pool.
-            let _ = self.pool.send(block);
+            let _ = pool.send(block);
+        } else if block.size == BLOCK {
+            let mut idle = IDLE_READ_BLOCKS.lock();
+            if idle.len() < MAX_IDLE_READ_BLOCKS {
+                idle.push(block);
+            }
         }
     }
 }
@@ -169,6 +203,18 @@ mod tests {
         block.clear();
         block.fill(&mut data);
         assert_eq!(block.as_slice(), [7; 5]);
+    }
+
+    #[test]
+    fn a_block_for_a_read_is_aligned_and_yields_only_what_was_read_into_it() {
+        for (byte, filled) in [(1, BLOCK), (2, 10), (3, 0), (4, BLOCK)] {
+            let mut block = Block::for_read(BLOCK);
+            let room = block.room();
+            assert_eq!(room.len(), BLOCK);
+            assert_eq!(room.as_ptr().addr() % DIRECT_ALIGNMENT, 0);
+            room[..filled].fill(byte);
+            assert!(block.finish_read(filled) == vec![byte; filled]);
+        }
     }
 
     #[test]

@@ -20,8 +20,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::read_buffer::ReadBuffer;
-use crate::buffer::DIRECT_ALIGNMENT;
+use crate::buffer::{Block, DIRECT_ALIGNMENT};
 
 /// A directory of files without subdirectories.
 pub trait Disk: Send + Sync + 'static {
@@ -298,8 +297,8 @@ impl RealFile {
 
     /// Reads with direct I/O into an aligned buffer.
     fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let mut buffer = ReadBuffer::new(len.next_multiple_of(DIRECT_ALIGNMENT));
-        let room = buffer.room();
+        let mut block = Block::for_read(len.next_multiple_of(DIRECT_ALIGNMENT));
+        let room = block.room();
         let mut read = 0;
         while let Some(rest) = room.get_mut(read..).filter(|rest| !rest.is_empty()) {
             match self.file.read_at(rest, offset + read as u64) {
@@ -313,7 +312,7 @@ impl RealFile {
                 break;
             }
         }
-        Ok(buffer.into_bytes(read.min(len)))
+        Ok(block.finish_read(read.min(len)))
     }
 
     fn disable_direct_io(&self) -> io::Result<()> {

@@ -9,7 +9,6 @@ pub mod disk;
 mod free_space;
 mod location;
 mod owner;
-mod read_buffer;
 mod spread;
 #[cfg(test)]
 mod tests;
