@@ -6,7 +6,7 @@ use std::{fs, net::Ipv4Addr};
 use anyhow::Result;
 use rcgen::{CertificateParams, KeyPair};
 
-use super::{curl, side::WARM_UP_DOWNLOADS};
+use super::{curl, edge::measure_interleaved, side::WARM_UP_DOWNLOADS};
 use crate::{
     Options,
     glimpse::{Glimpse, NO_ACCESS_LOG},
@@ -44,25 +44,21 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         );
         curl::upload(&url, &file)?;
 
-        let mut sides = vec![(node.process.pid(), url)];
-        if let Some(nginx) = &nginx {
-            sides.push((
-                nginx.process.pid(),
-                format!("https://{}/object", nginx.api.address()),
-            ));
-        }
-        for (_, url) in &sides {
+        let peer = nginx.as_ref().map(|nginx| {
+            let url = format!("https://{}/object", nginx.api.address());
+            (nginx.process.pid(), url)
+        });
+        let sides = [Some((node.process.pid(), url)), peer];
+        for (_, url) in sides.iter().flatten() {
             for _ in 0..WARM_UP_DOWNLOADS {
                 curl::download(url, options.object_bytes())?;
             }
         }
-        let mut rates = [Vec::new(), Vec::new()];
-        for _ in options.each_round() {
-            for ((pid, url), rates) in sides.iter().zip(&mut rates) {
-                rates.push(gib_per_cpu_second(*pid, url, options.object_bytes())?);
-            }
-        }
-        Ok(rates)
+        let rates = measure_interleaved(options, &sides, |side| match side {
+            Some((pid, url)) => gib_per_cpu_second(*pid, url, options.object_bytes()).map(Some),
+            None => Ok(None),
+        })?;
+        Ok(rates.map(|rounds| Vec::from_iter(rounds.into_iter().flatten())))
     })?;
     let what = "warm TLS download, per second of server CPU; nginx";
     rows.push(Row::new(

@@ -88,7 +88,7 @@ pub(super) fn measure_interleaved<S, T, const N: usize>(
     mut measure: impl FnMut(&S) -> Result<T>,
 ) -> Result<[Vec<T>; N]> {
     let mut all = [const { Vec::new() }; N];
-    for round in 0..options.rounds {
+    for round in options.each_round() {
         for turn in 0..N {
             let side = if round % 2 == 0 { turn } else { N - 1 - turn };
             all[side].push(measure(&sides[side])?);
