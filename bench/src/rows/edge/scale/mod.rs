@@ -1,8 +1,8 @@
 //! The `scale` benchmark: up to 1,000 edges in 10 sites boot one new image from a cluster of three nodes.
 //!
 //! Nodes and edges are processes of the binary under test, and only the links are simulated. The benchmark runs once
-//! for each of several sizes, and fails if a count grows faster than the number of edges. All processes share this
-//! machine, so no time has a target. docs/scale.md describes the method.
+//! for each of several sizes, and fails if the store sends a chunk twice or another count grows faster than the number
+//! of edges. All processes share this machine, so no time has a target. docs/scale.md describes the method.
 
 mod fleet;
 mod upstream;
@@ -34,6 +34,9 @@ use crate::{
 const BOOT_CHUNKS: [u64; 4] = [0, 9, 2, 13];
 const READ_BYTES: usize = 64 << 10;
 
+/// The store must send less than this. It sends each of the boot's chunks once, so one more chunk reaches the limit.
+const STORE_LIMIT_MIB: f64 = (BOOT_CHUNKS.len() + 1) as f64;
+
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 
 /// For how many health intervals the traffic of idle edges is measured.
@@ -48,8 +51,17 @@ struct Figure {
     what: &'static str,
     unit: &'static str,
     value: f64,
-    /// False for a figure that depends on the speed of the machine.
-    has_target: bool,
+    target: Target,
+}
+
+/// What a figure must meet to pass.
+enum Target {
+    /// The figure is the same for any number of edges, and must be below this value.
+    Below(f64),
+    /// The figure may grow in proportion to the number of edges.
+    Linear,
+    /// The figure depends on the speed of the machine.
+    None,
 }
 
 /// The traffic counters at one time.
@@ -88,9 +100,12 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     for ((fewer, before), (edges, after)) in results.iter().zip(&results[1..]) {
         let growth = f64::from(*edges) / f64::from(*fewer);
         for (before, after) in before.iter().zip(after) {
-            let bar = match after.has_target {
-                true => PassCriterion::AtMost((growth * TOLERANCE * 100.0).round() / 100.0),
-                false => PassCriterion::Informational,
+            let bar = match after.target {
+                Target::Below(limit) => PassCriterion::Below(limit),
+                Target::Linear => {
+                    PassCriterion::AtMost((growth * TOLERANCE * 100.0).round() / 100.0)
+                }
+                Target::None => PassCriterion::Informational,
             };
             let what = format!("{edges} edges: {}, {fewer} edges", after.what);
             let (ours, peer) = ([after.value], [before.value]);
@@ -159,13 +174,17 @@ fn simulate(
         what,
         unit,
         value,
-        has_target: true,
+        target: Target::Linear,
     };
     let timing = |what, unit, value| Figure {
-        has_target: false,
+        target: Target::None,
         ..figure(what, unit, value)
     };
-    let store = settled.store - before.store;
+    let store = mebibytes(settled.store - before.store);
+    let store = Figure {
+        target: Target::Below(STORE_LIMIT_MIB),
+        ..figure("boot: read from the store", "MiB", store)
+    };
     let busiest_link = links.into_iter().max().unwrap_or(0);
     let boot_between_edges = booted.between_edges - before.between_edges;
     let requests = (settled.requests - before.requests) as f64;
@@ -175,7 +194,7 @@ fn simulate(
     let idle_between_edges = idle.between_edges - settled.between_edges;
     let idle_requests = idle.requests_since(&settled);
     Ok(vec![
-        figure("boot: read from the store", "MiB", mebibytes(store)),
+        store,
         figure("boot: busiest link", "MiB", mebibytes(busiest_link)),
         figure("boot: between edges", "MiB", mebibytes(boot_between_edges)),
         figure("boot: upstream requests", "requests", requests),
