@@ -186,8 +186,8 @@ async fn fetch_list(peer: &Arc<Endpoint>) -> Option<String> {
     String::from_utf8(list.ok()?.into()).ok()
 }
 
-/// Applies another edge's member list to `peers`, except to those that this edge has `checked` itself in this round.
-/// Addresses that are not in `peers` are ignored.
+/// Applies another edge's member list to `peers`. The list does not change the state of those that this edge has
+/// `checked` itself in this round. Addresses that are not in `peers` are ignored.
 fn merge(peers: &mut [Peer], list: &str, checked: &BTreeSet<usize>) {
     let entries = list.lines().filter_map(|line| {
         let mut words = line.split(' ');
@@ -196,10 +196,16 @@ fn merge(peers: &mut [Peer], list: &str, checked: &BTreeSet<usize>) {
     });
     let entries: HashMap<_, _> = entries.collect();
     for (at, peer) in peers.iter_mut().enumerate() {
-        let entry = entries.get(peer.endpoint.url.as_str());
-        let Some(&(id, is_up)) = entry.filter(|_| !checked.contains(&at)) else {
+        let Some(&(id, is_up)) = entries.get(peer.endpoint.url.as_str()) else {
             continue;
         };
+        // Only a peer with an id is in this edge's own list, from which other edges learn that the peer is down.
+        if !is_up && !peer.endpoint.is_up() {
+            peer.id = peer.id.or(Some(id));
+        }
+        if checked.contains(&at) {
+            continue;
+        }
         if peer.id.is_some() {
             peer.is_disputed |= peer.id != Some(id) || peer.is_up() != is_up;
         } else if is_up {
