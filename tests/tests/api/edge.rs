@@ -16,6 +16,7 @@ mod proxy;
 mod site;
 mod third_party_upstreams;
 mod token_expiry;
+mod upgrade;
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, eventually, random_bytes};

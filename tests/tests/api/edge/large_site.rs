@@ -6,18 +6,23 @@ use futures_util::future::join_all;
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, free_port};
 
 use super::{
-    MIB, UpstreamNode, owner,
+    MIB, UpstreamNode, chunks_fetched, owner,
     site::{fetched_by, wait_for_peers},
 };
 
 /// The number of peers that an edge checks regularly.
 const NEIGHBOURS: usize = 4;
 
-fn addresses(count: usize) -> Vec<String> {
+pub(super) fn addresses(count: usize) -> Vec<String> {
     Vec::from_iter((0..count).map(|_| format!("127.0.0.1:{}", free_port())))
 }
 
-fn member(centre: &UpstreamNode, ca: &TestAuthority, listen: &str, peers: &[String]) -> Setup {
+pub(super) fn member(
+    centre: &UpstreamNode,
+    ca: &TestAuthority,
+    listen: &str,
+    peers: &[String],
+) -> Setup {
     let setup = centre
         .edge()
         .set("edge.health_interval", "200ms")
@@ -40,26 +45,68 @@ async fn links_in_use(links: &[FaultProxy]) -> Vec<bool> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_idle_edge_checks_only_its_neighbours_and_still_gives_up_on_another_silent_peer() {
-    let (centre, ca) = (UpstreamNode::start().await, TestAuthority::generate());
+/// Waits until `edge` checks only its neighbours, and returns for each link whether it leads to one.
+async fn wait_for_neighbours(edge: &Node, links: &[FaultProxy]) -> Vec<bool> {
+    eventually("only the neighbours are checked", async || {
+        wait_for_peers(edge, links.len()).await;
+        let in_use = links_in_use(links).await;
+        let count = in_use.iter().filter(|is_used| **is_used).count();
+        (count == NEIGHBOURS).then_some(in_use)
+    })
+    .await
+}
+
+/// Starts seven edges with a link to each, and returns them with the setup of another edge that lists the links as its
+/// peers. Only that edge uses the links, so no other edge can tell it that one of them has failed.
+async fn site_behind_links(centre: &UpstreamNode) -> (Vec<Node>, Vec<FaultProxy>, Setup) {
+    let ca = TestAuthority::generate();
     let (listen, mut others, mut links) = (addresses(8), Vec::new(), Vec::new());
     for address in &listen[1..] {
-        others.push(member(&centre, &ca, address, &listen[1..]).start().await);
+        others.push(member(centre, &ca, address, &listen[1..]).start().await);
         links.push(FaultProxy::start(address.clone(), Fault::Cut, 0, 0).await);
     }
-    // Only this edge uses the links, so no other edge can tell it that one of them has failed.
     let peers = Vec::from_iter(links.iter().map(|link| link.url().replace("http://", "")));
-    let setup = member(&centre, &ca, &listen[0], &peers);
+    (others, links, member(centre, &ca, &listen[0], &peers))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
+    let centre = UpstreamNode::start().await;
+    let (others, links, setup) = site_behind_links(&centre).await;
+    let edge = setup.start().await;
+    let is_neighbour = wait_for_neighbours(&edge, &links).await;
+
+    // The edge is cut off from the whole site, and its neighbours do not return.
+    for link in &links {
+        link.fail_after(Fault::Cut, 0);
+    }
+    wait_for_peers(&edge, 0).await;
+    let mut remaining = Vec::new();
+    for (mut other, is_neighbour) in others.into_iter().zip(is_neighbour) {
+        match is_neighbour {
+            true => other.kill(),
+            false => remaining.push(other),
+        }
+    }
+    wait_for_all(&remaining).await;
+    links.iter().for_each(FaultProxy::end_outage);
+    wait_for_peers(&edge, remaining.len()).await;
+
+    let (id, data) = centre.image(8 * MIB, 3).await;
+    for reader in [&remaining[0], &edge] {
+        assert!(owner(reader).download(&id).await.expect(200).body == data);
+    }
+    assert_eq!(fetched_by(&remaining).await, 8);
+    assert_eq!(chunks_fetched(&edge).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_edge_checks_only_its_neighbours_and_still_gives_up_on_another_silent_peer() {
+    let centre = UpstreamNode::start().await;
+    let (_others, links, setup) = site_behind_links(&centre).await;
     let edge = setup.set("edge.health_timeout", "3s").start().await;
-    let unchecked = eventually("only the neighbours are checked", async || {
-        wait_for_peers(&edge, links.len()).await;
-        let in_use = links_in_use(&links).await;
-        let count = in_use.iter().filter(|is_used| **is_used).count();
-        let unused = in_use.iter().position(|is_used| !*is_used);
-        unused.filter(|_| count == NEIGHBOURS)
-    })
-    .await;
+    let is_neighbour = wait_for_neighbours(&edge, &links).await;
+    let unchecked = is_neighbour.iter().position(|is_so| !*is_so).unwrap();
 
     let (id, data) = centre.image(24 * MIB, 1).await;
     links[unchecked].pause_after(0);
@@ -69,7 +116,7 @@ async fn an_idle_edge_checks_only_its_neighbours_and_still_gives_up_on_another_s
     assert!(answer.unwrap().expect(200).body == data);
 }
 
-async fn wait_for_all(edges: &[Node]) {
+pub(super) async fn wait_for_all(edges: &[Node]) {
     for edge in edges {
         wait_for_peers(edge, edges.len() - 1).await;
     }

@@ -1,0 +1,45 @@
+//! Tests for a site in which an edge of the last release runs among edges of this build.
+//!
+//! `GLIMPSE_BEFORE` is the path of the release's binary. `cargo xtask test --stage upgrade` builds it, and selects the
+//! tests whose names contain `upgrade::from_the_last_release`.
+
+use std::path::PathBuf;
+
+use futures_util::future::join_all;
+use glimpse_tests::TestAuthority;
+
+use super::{
+    MIB, UpstreamNode,
+    large_site::{addresses, member, wait_for_all},
+    owner,
+    site::fetched_by,
+    wait_for_download_status,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_the_last_release_an_edge_shares_chunks_with_current_edges_and_all_see_a_deletion() {
+    let before = PathBuf::from(std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE"));
+    let (centre, ca) = (UpstreamNode::start().await, TestAuthority::generate());
+    // With six current edges, none of them has all the others as neighbours.
+    let peers = addresses(7);
+    let setup = |listen: &String| member(&centre, &ca, listen, &peers);
+    let mut edges = vec![setup(&peers[0]).binary(&before).start().await];
+    edges.extend(join_all(peers[1..].iter().map(|listen| setup(listen).start())).await);
+    wait_for_all(&edges).await;
+
+    let (id, data) = centre.image(24 * MIB, 1).await;
+    let downloads = edges
+        .iter()
+        .map(async |edge| owner(edge).download(&id).await);
+    for answer in join_all(downloads).await {
+        assert!(answer.expect(200).body == data);
+    }
+    assert_eq!(fetched_by(&edges).await, 24);
+
+    // The edges cache authorizations for ten minutes, so only an event can end them.
+    centre.admin().remove(&id).await.expect(204);
+    for edge in &edges {
+        wait_for_download_status(&owner(edge), &id, 404).await;
+    }
+}
