@@ -4,6 +4,7 @@
 //! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
 //! error, which aborts the connection so that the client sees a failed transfer.
 
+mod accounting;
 pub mod cached_ranges;
 pub mod locations;
 pub mod open;
@@ -31,7 +32,6 @@ use std::{
 use bytes::Bytes;
 use glimpse_cache::{
     Cache, Cause, ChunkRef, Error, Found, Turn, chunk_index, chunk_offset, overlapping_chunks,
-    range_in_chunk,
 };
 use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
@@ -39,10 +39,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    download::{
-        locations::Locations, recents::RecentDownload, sequential::SequentialStream,
-        source::ChunkSource,
-    },
+    download::{locations::Locations, sequential::SequentialStream, source::ChunkSource},
     manifests::pass_progress::ChunkDigests,
     plane::DataPlane,
 };
@@ -128,10 +125,8 @@ impl ChunkBody {
 
     /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
     pub fn of_part(mut self) -> Self {
-        if self.plane.config.cache.read_ahead > 0 && !self.locations.are_near() {
-            let client = self.locations.reader().client;
-            let trails = &self.plane.data.trails;
-            let (stream, is_sequential) = trails.of(self.locations.image(), client, &self.range);
+        let found = accounting::find_stream(&self.plane, &self.locations, &self.range);
+        if let Some((stream, is_sequential)) = found {
             (self.sequential_stream, self.is_sequential) = (stream.into(), is_sequential);
         }
         self
@@ -147,16 +142,13 @@ impl ChunkBody {
     /// Waits for the first chunk, so that an immediate failure can still be reported with an HTTP status.
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
-            self.chunks.record_request();
-            if let Some(stream) = self.sequential_stream.get() {
-                stream.record_new_range();
-            }
+            accounting::record_request(&self.chunks, self.sequential_stream.get());
             std::future::poll_fn(|cx| self.poll_front(cx))
                 .await
                 .inspect_err(|error| self.fail(error))?;
         }
         self.response_started = true;
-        self.plane.data.counters.downloads.add(1);
+        accounting::record_start(&self.plane);
         Ok(())
     }
 
@@ -217,13 +209,9 @@ impl ChunkBody {
     /// Uses what is left of the read-ahead window to prefetch chunks after the end of the range.
     fn prefetch_past_range(&self, ahead: usize) {
         let left = (ahead + 1).saturating_sub(self.queue.len());
-        let left = u32::try_from(left).unwrap_or(u32::MAX);
-        if let ChunkDigests::Known(known) = &self.digests
-            && left > 0
-        {
-            let next = self.end..self.end.saturating_add(left);
+        if let ChunkDigests::Known(known) = &self.digests {
             self.sequential_stream()
-                .prefetch(&self.plane, known, &self.locations, next);
+                .prefetch(&self.plane, known, &self.locations, self.end, left);
         }
     }
 
@@ -247,20 +235,11 @@ impl ChunkBody {
 
     fn request_chunk(&self, index: u32, turn: Turn) -> QueuedChunk {
         let len = self.digests.chunk_len(index);
-        if let ChunkDigests::Known(known) = &self.digests {
-            match known.manifest.chunk(index) {
-                ChunkRef::Zero => {
-                    self.chunks.record_hit(index, None);
-                    return QueuedChunk::Ready(Cache::zeros(len as usize));
-                }
-                // Fast path: a cache hit needs neither a `ChunkSource` nor a future.
-                ChunkRef::Data(name) => {
-                    if let Some((bytes, tier)) = self.plane.cache.get_from(name) {
-                        self.chunks.record_hit(index, Some(tier));
-                        return QueuedChunk::Ready(bytes);
-                    }
-                }
-            }
+        // Fast path: a cache hit needs neither a `ChunkSource` nor a future.
+        if let ChunkDigests::Known(known) = &self.digests
+            && let Some(bytes) = accounting::read_hit(&self.plane, known, index, &self.chunks)
+        {
+            return QueuedChunk::Ready(bytes);
         }
         self.chunks.record_miss();
         let offset = chunk_offset(index);
@@ -336,23 +315,23 @@ impl ChunkBody {
             return Err(Error::BadManifest);
         };
         let index = chunk_index(self.range.start);
-        let mut part = range_in_chunk(&self.range, index, chunk.len());
-        if chunk.len() != self.digests.chunk_len(index) as usize || part.is_empty() {
-            return Err(Error::Damaged);
-        }
-        if !self.has_sent_bytes && self.waited_for.is_some() && part.len() > FIRST_WRITE_BYTES {
+        let is_first_after_miss = !self.has_sent_bytes && self.waited_for.is_some();
+        let whole = is_first_after_miss.then(|| chunk.clone());
+        let len = self.digests.chunk_len(index);
+        let mut part = accounting::trim_to_range(chunk, index, len, &self.range)?;
+        if let Some(whole) = whole
+            && part.len() > FIRST_WRITE_BYTES
+        {
             // Many clients may be waiting for this chunk. Send a small piece and yield, so that each gets its first
             // bytes early.
-            part.end = part.start + FIRST_WRITE_BYTES;
-            self.queue.push_front(QueuedChunk::Ready(chunk.clone()));
+            part.truncate(FIRST_WRITE_BYTES);
+            self.queue.push_front(QueuedChunk::Ready(whole));
             self.should_yield = true;
         }
         self.has_sent_bytes = true;
         self.range.start += part.len() as u64;
-        if let Some(stream) = self.sequential_stream.get() {
-            stream.record_sent(part.len());
-        }
-        Ok(chunk.slice(part))
+        accounting::record_sent(&self.plane, self.sequential_stream.get(), part.len());
+        Ok(part)
     }
 
     fn fail(&mut self, error: &Error) {
@@ -440,11 +419,7 @@ impl Body for ChunkBody {
         }
         let ready = ready!(this.poll_front(cx));
         Poll::Ready(Some(match ready.and_then(|()| this.take_front()) {
-            Ok(part) => {
-                let counters = &this.plane.data.counters;
-                counters.download_bytes.add(part.len() as u64);
-                Ok(Frame::data(part))
-            }
+            Ok(part) => Ok(Frame::data(part)),
             Err(error) => {
                 this.fail(&error);
                 Err(error)
@@ -463,20 +438,15 @@ impl Body for ChunkBody {
 
 impl Drop for ChunkBody {
     fn drop(&mut self) {
-        let (image, now) = (self.locations.image(), self.plane.registry.clock());
-        self.plane.data.recents.record(RecentDownload {
-            image,
-            at: now,
-            chunks: Arc::clone(&self.chunks),
-        });
-        if !self.response_started {
-            return;
-        }
-        if !self.failed && !self.range.is_empty() {
+        if self.response_started && !self.failed && !self.range.is_empty() {
             self.plane.data.counters.downloads_left.add(1);
         }
-        let (manifest, hit) = (self.digests.manifest(), self.chunks.is_hit());
-        let cached = &self.plane.data.cached;
-        cached.note_read(image, manifest, hit, now);
+        accounting::record_end(
+            &self.plane,
+            &self.locations,
+            self.digests.manifest(),
+            &self.chunks,
+            self.response_started,
+        );
     }
 }

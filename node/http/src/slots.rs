@@ -78,6 +78,22 @@ impl Slots {
         self.limit.saturating_sub(self.free.available_permits())
     }
 
+    /// Returns true if [`Self::take`] would succeed now. It takes no lock unless enough transfers are running for a
+    /// project to be at its limit.
+    pub fn has_free(&self, project: Option<&str>) -> bool {
+        let free = self.free.available_permits();
+        let is_at_limit = || {
+            let running = self
+                .projects
+                .lock()
+                .get(project.unwrap_or_default())
+                .copied();
+            running.is_some_and(|running| running >= self.per_project)
+        };
+        let may_be_at_limit = (1..=self.limit.saturating_sub(free)).contains(&self.per_project);
+        free > 0 && !(may_be_at_limit && is_at_limit())
+    }
+
     /// Takes a slot for a caller from `project`. Callers without a project share one limit.
     pub fn take(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, SlotsExhausted> {
         let permit = Arc::clone(&self.free)
@@ -122,11 +138,14 @@ mod tests {
         let slots = Slots::new(AuthMode::TrustedHeaders, 4, 2);
         let mut held: Vec<_> = (0..2).map(|_| slots.take(Some("p")).unwrap()).collect();
         assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Project));
+        assert!(!slots.has_free(Some("p")) && slots.has_free(Some("q")));
         // The rejected request holds no slot.
         assert_eq!(slots.running(), 2);
         held.extend([slots.take(Some("q")).unwrap(), slots.take(None).unwrap()]);
         assert_eq!(slots.take(Some("r")).err(), Some(SlotsExhausted::Node));
+        assert!(!slots.has_free(Some("r")));
         drop(held);
+        assert!(slots.has_free(Some("p")));
         assert_eq!(slots.running(), 0);
         assert!(slots.projects.lock().is_empty());
         assert!(slots.take(Some("p")).is_ok());

@@ -88,7 +88,7 @@ impl PreparedImageRead {
                         break;
                     }
                     let chunks = Arc::new(ChunkUse::new(id.clone()));
-                    let Some(read) = ranges.read(part.clone(), &chunks).await else {
+                    let Some(read) = ranges.read(&part, &chunks) else {
                         break;
                     };
                     pieces = read;

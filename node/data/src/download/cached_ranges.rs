@@ -1,27 +1,23 @@
 //! Reads small ranges of one image from the cache, for a client that asks for many. The manifest and the locations are
-//! looked up once. Each range is still a [`ChunkBody`], so it is counted and read ahead like any other download.
+//! looked up once. Each range is counted and read ahead like any other download (`accounting`).
 
-use std::{future::poll_fn, net::IpAddr, ops::Range, pin::Pin, sync::Arc};
+use std::{net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use glimpse_cache::{CHUNK_SIZE, Cache, ChunkRef, Whereabouts, chunk_len, overlapping_chunks};
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, overlapping_chunks};
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{events::IMAGE_SEND, image::Image};
 use http::HeaderValue;
-use http_body::Body as _;
 
-use super::{ChunkBody, QueuedChunk, locations::Locations};
+use super::{accounting, locations::Locations};
 use crate::{
-    manifests::{LoadedManifest, pass_progress::ChunkDigests},
+    manifests::LoadedManifest,
     plane::DataPlane,
     stores::read_limiter::{ReadPriority, Reader},
 };
 
 /// The longest range that [`CachedRanges`] reads. Such a range overlaps at most two chunks.
 pub const MAX_RANGE_BYTES: u64 = CHUNK_SIZE as u64;
-
-/// A chunk, and the tier that it came from unless it is all zeros.
-type Hit = (Bytes, Option<Whereabouts>);
 
 /// One client's access to the cached chunks of one image. Authorization is the caller's job.
 pub struct CachedRanges {
@@ -73,62 +69,52 @@ impl CachedRanges {
     ///
     /// Never waits. Returns `None` and records no download if the range is too long, a chunk is not ready in the cache,
     /// no download permit is free, or downloads must be reported as events.
-    pub async fn read(&self, range: Range<u64>, chunks: &Arc<ChunkUse>) -> Option<[Bytes; 2]> {
-        let plane = &self.plane;
-        if range.end - range.start > MAX_RANGE_BYTES || plane.registry.records_event(IMAGE_SEND) {
+    pub fn read(&self, range: &Range<u64>, chunks: &Arc<ChunkUse>) -> Option<[Bytes; 2]> {
+        let (plane, known, locations) = (&self.plane, &self.known, &self.locations);
+        let project = locations.reader().project.as_deref();
+        // A body holds its permit until the connection has its last bytes. Here that is at once, so none is taken.
+        if range.end - range.start > MAX_RANGE_BYTES
+            || plane.registry.records_event(IMAGE_SEND)
+            || !plane.download_slots.has_free(project)
+        {
             return None;
         }
-        let project = self.locations.reader().project.as_deref();
-        let slot = plane.download_slots.take(project).ok()?;
-        let indexes = overlapping_chunks(&range);
-        let hits = self.find_all(&indexes)?;
-        let mut body = ChunkBody::from_plane(
-            Arc::clone(plane),
-            ChunkDigests::Known(Arc::clone(&self.known)),
-            Arc::clone(&self.locations),
-            Arc::clone(chunks),
-            range,
-            slot,
-        )
-        .of_part();
-        for (index, (bytes, tier)) in indexes.zip(hits.into_iter().flatten()) {
-            chunks.record_hit(index, tier);
-            body.queue.push_back(QueuedChunk::Ready(bytes));
+        let indexes = overlapping_chunks(range);
+        let pieces = self.read_pieces(range, &indexes, chunks)?;
+        let found = accounting::find_stream(plane, locations, range);
+        let stream = found.as_ref().map(|(stream, _)| stream);
+        accounting::record_request(chunks, stream);
+        accounting::record_start(plane);
+        if let Some((stream, true)) = &found {
+            stream.prefetch(plane, known, locations, indexes.end, stream.window_size());
         }
-        body.next = body.end;
-        body.first().await.ok()?;
-        let mut pieces = [Bytes::new(), Bytes::new()];
-        for piece in &mut pieces {
-            if !body.is_end_stream() {
-                let frame = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
-                *piece = frame?.ok()?.into_data().ok()?;
-            }
-        }
-        body.is_end_stream().then_some(pieces)
+        accounting::record_sent(plane, stream, pieces.iter().map(Bytes::len).sum());
+        accounting::record_end(plane, locations, Some(known.name), chunks, true);
+        Some(pieces)
     }
 
-    /// Looks up one or two consecutive chunks.
-    fn find_all(&self, indexes: &Range<u32>) -> Option<[Option<Hit>; 2]> {
+    /// Returns the parts of the one or two chunks at `indexes` that are within `range`.
+    fn read_pieces(
+        &self,
+        range: &Range<u64>,
+        indexes: &Range<u32>,
+        chunks: &ChunkUse,
+    ) -> Option<[Bytes; 2]> {
+        let manifest = &self.known.manifest;
+        let read = |index: u32| {
+            let chunk = accounting::read_hit(&self.plane, &self.known, index, chunks)?;
+            accounting::trim_to_range(chunk, index, manifest.chunk_len(index), range).ok()
+        };
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);
         if first == last {
-            return Some([Some(self.find(first)?), None]);
+            return Some([read(first)?, Bytes::new()]);
         }
         // A successful lookup counts as a cache hit, so make none if the second chunk is missing.
-        if let ChunkRef::Data(name) = self.known.manifest.chunk(last)
+        if let ChunkRef::Data(name) = manifest.chunk(last)
             && self.plane.cache.count_held(&[name]) == 0
         {
             return None;
         }
-        Some([Some(self.find(first)?), Some(self.find(last)?)])
-    }
-
-    fn find(&self, index: u32) -> Option<Hit> {
-        match self.known.manifest.chunk(index) {
-            ChunkRef::Zero => Some((Cache::zeros(chunk_len(self.length(), index) as usize), None)),
-            ChunkRef::Data(name) => {
-                let (bytes, tier) = self.plane.cache.get_from(name)?;
-                Some((bytes, Some(tier)))
-            }
-        }
+        Some([read(first)?, read(last)?])
     }
 }

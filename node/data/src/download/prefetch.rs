@@ -1,6 +1,6 @@
 //! Prefetches the chunks after the end of a range for a client that reads consecutive ranges.
 
-use std::{ops::Range, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use glimpse_cache::{ChunkRef, Turn, chunk_len, chunk_offset};
 
@@ -8,16 +8,21 @@ use super::{locations::Locations, sequential::SequentialStream, source::ChunkSou
 use crate::{manifests::LoadedManifest, plane::DataPlane};
 
 impl SequentialStream {
-    /// Prefetches `chunks` in the background, at a lower priority than reads that clients are waiting for.
+    /// Prefetches `count` chunks from index `first` on in the background, at a lower priority than reads that clients
+    /// are waiting for.
     pub(crate) fn prefetch(
         self: &Arc<Self>,
         plane: &Arc<DataPlane>,
         known: &LoadedManifest,
         locations: &Arc<Locations>,
-        chunks: Range<u32>,
+        first: u32,
+        count: usize,
     ) {
-        let end = chunks.end.min(known.manifest.chunk_count());
-        let begin = chunks.start.max(self.0.lock().prefetched_until);
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        let end = first
+            .saturating_add(count)
+            .min(known.manifest.chunk_count());
+        let begin = first.max(self.0.lock().prefetched_until);
         for index in begin..end {
             if let ChunkRef::Data(name) = known.manifest.chunk(index)
                 && !plane.cache.has_or_gets(name)

@@ -1,0 +1,100 @@
+//! The steps that every download through the cache takes, whether a [`super::ChunkBody`] streams it or
+//! [`super::cached_ranges`] returns it at once: finding a cached chunk, following the client's read-ahead, and updating
+//! the counters and statistics.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::{Buf as _, Bytes};
+use glimpse_cache::{Cache, ChunkRef, Error, ManifestName, range_in_chunk};
+use glimpse_protocol::chunk_use::ChunkUse;
+
+use super::{locations::Locations, recents::RecentDownload, sequential::SequentialStream};
+use crate::{manifests::LoadedManifest, plane::DataPlane};
+
+/// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache.
+pub(super) fn read_hit(
+    plane: &DataPlane,
+    known: &LoadedManifest,
+    index: u32,
+    chunks: &ChunkUse,
+) -> Option<Bytes> {
+    let (bytes, tier) = match known.manifest.chunk(index) {
+        ChunkRef::Zero => (Cache::zeros(known.manifest.chunk_len(index) as usize), None),
+        ChunkRef::Data(name) => {
+            let (bytes, tier) = plane.cache.get_from(name)?;
+            (bytes, Some(tier))
+        }
+    };
+    chunks.record_hit(index, tier);
+    Some(bytes)
+}
+
+/// Returns the part of the chunk at `index` that is within `range`. Fails if there is none, or if the chunk's length is
+/// not `expected_len`.
+pub(super) fn trim_to_range(
+    mut chunk: Bytes,
+    index: u32,
+    expected_len: u32,
+    range: &Range<u64>,
+) -> Result<Bytes, Error> {
+    let part = range_in_chunk(range, index, chunk.len());
+    if chunk.len() != expected_len as usize || part.is_empty() {
+        return Err(Error::Damaged);
+    }
+    chunk.truncate(part.end);
+    chunk.advance(part.start);
+    Ok(chunk)
+}
+
+/// Returns the read-ahead state for a range request, and whether the range continues an earlier one. Returns `None` if
+/// read-ahead does not carry over between this image's ranges.
+pub(super) fn find_stream(
+    plane: &DataPlane,
+    locations: &Locations,
+    range: &Range<u64>,
+) -> Option<(Arc<SequentialStream>, bool)> {
+    let (image, client) = (locations.image(), locations.reader().client);
+    let carries_over = !locations.are_near() && plane.config.cache.read_ahead > 0;
+    carries_over.then(|| plane.data.trails.of(image, client, range))
+}
+
+/// Records that the client has requested a non-empty range.
+pub(super) fn record_request(chunks: &ChunkUse, stream: Option<&Arc<SequentialStream>>) {
+    chunks.record_request();
+    if let Some(stream) = stream {
+        stream.record_new_range();
+    }
+}
+
+/// Records that a response has started.
+pub(super) fn record_start(plane: &DataPlane) {
+    plane.data.counters.downloads.add(1);
+}
+
+/// Records that `bytes` were handed to the client.
+pub(super) fn record_sent(plane: &DataPlane, stream: Option<&Arc<SequentialStream>>, bytes: usize) {
+    plane.data.counters.download_bytes.add(bytes as u64);
+    if let Some(stream) = stream {
+        stream.record_sent(bytes);
+    }
+}
+
+/// Records that a download has ended. It counts as a read of the image only if its response has started.
+pub(super) fn record_end(
+    plane: &DataPlane,
+    locations: &Locations,
+    manifest: Option<ManifestName>,
+    chunks: &Arc<ChunkUse>,
+    has_started: bool,
+) {
+    let (image, now) = (locations.image(), plane.registry.clock());
+    plane.data.recents.record(RecentDownload {
+        image,
+        at: now,
+        chunks: Arc::clone(chunks),
+    });
+    if has_started {
+        let cached = &plane.data.cached;
+        cached.note_read(image, manifest, chunks.is_hit(), now);
+    }
+}
