@@ -13,7 +13,6 @@ use glimpse_cache::Mappings;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
-    admin::panic_message,
     cors,
     error::ApiError,
     framing, range,
@@ -33,6 +32,7 @@ use crate::{
     },
     gzip, openapi,
     prepared::Candidate,
+    recording,
     request::caller,
     resource::Resource,
     responses, router,
@@ -116,11 +116,11 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         }
         error.render(accept.as_ref())
     });
-    let elapsed = line.elapsed();
-    api.app.overload.record_request(elapsed);
-    api.app
+    let route = api
+        .app
         .metrics
-        .request(line.route, &method, response.status(), elapsed);
+        .route(line.route, &method, response.status());
+    recording::record_request(&api.app, &route, line.elapsed());
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
@@ -151,11 +151,9 @@ fn log_denial(line: &AccessLogEntry, error: &ApiError) {
     );
 }
 
-/// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
-/// not ready for a while.
+/// Records a handler panic and returns a 500.
 fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
-    tracing::error!(panic = panic_message(panic), "a handler panicked");
-    metrics.note_panic();
+    recording::record_panic(metrics, panic);
     responses::with_connection_close(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ""))
 }
 

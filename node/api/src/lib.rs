@@ -18,6 +18,7 @@ pub mod memory;
 mod metadefs;
 mod openapi;
 mod prepared;
+mod recording;
 mod request;
 mod resource;
 mod responses;

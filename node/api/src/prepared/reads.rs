@@ -1,4 +1,4 @@
-//! Serves the repetitions of a show or a range request, and records each as `layers` does for other requests.
+//! Serves the repetitions of a show or a range request, and records each like any other request.
 
 use std::{io, panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Instant};
 
@@ -8,7 +8,6 @@ use glimpse_data::download::cached_ranges::CachedRanges;
 use glimpse_host::{metrics::RouteMetrics, telemetry::AccessLog};
 use glimpse_http::{
     access::AccessLogEntry,
-    admin::panic_message,
     range,
     request_id::adopt_or_generate,
     serve::prepared::{PreparedConnection, PreparedRead, ResponseParts},
@@ -17,7 +16,7 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use http::{HeaderValue, Request, StatusCode};
 
 use super::decision::Decision;
-use crate::state::ApiState;
+use crate::{recording, state::ApiState};
 
 /// Everything that is the same for all repetitions of a request.
 pub(super) struct PreparedImageRead {
@@ -50,8 +49,7 @@ impl PreparedRead for PreparedImageRead {
                 AssertUnwindSafe(serving).catch_unwind().await
             };
             served.unwrap_or_else(|panic| {
-                tracing::error!(panic = panic_message(panic.as_ref()), "a handler panicked");
-                self.app.metrics.note_panic();
+                recording::record_panic(&self.app.metrics, panic.as_ref());
                 Err(io::Error::other("a handler panicked"))
             })
         })
@@ -99,9 +97,7 @@ impl PreparedImageRead {
                     )
                 }
             };
-            let elapsed = started.elapsed();
-            app.overload.record_request(elapsed);
-            self.metrics.record(elapsed);
+            recording::record_request(app, &self.metrics, started.elapsed());
             app.metrics.http_prepared_responses.inc();
             if let Some(token) = &self.decision.token {
                 token.count_hit();
