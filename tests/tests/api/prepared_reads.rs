@@ -1,5 +1,6 @@
 //! Tests that a prepared read sends and records what the usual handlers would.
 
+mod alternating;
 mod changes;
 mod connections;
 mod reader;

@@ -38,10 +38,10 @@ pub(super) enum Content {
 }
 
 impl PreparedRead for PreparedImageRead {
-    fn serve(
-        mut self: Box<Self>,
-        connection: &mut PreparedConnection,
-    ) -> BoxFuture<'_, io::Result<()>> {
+    fn serve<'a>(
+        &'a mut self,
+        connection: PreparedConnection<'a>,
+    ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let served = {
                 let serving = pin!(self.serve_all(connection));
@@ -58,7 +58,7 @@ impl PreparedRead for PreparedImageRead {
 
 impl PreparedImageRead {
     /// Responds to requests until one needs the usual handlers. Nothing is recorded of that one.
-    async fn serve_all(&mut self, connection: &mut PreparedConnection) -> io::Result<()> {
+    async fn serve_all(&mut self, mut connection: PreparedConnection<'_>) -> io::Result<()> {
         let (app, nothing) = (&*self.app, Bytes::new());
         while let Some(request) = connection.next_request().await? {
             let started = Instant::now();

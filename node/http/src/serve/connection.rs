@@ -36,7 +36,7 @@ use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 use super::{
     Client, Counters, LOCAL, Service, Settings, Tls,
     peers::{PeerLimiter, PeerPermit},
-    prepared::Offer,
+    prepared::{Offer, Offers},
     proxy::{self, HeaderError},
     reject::ConnectionRejector,
     socket::{CountedStream, Stream},
@@ -237,6 +237,7 @@ impl<S: Service> ListenerState<S> {
         // adds almost no cost to a request.
         let mut drained = pin!(self.drain.notified());
         let _: Poll<()> = poll_fn(|context| Poll::Ready(drained.as_mut().poll(context))).await;
+        let mut offers = Offers::default();
         loop {
             let served = self.serve_with_hyper(stream).await;
             let Some((offer, idle)) = served.map_err(|cause| failed(FailureCause::Http(cause)))?
@@ -244,7 +245,8 @@ impl<S: Service> ListenerState<S> {
                 return Ok(());
             };
             let draining = Arc::clone(&self.draining);
-            let served = offer.serve(idle, self.header_bytes, self.header_timeout, draining);
+            offers.add(offer);
+            let served = offers.serve(idle, self.header_bytes, self.header_timeout, draining);
             stream = served
                 .await
                 .map_err(|cause| failed(FailureCause::PreparedRead(cause)))?;

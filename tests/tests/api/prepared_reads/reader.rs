@@ -77,6 +77,11 @@ impl Reader {
         }
     }
 
+    /// Reads ranges of another image from now on, on the same connection.
+    pub(super) fn switch_to_data(&mut self, id: &str) {
+        self.path = format!("/v2/images/{id}/file");
+    }
+
     /// Returns the text of a request. A show ignores `range`.
     pub(super) fn request(&self, range: &str) -> String {
         let range = match self.path.ends_with("/file") {

@@ -18,21 +18,31 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use super::{Offer, RepeatedRequest, RequestTemplate, ResponseParts, ResponseTemplate};
+use super::{MAX_READS, Offer, RepeatedRequest, RequestTemplate, ResponseParts, ResponseTemplate};
 use crate::serve::{Client, CountedStream};
 
 /// Maximum number of bytes that are read at once. A longer request is left to hyper.
 const READ_BUFFER: usize = 8 << 10;
 
-/// A connection while a prepared read serves it.
-pub struct PreparedConnection {
+/// The prepared reads of one connection, newest first. They are kept while hyper serves the connection, which is safe
+/// because each checks for every request that it is still valid.
+#[derive(Default)]
+pub(in crate::serve) struct Offers(Vec<Offer>);
+
+/// A connection while one prepared read serves it.
+pub struct PreparedConnection<'a> {
+    io: &'a mut BufferedStream,
+    request: &'a RequestTemplate,
+    response: &'a mut ResponseTemplate,
+}
+
+/// A stream that hyper has handed over, with the state that its prepared reads share.
+struct BufferedStream {
     stream: CountedStream,
-    request: RequestTemplate,
-    response: ResponseTemplate,
     buffer: Vec<u8>,
     /// The part of `buffer` that has not been responded to.
     unread: Range<usize>,
-    /// The length of the request at the start of `unread`.
+    /// The length of the request at the start of `unread`, while a prepared read has it and has not responded.
     request_bytes: usize,
     head: Vec<u8>,
     has_responded: bool,
@@ -42,20 +52,26 @@ pub struct PreparedConnection {
     timer: Pin<Box<Sleep>>,
 }
 
-impl Offer {
-    /// Lets the prepared read serve the stream. Returns the stream, with the bytes of all other requests put back. The
+impl Offers {
+    /// Adds a prepared read. It replaces the one for the same path, or else the oldest one if there are too many.
+    pub(in crate::serve) fn add(&mut self, offer: Offer) {
+        self.0
+            .retain(|kept| !kept.request.has_same_target(&offer.request));
+        self.0.truncate(MAX_READS - 1);
+        self.0.insert(0, offer);
+    }
+
+    /// Lets the prepared reads serve the stream. Returns the stream, with the bytes of all other requests put back. The
     /// caller must arrange for its task to be woken when `draining` is set.
     pub(in crate::serve) async fn serve(
-        self,
+        &mut self,
         stream: CountedStream,
         header_bytes: usize,
         header_timeout: Duration,
         draining: Arc<AtomicBool>,
     ) -> io::Result<CountedStream> {
-        let mut connection = PreparedConnection {
+        let mut io = BufferedStream {
             stream,
-            request: self.request,
-            response: self.response,
             // A request that fits into the buffer is within the limit on headers.
             buffer: vec![0; READ_BUFFER.min(header_bytes)],
             unread: 0..0,
@@ -66,38 +82,40 @@ impl Offer {
             header_timeout,
             timer: Box::pin(sleep(header_timeout)),
         };
-        self.read.serve(&mut connection).await?;
-        if connection.has_responded {
-            connection.client().handover().record_success();
+        io.receive().await?;
+        while let Some(index) = self.find(&io) {
+            let offer = &mut self.0[index];
+            let connection = PreparedConnection {
+                io: &mut io,
+                request: &offer.request,
+                response: &mut offer.response,
+            };
+            offer.read.serve(connection).await?;
+            if io.request_bytes > 0 {
+                self.0.remove(index);
+                break;
+            }
         }
-        let unread = &connection.buffer[connection.unread.clone()];
-        connection.stream.put_back(unread);
-        Ok(connection.stream)
+        if io.has_responded {
+            io.stream.client().handover().record_success();
+        }
+        io.stream.put_back(&io.buffer[io.unread.clone()]);
+        Ok(io.stream)
+    }
+
+    /// Returns the index of the prepared read for the next request that has been received.
+    fn find(&self, io: &BufferedStream) -> Option<usize> {
+        if io.draining.load(Ordering::Acquire) {
+            return None;
+        }
+        let unread = &io.buffer[io.unread.clone()];
+        self.0
+            .iter()
+            .position(|offer| offer.request.find(unread).is_some())
     }
 }
 
-impl PreparedConnection {
-    /// Returns the connection's client.
-    pub fn client(&self) -> &Client {
-        self.stream.client()
-    }
-
-    /// Waits for the next request. Returns `None` if anything but a complete repetition arrives, if the client
-    /// disconnects, or if the listener is draining. Fails if nothing arrives within the header timeout.
-    pub async fn next_request(&mut self) -> io::Result<Option<RepeatedRequest<'_>>> {
-        if self.unread.is_empty() {
-            self.receive().await?;
-        }
-        if self.draining.load(Ordering::Acquire) {
-            return Ok(None);
-        }
-        let Some((request, length)) = self.request.find(&self.buffer[self.unread.clone()]) else {
-            return Ok(None);
-        };
-        self.request_bytes = length;
-        Ok(Some(request))
-    }
-
+impl BufferedStream {
     /// Fills the buffer with one read. It stays empty if the stream has ended or failed. The stream then goes back to
     /// hyper, which does not count the loss of an idle connection as a failure.
     async fn receive(&mut self) -> io::Result<()> {
@@ -120,27 +138,52 @@ impl PreparedConnection {
         })
         .await
     }
+}
+
+impl PreparedConnection<'_> {
+    /// Returns the connection's client.
+    pub fn client(&self) -> &Client {
+        self.io.stream.client()
+    }
+
+    /// Waits for the next request. Returns `None` if anything but a complete repetition arrives, if the client
+    /// disconnects, or if the listener is draining. Fails if nothing arrives within the header timeout.
+    pub async fn next_request(&mut self) -> io::Result<Option<RepeatedRequest<'_>>> {
+        let io = &mut *self.io;
+        if io.unread.is_empty() {
+            io.receive().await?;
+        }
+        if io.draining.load(Ordering::Acquire) {
+            return Ok(None);
+        }
+        let Some((request, length)) = self.request.find(&io.buffer[io.unread.clone()]) else {
+            return Ok(None);
+        };
+        io.request_bytes = length;
+        Ok(Some(request))
+    }
 
     /// Sends the response to the request that [`Self::next_request`] has returned.
     pub async fn respond(&mut self, parts: &ResponseParts<'_>) -> io::Result<()> {
-        self.unread.start += std::mem::take(&mut self.request_bytes);
-        self.has_responded = true;
-        self.head.clear();
-        self.response.write(&mut self.head, parts);
+        let io = &mut *self.io;
+        io.unread.start += std::mem::take(&mut io.request_bytes);
+        io.has_responded = true;
+        io.head.clear();
+        self.response.write(&mut io.head, parts);
         let [first, second] = parts.body;
         let mut slices = [
-            IoSlice::new(&self.head),
+            IoSlice::new(&io.head),
             IoSlice::new(first),
             IoSlice::new(second),
         ];
         // An empty slice after one that is sent from a file would cost a system call.
         let mut rest = &mut slices[..if second.is_empty() { 2 } else { 3 }];
         while !rest.is_empty() {
-            match self.stream.write_vectored(rest).await? {
+            match io.stream.write_vectored(rest).await? {
                 0 => return Err(ErrorKind::WriteZero.into()),
                 count => IoSlice::advance_slices(&mut rest, count),
             }
         }
-        self.stream.flush().await
+        io.stream.flush().await
     }
 }

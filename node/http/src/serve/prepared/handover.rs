@@ -17,7 +17,7 @@ use http::{Method, Request};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 
-use super::{Offer, PreparedRead, RequestTemplate, ResponseTemplate};
+use super::{MAX_READS, Offer, PreparedRead, RequestTemplate, ResponseTemplate};
 use crate::serve::Client;
 
 /// After each attempt to prepare a read that served no request, twice as many repetitions are needed for the next one.
@@ -42,9 +42,9 @@ pub(in crate::serve) struct Handover {
 
 #[derive(Default)]
 struct State {
-    /// The path of the previous request, or empty if that was not a GET.
-    path: String,
-    repetitions: u32,
+    /// The last distinct paths that hyper has parsed since a request that was not a GET, most recent first. Each has
+    /// its number of repetitions. An unused entry has an empty path.
+    paths: [(String, u32); MAX_READS],
     doublings: u32,
     offer: Option<Offer>,
 }
@@ -57,23 +57,30 @@ impl fmt::Debug for Handover {
 }
 
 impl Client {
-    /// Counts consecutive GET requests for the same path on this connection. Returns true when the count reaches the
-    /// threshold for offering a prepared read.
+    /// Counts the GET requests for each of the last few paths on this connection. Returns true when the count of this
+    /// request's path reaches the threshold for offering a prepared read.
     pub fn is_repeating<B>(&self, request: &Request<B>) -> bool {
         let path = request.uri().path();
-        let is_eligible = request.method() == Method::GET && path.len() <= MAX_PATH_BYTES;
-        let mut state = self.handover().state.lock();
-        if !is_eligible || state.path != path {
-            state.path.clear();
-            state.path.push_str(if is_eligible { path } else { "" });
-            state.repetitions = 0;
+        let state = &mut *self.handover().state.lock();
+        if request.method() != Method::GET || !(1..=MAX_PATH_BYTES).contains(&path.len()) {
+            for (known, _) in &mut state.paths {
+                known.clear();
+            }
             return false;
         }
-        state.repetitions += 1;
-        if state.repetitions < 1 << state.doublings {
+        let found = state.paths.iter().position(|(known, _)| known == path);
+        state.paths[..=found.unwrap_or(MAX_READS - 1)].rotate_right(1);
+        let (known, repetitions) = &mut state.paths[0];
+        if found.is_none() {
+            path.clone_into(known);
+            *repetitions = 0;
             return false;
         }
-        state.repetitions = 0;
+        *repetitions += 1;
+        if *repetitions < 1 << state.doublings {
+            return false;
+        }
+        *repetitions = 0;
         state.doublings = (state.doublings + 1).min(MAX_DOUBLINGS);
         true
     }

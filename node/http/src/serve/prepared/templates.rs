@@ -73,6 +73,11 @@ impl RequestTemplate {
         })
     }
 
+    /// Returns true if both templates have the same method and target.
+    pub(super) fn has_same_target(&self, other: &Self) -> bool {
+        self.line == other.line
+    }
+
     /// If `bytes` begin with a complete repetition of the request, returns it and its length.
     pub(super) fn find<'a>(&self, bytes: &'a [u8]) -> Option<(RepeatedRequest<'a>, usize)> {
         let mut request = RepeatedRequest::default();
