@@ -1,5 +1,6 @@
 //! Accepts or generates the id of a request, in the format of OpenStack services.
 
+use bytes::Bytes;
 use http::{HeaderName, HeaderValue, StatusCode};
 
 use crate::error::ApiError;
@@ -36,5 +37,7 @@ pub fn generate_id() -> HeaderValue {
     if let Some(place) = text.last_chunk_mut::<{ uuid::fmt::Hyphenated::LENGTH }>() {
         id.hyphenated().encode_lower(place);
     }
-    HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static("req-"))
+    // The ID is always cloned. A copied slice would need a second allocation for that, and an owner does not.
+    HeaderValue::from_maybe_shared(Bytes::from_owner(text))
+        .unwrap_or(HeaderValue::from_static("req-"))
 }
