@@ -138,11 +138,19 @@ pub fn open(
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
         let (path, memory) = (settings.dir.join(MIRROR), settings.table_cache_bytes);
-        let mut session =
-            match open_session(&config, &cluster_id, &path, memory, own_clock, |_| ()).await {
-                Ok(session) => session,
-                Err(error) => return opened.send(Err(error)).or(Ok(())),
-            };
+        let mut session = match open_session(
+            &config,
+            &cluster_id,
+            &path,
+            memory,
+            own_clock,
+            Checkpoints::Paced,
+        )
+        .await
+        {
+            Ok(session) => session,
+            Err(error) => return opened.send(Err(error)).or(Ok(())),
+        };
         drop(opened.send(Ok(session.mirror.reader())));
         let mark = Arc::clone(&session.mark);
         tokio::select! {
@@ -176,18 +184,28 @@ pub fn open(
     Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
 }
 
-/// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt. `prepare` is
-/// called before anything is loaded into the mirror.
+/// How fast a mirror writes its checkpoints.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Checkpoints {
+    /// In small pieces, so that they do not delay the commits of a running node.
+    Paced,
+    /// As fast as the disk allows.
+    Unpaced,
+}
+
+/// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt.
 pub(crate) async fn open_session(
     config: &Config,
     cluster_id: &str,
     path: &Path,
     memory: usize,
     clock: Arc<dyn Clock>,
-    prepare: fn(&Mirror),
+    checkpoints: Checkpoints,
 ) -> Result<Session> {
     let start = async |mirror: Mirror| {
-        prepare(&mirror);
+        if checkpoints == Checkpoints::Unpaced {
+            mirror.stop_pacing();
+        }
         let mut session = Session::new(config, cluster_id, mirror, Arc::clone(&clock))?;
         session.catch_up().await?;
         Ok(session)

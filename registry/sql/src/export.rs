@@ -20,7 +20,7 @@ use glimpse_replication::Clock;
 
 use crate::{
     Config, Finding,
-    backend::{open_session, recreate_mirror},
+    backend::{Checkpoints, open_session, recreate_mirror},
     compare::{MAX_FINDINGS, RowScan, cache_notes},
     connection::Isolation,
     error::{Error, Result},
@@ -143,7 +143,17 @@ impl Export {
                 // leave a database that looks as if it were in use.
                 Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
             }
-            false => open_session(config, cluster_id, scratch, memory, clock, |_| ()).await?,
+            false => {
+                open_session(
+                    config,
+                    cluster_id,
+                    scratch,
+                    memory,
+                    clock,
+                    Checkpoints::Paced,
+                )
+                .await?
+            }
         };
         let why = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
         let by = source.note(IMPORTED_BY)?;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::{
     Config, Finding,
-    backend::open_session,
+    backend::{Checkpoints, open_session},
     compare::{cache_changes, recorded_inconsistencies},
     error::{Error, Result},
     export::EXPORT_IN_PROGRESS,
@@ -77,7 +77,7 @@ impl Import {
             path,
             memory,
             clock,
-            Mirror::stop_pacing,
+            Checkpoints::Unpaced,
         )
         .await?;
         let mut import = Self {
@@ -272,7 +272,7 @@ pub async fn reopen(
         scratch,
         memory,
         clock,
-        |_| (),
+        Checkpoints::Paced,
     )
     .await?;
     let guard = |view: &View| match view.note(CLOSED)? {
