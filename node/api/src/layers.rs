@@ -230,7 +230,10 @@ async fn handle_request(
         }
         Negotiated::Root => Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response()),
         Negotiated::Resource(_) => {
-            let is_data = matches!(resource, Some(Resource::File(_) | Resource::Chunks(_)));
+            let is_data = matches!(
+                resource,
+                Some(Resource::File(_) | Resource::Chunks(_) | Resource::HeldChunks(_))
+            );
             if is_data && *request.method() == Method::GET {
                 // Shed load before doing any expensive work.
                 let max_delay = api.app.config.limits.max_lateness;
@@ -252,7 +255,8 @@ async fn handle_request(
             };
             let context = match resource {
                 // Skip authentication: the event stream accepts the tickets from earlier downloads instead of a token.
-                Some(Resource::Events) => Arc::default(),
+                // A hold's token takes the place of an auth token too.
+                Some(Resource::Events | Resource::HeldChunks(_)) => Arc::default(),
                 Some(Resource::Chunks(id)) => {
                     match continuation::authenticate(&api.app, id, request.headers()) {
                         Some(context) => context,

@@ -20,6 +20,8 @@ pub(crate) enum Resource<'p> {
     Delta(&'p str),
     Chunks(&'p str),
     BootSet(&'p str),
+    Hold(&'p str),
+    HeldChunks(&'p str),
     Events,
     Stage(&'p str),
     Import(&'p str),
@@ -89,6 +91,10 @@ routes! { path;
         => Resource::Chunks(id),
     "images/{id}/glimpse/v1/bootset" => ["images", id, "glimpse", "v1", "bootset"]
         => Resource::BootSet(id),
+    "images/{id}/glimpse/v1/hold" => ["images", id, "glimpse", "v1", "hold"]
+        => Resource::Hold(id),
+    "images/{id}/glimpse/v1/hold/chunks" => ["images", id, "glimpse", "v1", "hold", "chunks"]
+        => Resource::HeldChunks(id),
     "glimpse/v1/events" => ["glimpse", "v1", "events"] => Resource::Events,
     "images/{id}/stage" => ["images", id, "stage"] => Resource::Stage(id),
     "images/{id}/import" => ["images", id, "import"] => Resource::Import(id),
@@ -177,6 +183,8 @@ impl<'p> Resource<'p> {
             Self::Delta(_) => "/v2/images/{id}/glimpse/v1/delta",
             Self::Chunks(_) => "/v2/images/{id}/glimpse/v1/chunks",
             Self::BootSet(_) => "/v2/images/{id}/glimpse/v1/bootset",
+            Self::Hold(_) => "/v2/images/{id}/glimpse/v1/hold",
+            Self::HeldChunks(_) => "/v2/images/{id}/glimpse/v1/hold/chunks",
             Self::Events => "/v2/glimpse/v1/events",
             Self::Stage(_) => "/v2/images/{id}/stage",
             Self::Import(_) => "/v2/images/{id}/import",
@@ -238,6 +246,8 @@ impl<'p> Resource<'p> {
             | Self::Delta(id)
             | Self::Chunks(id)
             | Self::BootSet(id)
+            | Self::Hold(id)
+            | Self::HeldChunks(id)
             | Self::Stage(id)
             | Self::Import(id)
             | Self::ImageTasks(id)
@@ -293,6 +303,7 @@ impl<'p> Resource<'p> {
             Self::Upload(..) => "GET, HEAD, PATCH, DELETE",
             Self::Stage(_) | Self::Delta(_) => "PUT",
             Self::Import(_)
+            | Self::Hold(_)
             | Self::Events
             | Self::Deactivate(_)
             | Self::Reactivate(_)
@@ -303,6 +314,7 @@ impl<'p> Resource<'p> {
             Self::ImageTasks(_)
             | Self::Manifest(_)
             | Self::Chunks(_)
+            | Self::HeldChunks(_)
             | Self::DeletedImages
             | Self::Schema(_)
             | Self::InfoImport
@@ -338,13 +350,16 @@ impl<'p> Resource<'p> {
         )
     }
 
-    /// Returns whether this resource belongs to the legacy cache API or the chunk API, and that API is disabled.
+    /// Returns whether this resource belongs to the legacy cache API, the chunk API or holds, and those are disabled.
     pub(crate) const fn is_disabled(self, config: &Config) -> bool {
         let is_chunk_api = matches!(
             self,
             Self::Manifest(_) | Self::Delta(_) | Self::Chunks(_) | Self::BootSet(_) | Self::Events
         );
-        self.is_legacy_cache() && !config.cache.legacy_api || is_chunk_api && !config.api.chunks
+        let is_hold_api = matches!(self, Self::Hold(_) | Self::HeldChunks(_));
+        self.is_legacy_cache() && !config.cache.legacy_api
+            || (is_chunk_api || is_hold_api) && !config.api.chunks
+            || is_hold_api && config.api.hold_ttl.is_zero()
     }
 
     /// Returns whether the resource supports `method`.
@@ -369,6 +384,8 @@ impl<'p> Resource<'p> {
             Self::ImageTasks(_)
             | Self::Manifest(_)
             | Self::Chunks(_)
+            | Self::Hold(_)
+            | Self::HeldChunks(_)
             | Self::Deactivate(_)
             | Self::Reactivate(_)
             | Self::Restore(_)

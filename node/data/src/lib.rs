@@ -14,7 +14,7 @@
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `snapshots` names, writes and verifies the scheduled snapshots of the registry.
 //! - `cached` tracks cached images, pins and the prefetch queue.
-//! - `imports`, `key_deletion` and `worker_state` hold what the API shares with the workers.
+//! - `holds`, `imports`, `key_deletion` and `worker_state` hold what the API shares with the workers.
 
 pub mod base_indexes;
 pub mod cached;
@@ -22,6 +22,7 @@ mod compat;
 pub mod copies;
 mod counters;
 pub mod download;
+pub mod holds;
 pub mod imports;
 pub mod key_deletion;
 pub mod keyed_locks;

@@ -11,6 +11,7 @@ pub mod delta_base;
 pub mod etag;
 pub mod expected;
 pub mod hashes;
+pub mod hold;
 pub mod image_format;
 pub mod list_query;
 pub mod properties;

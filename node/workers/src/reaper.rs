@@ -5,7 +5,7 @@
 //!
 //! - **Soft-deleted images**: deleted permanently once `keep_deleted` has passed.
 //! - **Deleted data**: the registry's queue of pending deletions. A location that cannot be removed is retried with
-//!   backoff. The queue is in the registry, so a restart loses nothing.
+//!   backoff. The queue is in the registry, so a restart loses nothing. Data that an edge holds waits in the queue.
 //! - **Dead uploads**: uploads whose process is gone, or whose lease has expired and whose task is not running in this
 //!   process. A resumable upload survives the end of its process, but not the deletion of its image.
 //! - **Orphans**: objects and unfinished uploads under the ID of an image that is deleted or has no data. They are
@@ -44,6 +44,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::ReaperConfig;
 use glimpse_data::{
+    holds,
     services::Services,
     stores::late_deletes,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
@@ -268,9 +269,10 @@ impl Reaper {
     }
 
     /// Removes the registry's records of delete requests that a store's server never answered, once they are so old
-    /// that the server cannot still carry them out.
-    async fn forget_late_deletes(&self) -> Result<(), StepError> {
+    /// that the server cannot still carry them out. Also removes expired holds.
+    async fn forget_expired_records(&self) -> Result<(), StepError> {
         if self.store().is_none() {
+            holds::forget_expired(&self.services.registry).await?;
             late_deletes::forget_expired(&self.services.registry).await?;
         }
         Ok(())
@@ -322,7 +324,7 @@ impl Worker for Reaper {
                 self.clean_up_uploads().await,
                 self.collector.process_deletes().await,
                 self.collector.sweep(SweepScope::Shared).await,
-                self.forget_late_deletes().await,
+                self.forget_expired_records().await,
             ]),
             Err(error) => results.push(Err(error)),
         }

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 const MIB: usize = 1 << 20;
 
 /// Returns the configuration for an edge that forwards identity headers to `upstream` and quickly notices a lost link.
-fn edge_setup(upstream: &str) -> Setup {
+pub(crate) fn edge_setup(upstream: &str) -> Setup {
     Setup::trusted()
         .set("edge.upstream", upstream)
         .set("edge.health_interval", "50ms")
@@ -36,7 +36,7 @@ fn edge_setup(upstream: &str) -> Setup {
         .set("cache.memory", "32MiB")
 }
 
-fn url(node: &Node) -> String {
+pub(crate) fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 

@@ -30,6 +30,7 @@ mod for_edges;
 mod formats;
 mod from_glance;
 mod full_store;
+mod holds;
 mod http_store;
 mod image_command;
 mod import;

@@ -19,6 +19,8 @@ async fn a_wrong_method_is_405_and_names_the_right_ones() {
         ("/v2/images/{id}/glimpse/v1/delta", &["PUT"]),
         ("/v2/images/{id}/glimpse/v1/chunks", &["GET"]),
         ("/v2/images/{id}/glimpse/v1/bootset", &["GET", "POST"]),
+        ("/v2/images/{id}/glimpse/v1/hold", &["POST"]),
+        ("/v2/images/{id}/glimpse/v1/hold/chunks", &["GET"]),
         ("/v2/glimpse/v1/events", &["POST"]),
         ("/v2/images/{id}/tags/x", &["PUT", "DELETE"]),
         ("/v2/images/{id}/members", &["GET", "POST"]),

@@ -84,12 +84,23 @@ async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
 /// Starts a host whose upstream has no manifests, like Glance, and whose edge has a cache of 16 MiB.
 async fn host_without_manifests() -> Host {
     let mut host = Host::start(true).await;
-    host.upstream.stop().await;
-    host.upstream.configure("api.chunks", false);
-    host.upstream.restart().await;
+    reconfigure_upstream(&mut host, "api.chunks", false).await;
     host.edge.configure("cache.memory", "8MiB");
     reconfigure_edge(&mut host, "cache.size", "16MiB").await;
     host
+}
+
+/// Starts a host whose upstream grants no holds, like Glance.
+async fn host_without_holds() -> Host {
+    let mut host = Host::start(true).await;
+    reconfigure_upstream(&mut host, "api.hold_ttl", "0s").await;
+    host
+}
+
+async fn reconfigure_upstream(host: &mut Host, key: &str, value: impl Into<toml::Value>) {
+    host.upstream.stop().await;
+    host.upstream.configure(key, value);
+    host.upstream.restart().await;
 }
 
 /// Waits until Nova's cache has no entry for the image, and checks that the edge's next updates make none.
@@ -252,10 +263,65 @@ async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_deleted_image_keeps_its_present_chunks_until_the_last_close() {
-    let (host, data) = (Host::start(true).await, disk());
+async fn a_deleted_image_is_withdrawn_and_its_guest_reads_all_of_it_also_after_a_kill_of_the_edge()
+{
+    let (mut host, data) = (Host::start(true).await, disk());
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    host.upstream.client().remove(&id).await.expect(204);
+    assert_not_offered(&host, &id).await;
+    assert_block(&file, &data, 22 * MIB).await;
+    assert_eq!(chunks_fetched(&host).await, 2);
+
+    let saved = host.edge.folder().join("data/edge/images").join(&id);
+    eventually("the edge has saved the digests", async || {
+        saved.exists().then_some(())
+    })
+    .await;
+    host.edge.kill();
+    let reading = read(&file, 0, data.len());
+    host.edge.restart().await;
+    assert!(reading.await.unwrap().unwrap() == data);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn the_hold_is_renewed_for_as_long_as_the_copy_is_incomplete() {
+    let (mut host, data) = (Host::start(true).await, disk());
+    reconfigure_upstream(&mut host, "api.hold_ttl", "1s").await;
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let id = host.offer("lazy", "raw", &data).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    let state = format!("{}.state", backing_file(&host, &id).display());
+    let saved = || fs::read(&state).unwrap();
+    let wait_for_new_token = async |before: Vec<u8>| {
+        let has_changed = async || (saved() != before).then_some(());
+        eventually("the edge saves a new token", has_changed).await;
+    };
+    wait_for_new_token(saved()).await;
+    wait_for_new_token(saved()).await;
+    // Only a hold from after this restart lasts for the rest of the test.
+    host.upstream.stop().await;
+    host.upstream.configure("api.hold_ttl", "1h");
+    eventually("the edge is offline", async || {
+        (host.edge.metric("edge_offline").await == 1.0).then_some(())
+    })
+    .await;
+    let short = saved();
+    host.upstream.restart().await;
+    wait_for_new_token(short).await;
+    host.upstream.client().remove(&id).await.expect(204);
+    assert!(read(&file, 0, data.len()).await.unwrap().unwrap() == data);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn without_a_hold_a_deleted_image_keeps_its_present_chunks_until_the_last_close() {
+    let (host, data) = (host_without_holds().await, disk());
     let id = host.offer("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
+    host.edge.wait_for_log("does not hold a lazy image").await;
     host.upstream.client().remove(&id).await.expect(204);
     host.link.pause_after(u64::MAX);
     assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());
@@ -272,8 +338,8 @@ async fn a_deleted_image_keeps_its_present_chunks_until_the_last_close() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_deleted_image_is_still_read_from_the_chunk_cache() {
-    let (host, data) = (Host::start(true).await, disk());
+async fn without_a_hold_a_deleted_image_is_still_read_from_the_chunk_cache() {
+    let (host, data) = (host_without_holds().await, disk());
     let id = host.offer("lazy", "raw", &data).await;
     let last = 22 * MIB;
     let range = format!("bytes={last}-{last}");

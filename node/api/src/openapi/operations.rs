@@ -221,6 +221,21 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Json("boot"))
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
+    op(POST, "images/{id}/glimpse/v1/hold", "download_image")
+        .with_summary(
+            "Get a token with which the image's chunks stay readable for a time, even if the \
+             image is deleted, deactivated or made private",
+        )
+        .with_response(200, Json("hold"))
+        .with_errors(&[400, 403, 404, 409]),
+    op(GET, "images/{id}/glimpse/v1/hold/chunks", "")
+        .with_summary("Get chunks of a held image; needs no auth token")
+        .with_parameters(&[
+            Query("at", "1 to 64 chunk indexes, such as 3,4,9"),
+            Header("Glimpse-Hold", "The token of a hold"),
+        ])
+        .with_response(200, Data)
+        .with_errors(&[400, 403, 404]),
     op(POST, "glimpse/v1/events", "")
         .with_summary(
             "Stream the ID of each image whose ticket (Glimpse-Ticket: ?1 on a download) is \

@@ -51,6 +51,10 @@ fn edge_schemas() -> Value {
     json!({
         "boot": wrapper("chunks", chunks.clone()),
         "boot_set": wrapper("boots", list(chunks.clone())),
+        "hold": object(&["token", "expires_in"], json!({
+            "token": {"type": "string"},
+            "expires_in": {"type": "integer", "minimum": 0},
+        })),
         "tickets": wrapper("tickets", json!({
             "type": "object",
             "maxProperties": 1024,

@@ -50,6 +50,10 @@ pub struct ApiConfig {
     /// that the download ends when its token expires.
     #[serde(with = "values::duration_or_zero")]
     pub continuation_ttl: Duration,
+    /// How long an edge can still read an image that its guests run on, at most, after the image is deleted,
+    /// deactivated or made private. 0 disables these holds.
+    #[serde(with = "values::duration_or_zero")]
+    pub hold_ttl: Duration,
     /// The `[api.events]` section of the configuration: the event streams that notify edges of changes.
     pub events: EventsConfig,
 }
@@ -109,6 +113,7 @@ impl Default for ApiConfig {
             hashing_algorithm: Algorithm::Sha512,
             chunks: true,
             continuation_ttl: Duration::from_secs(24 * 3600),
+            hold_ttl: Duration::from_secs(6 * 3600),
             events: EventsConfig::default(),
         }
     }

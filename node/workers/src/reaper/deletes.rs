@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use glimpse_data::{
-    stored_boots,
+    holds, stored_boots,
     stores::{location_repair, named::NamedStore, objects, references::References},
 };
 use glimpse_http::outbound::redact_url;
 use glimpse_registry::{
-    Error,
+    Error, View,
     image::{Location, PendingDelete},
     outcome::Rejection,
 };
@@ -108,6 +108,7 @@ impl Collector {
         while self.lease.is_held() {
             let view = registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
+            let removable = self.without_held(&view, &queue)?;
             drop(view);
             if after == 0 {
                 // Forget the failures of entries that another node has since processed.
@@ -121,7 +122,7 @@ impl Collector {
             // Which images use which objects. This is needed only for a store on a server, and such a store's collector
             // handles no other store, so one scan of the records serves the whole batch.
             let mut references = None;
-            for pending in &queue {
+            for pending in &removable {
                 let entry = (pending.sequence, pending.image_id);
                 let waiting = !self.failed.is_due(&entry);
                 let location = &pending.location;
@@ -276,12 +277,27 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns this collector's entries among the first `workers.reaper.batch` of the deletion queue.
+    /// Returns the entries whose data no edge holds any more.
+    fn without_held(
+        &self,
+        view: &View,
+        queue: &[PendingDelete],
+    ) -> Result<Vec<PendingDelete>, Error> {
+        let (now, mut removable) = (self.storage.registry.clock(), Vec::new());
+        for pending in queue {
+            if !holds::keeps_deleted_data(view, pending.image_id, now)? {
+                removable.push(pending.clone());
+            }
+        }
+        Ok(removable)
+    }
+
+    /// Returns this collector's removable entries among the first `workers.reaper.batch` of the deletion queue.
     fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
         let view = self.storage.registry.read_local();
         let mut head = view.pending_deletes(0, self.config.batch)?;
         head.retain(|pending| self.handles_store(&pending.location.store));
-        Ok(head)
+        self.without_held(&view, &head)
     }
 
     fn is_overdue(&self, pending: &PendingDelete) -> bool {

@@ -1,7 +1,7 @@
 //! The part of the reaper that removes stored manifests which no image refers to.
 //!
 //! Images with identical data share a manifest, so it cannot be deleted along with an image. Each sweep examines the
-//! next page of `max_suspects` manifests. A manifest is kept if an image refers to it, if a deleted image that is still
+//! next page of `max_suspects` manifests. A manifest is kept if an image, a hold or a deleted image that is still
 //! cached refers to it, or if it was written within the grace period. The grace period protects running uploads: an
 //! upload writes its manifest, or rewrites an existing one, before the image refers to it. A manifest that is removed
 //! by mistake is rebuilt from the data.
@@ -9,6 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use glimpse_cache::{ManifestName, Manifests};
+use glimpse_data::holds;
 use tokio::time::Instant;
 
 use super::Reaper;
@@ -41,6 +42,9 @@ impl Reaper {
         // Read the registry only after listing the manifests. The upload that wrote an old manifest had ended by then,
         // so this view includes its image.
         let view = self.services.registry.read().await?;
+        for hold in holds::all(&view)? {
+            unreferenced.remove(&ManifestName(hold.manifest.name));
+        }
         for images in view.pages(PAGE) {
             for manifest in images?.iter().filter_map(|image| image.manifest) {
                 unreferenced.remove(&ManifestName(manifest.name));

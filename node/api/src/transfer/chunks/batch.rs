@@ -51,13 +51,13 @@ pub(crate) async fn batch(
     let Some(image) = find_downloadable(app, context, id).await? else {
         return Ok(responses::no_content());
     };
-    let slot = download_slot(app, context)?;
     let query = request.uri.query().unwrap_or_default();
     let offer =
         BaseOffer::from_query(query).map_err(|error| ApiError::bad_request(error.to_string()))?;
     if let Some(offer) = &offer
         && delta_base::is_inquiry(query)
     {
+        let _slot = download_slot(app, context)?;
         let status = base_status(app, context, &image, offer, delta_base::MAX_INDEX_WAIT).await;
         let mut response = responses::no_content();
         if !matches!(status, BaseStatus::Unused) {
@@ -67,7 +67,20 @@ pub(crate) async fn batch(
         }
         return Ok(response);
     }
-    let known = app.data.manifests.of(&image, app).await?;
+    send_chunks(app, edges, context, &image, request, offer).await
+}
+
+/// Responds with the chunks that `request` lists. The caller must have authorized the request.
+pub(super) async fn send_chunks(
+    app: &Arc<ApiState>,
+    edges: &Arc<EdgeApiState>,
+    context: &Context,
+    image: &Arc<Image>,
+    request: &Parts,
+    offer: Option<BaseOffer>,
+) -> ApiResult {
+    let slot = download_slot(app, context)?;
+    let known = app.data.manifests.of(image, app).await?;
     let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
         let max = batch::MAX_CHUNKS_PER_REQUEST;
@@ -83,7 +96,7 @@ pub(crate) async fn batch(
         project: context.project_id.as_deref().map(Arc::from),
         client: request.extensions.get::<Client>().map(Client::address),
     };
-    let locations = Arc::new(Locations::of(&image, &app.stores, &[]).wanted_by(reader));
+    let locations = Arc::new(Locations::of(image, &app.stores, &[]).wanted_by(reader));
     let used = request.extensions.get::<Arc<ChunkUse>>();
     let used = used.cloned().unwrap_or_default();
     let mut runs = byte_ranges(&indexes, length);
@@ -94,11 +107,11 @@ pub(crate) async fn batch(
         ChunkBody::from_plane(plane, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
     begun.map_err(|error| unreadable(app, &error))?;
-    let renewed = continuation::renew(app, edges, &image, &request.headers, &indexes).await;
+    let renewed = continuation::renew(app, edges, image, &request.headers, &indexes).await;
     let mut base = None;
     if let Some(offer) = offer
         && let BaseStatus::Ready(index) =
-            base_status(app, context, &image, &offer, Duration::ZERO).await
+            base_status(app, context, image, &offer, Duration::ZERO).await
     {
         base = Some((Arc::downgrade(&index), Arc::new(offer)));
     }

@@ -1,4 +1,4 @@
-//! The state of the endpoints that serve edges: chunk batches, boot sets and event streams.
+//! The state of the endpoints that serve edges: chunk batches, boot sets, holds and event streams.
 
 use std::{
     collections::HashMap,
@@ -31,6 +31,7 @@ pub(crate) struct EdgeApiState {
     snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
     pub(super) encoder: Encoder,
     pub(super) boot_set_lock: Mutex<()>,
+    pub(super) hold_lock: Mutex<()>,
     pub(super) ticket_key_lock: Mutex<()>,
     pub(super) continuation_keys_lock: Mutex<()>,
 }
@@ -54,6 +55,7 @@ impl EdgeApiState {
             snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::new(config.cache.compressed_memory),
             boot_set_lock: Mutex::default(),
+            hold_lock: Mutex::default(),
             ticket_key_lock: Mutex::default(),
         }
     }

@@ -3,7 +3,8 @@
 //! Knowing a chunk's digest never grants access to it. No endpoint looks up a chunk by digest alone: the caller must
 //! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boot_sets`), and
 //! learn when a cached authorization may have become invalid (`tickets`, `events`, `subscribers`). With
-//! `continuation`, a download through an edge outlives its auth token.
+//! `continuation`, a download through an edge outlives its auth token, and with `holds`, a lazy image outlives its
+//! record.
 
 mod batch;
 pub(crate) mod boot_sets;
@@ -12,6 +13,7 @@ pub(crate) mod continuation_keys;
 pub(crate) mod edges;
 mod events;
 mod expansion;
+pub(crate) mod holds;
 mod subscribers;
 pub(crate) mod tickets;
 

@@ -3,7 +3,14 @@
 
 mod completion;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use glimpse_cache::chunk_offset;
@@ -12,7 +19,7 @@ use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{backing::BackingFile, error::LazyError, login::ImageLogin, pacing::Pacer};
+use super::{backing::BackingFile, error::LazyError, hold, login::ImageLogin, pacing::Pacer};
 use crate::{
     account::AccountError,
     caller::Caller,
@@ -36,6 +43,10 @@ pub(super) struct Filler {
     is_resumed: bool,
     /// Why the latest attempt to fetch the rest of the image was denied.
     denial: Mutex<Option<String>>,
+    /// The token of the latest hold that the upstream has granted.
+    pub(super) hold_token: Mutex<Option<String>>,
+    /// True while the upstream serves the image only to the holder of that token.
+    needs_hold: AtomicBool,
 }
 
 impl Filler {
@@ -47,6 +58,7 @@ impl Filler {
         name: ImageName,
         backing: BackingFile,
         is_resumed: bool,
+        hold_token: Option<String>,
     ) -> Result<Arc<Self>, LazyError> {
         let login = ImageLogin::new(nova, name.id).await;
         let mut known = nova.plane.images.all();
@@ -70,6 +82,8 @@ impl Filler {
             backing,
             is_resumed,
             denial: Mutex::default(),
+            hold_token: Mutex::new(hold_token),
+            needs_hold: false.into(),
         }))
     }
 
@@ -154,13 +168,32 @@ impl Filler {
     async fn fetch(self: &Arc<Self>, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
         let is_urgent = priority != Priority::Prefetch && !self.is_cached(index);
         let urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
-        let attempt = |caller: Arc<Caller>| self.try_fetch(self.reader(&caller, priority), index);
-        let fetched = self.login.retry(attempt).await;
+        let fetched = Box::pin(self.fetch_with_login_or_hold(index, priority)).await;
         drop(urgent);
         match fetched {
             Ok(chunk) => Ok(chunk),
             Err(cause) => Err(self.fail(cause).await),
         }
+    }
+
+    async fn fetch_with_login_or_hold(
+        &self,
+        index: u32,
+        priority: Priority,
+    ) -> Result<Bytes, LazyError> {
+        let reader = |caller: Arc<Caller>| self.reader(&caller, priority);
+        if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
+            let attempt = |caller| self.try_fetch(reader(caller), index);
+            match self.login.retry(attempt).await {
+                Err(LazyError::Denied(_)) if self.hold_token.lock().is_some() => {}
+                fetched => return fetched,
+            }
+        }
+        let token = self.hold_token.lock().clone().unwrap_or_default();
+        let attempt = |caller| hold::fetch(reader(caller), &token, index);
+        let fetched = self.login.retry(attempt).await;
+        self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
+        fetched
     }
 
     async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {

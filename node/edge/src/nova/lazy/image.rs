@@ -1,22 +1,24 @@
 //! One lazy image from its offer to its removal.
 //!
-//! The first open starts a task that authorizes the image, checks its format, reserves its disk space and then
-//! completes it. Every step can be repeated, so the task simply starts again after a crash.
+//! The first open starts a task that authorizes the image, checks its format, gets a hold on it, reserves its disk
+//! space and then completes it. Every step can be repeated, so the task simply starts again after a crash.
 
 mod files;
 
 use std::{
+    convert::Infallible,
     io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::files::{SavedState, Stage};
@@ -24,9 +26,13 @@ use super::{
     OfferError,
     error::LazyError,
     filler::{Filler, retry_on_disk},
+    hold,
     pacing::Pacer,
 };
-use crate::nova::{Nova, inventory};
+use crate::{
+    data::FetchMethod,
+    nova::{Nova, inventory},
+};
 
 /// What all lazy images share.
 pub(super) struct Shared {
@@ -88,6 +94,7 @@ pub(super) struct LazyImage {
     /// Held while the image's files are changed, so that a task that was just stopped cannot bring one back.
     is_removed: Mutex<bool>,
     has_logged_cleanup_failure: AtomicBool,
+    has_logged_missing_hold: AtomicBool,
     stopping: CancellationToken,
 }
 
@@ -101,6 +108,7 @@ impl LazyImage {
             is_offered: true.into(),
             is_removed: Mutex::new(false),
             has_logged_cleanup_failure: false.into(),
+            has_logged_missing_hold: false.into(),
             stopping: shared.stopping.child_token(),
         })
     }
@@ -232,9 +240,26 @@ impl LazyImage {
     async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
         let Shared { nova, pacer, .. } = &*self.shared;
         let backing = self.on_disk(Self::open_backing_file).await?;
-        let (is_resumed, disk_format) = (self.is_reserved(), self.saved.lock().disk_format.clone());
-        let filler = Filler::open(nova, pacer, self.name, backing, is_resumed).await?;
-        let first_chunk = filler.check_format(&disk_format).await?;
+        let (is_resumed, saved) = (self.is_reserved(), self.saved.lock().clone());
+        let filler = Filler::open(
+            nova,
+            pacer,
+            self.name,
+            backing,
+            is_resumed,
+            saved.hold_token,
+        )
+        .await?;
+        // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
+        let first_hold = async {
+            match is_resumed {
+                true => Duration::ZERO,
+                false => self.renew_hold(&filler).await,
+            }
+        };
+        let (first_chunk, renewal) =
+            tokio::join!(filler.check_format(&saved.disk_format), first_hold);
+        let first_chunk = first_chunk?;
         if !is_resumed {
             let filler = Arc::clone(&filler);
             self.on_disk(move |image| image.reserve(&filler.backing, &filler.image))
@@ -242,11 +267,52 @@ impl LazyImage {
         }
         filler.store_first_and_zero_chunks(first_chunk).await;
         self.phase.send_replace(Phase::Filling(Arc::clone(&filler)));
-        filler.complete().await?;
+        tokio::select! {
+            completed = filler.complete() => completed?,
+            never = self.keep_hold(&filler, renewal) => match never {},
+        }
         self.on_disk(|image| image.save(Stage::Complete)).await;
         self.phase.send_replace(Phase::Complete);
         tracing::info!(image.id = %self.name.id, "completed a lazy image");
         Ok(())
+    }
+
+    /// Renews the hold for as long as this future is polled, starting after `delay`.
+    async fn keep_hold(self: &Arc<Self>, filler: &Filler, mut delay: Duration) -> Infallible {
+        loop {
+            sleep(delay).await;
+            delay = self.renew_hold(filler).await;
+        }
+    }
+
+    /// Asks the upstream for a hold, and returns when to ask again. After a failure the earlier hold stays in use.
+    async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Duration {
+        let (nova, id) = (&self.shared.nova, self.name.id);
+        let granted = match filler.image.fetch_method() {
+            FetchMethod::Chunks => hold::request(nova, id).await,
+            FetchMethod::Ranges | FetchMethod::Whole => return nova.config.poll_interval,
+        };
+        match granted {
+            Ok((token, delay)) => {
+                if filler.hold_token.lock().replace(token.clone()).as_ref() != Some(&token) {
+                    self.on_disk(move |image| image.save_hold_token(&token))
+                        .await;
+                }
+                delay
+            }
+            Err(cause) => {
+                if filler.hold_token.lock().is_none()
+                    && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
+                {
+                    tracing::warn!(
+                        image.id = %id,
+                        %cause,
+                        "the upstream does not hold a lazy image; do not delete it before its copy is complete"
+                    );
+                }
+                nova.config.poll_interval
+            }
+        }
     }
 
     async fn on_disk<T: Send + 'static>(

@@ -7,6 +7,7 @@
 //! | `image` | One image from its offer to its removal, and what is saved about it. |
 //! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
+//! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
 //! | `boots`, `error` | Statistics of recent boots; the failures that are final. |
 
 mod backing;
@@ -14,6 +15,7 @@ mod boots;
 mod connection;
 mod error;
 mod filler;
+mod hold;
 mod image;
 mod login;
 mod pacing;

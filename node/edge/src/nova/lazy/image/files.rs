@@ -33,6 +33,9 @@ pub(super) struct SavedState {
     pub(super) size: u64,
     pub(super) disk_format: String,
     pub(super) stage: Stage,
+    /// The token of the upstream's latest hold on the image.
+    #[serde(default)]
+    pub(super) hold_token: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +64,7 @@ impl LazyImage {
                 size,
                 disk_format,
                 stage,
+                hold_token: None,
             },
         );
         image.write_state(stage)?;
@@ -114,6 +118,16 @@ impl LazyImage {
         match *is_removed {
             true => Ok(()),
             false => self.write_state(stage),
+        }
+    }
+
+    /// Records the token of a new hold, unless the image's files have been removed.
+    pub(super) fn save_hold_token(&self, token: &str) -> io::Result<()> {
+        let is_removed = self.is_removed.lock();
+        self.saved.lock().hold_token = Some(token.to_owned());
+        match *is_removed {
+            true => Ok(()),
+            false => self.write_state(self.stage()),
         }
     }
 

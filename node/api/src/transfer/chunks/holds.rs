@@ -1,0 +1,80 @@
+//! `POST .../hold` and `GET .../hold/chunks`: let an edge finish an image that guests already run on, whatever happens
+//! to the image meanwhile. [`glimpse_data::holds`] stores the holds.
+//!
+//! A hold reveals nothing that its caller could not have downloaded when it was granted. It does keep data in a store
+//! without counting against a quota, so only services may hold an image that is not public.
+
+use std::sync::Arc;
+
+use glimpse_auth::Context;
+use glimpse_data::holds::{self, Hold};
+use glimpse_http::error::ApiError;
+use glimpse_protocol::hold::{HEADER, HoldGrant};
+use glimpse_registry::image::{Image, Visibility};
+use http::request::Parts;
+use serde_json::json;
+
+use super::{batch, edges::EdgeApiState, find_downloadable};
+use crate::{ApiResult, authorize, concurrency, responses, state::ApiState};
+
+/// Returns a hold that is valid for at least half of `api.hold_ttl`. All edges share it, so a boot on many hosts costs
+/// one write for each node at most.
+pub(crate) async fn grant(
+    app: &Arc<ApiState>,
+    edges: &EdgeApiState,
+    context: &Context,
+    id: &str,
+) -> ApiResult {
+    let (registry, ttl) = (&app.registry, app.config.api.hold_ttl);
+    let image = find_downloadable(app, context, id).await?;
+    let found = image.and_then(|image| Some((image.manifest?, image)));
+    let (manifest, image) =
+        found.ok_or_else(|| ApiError::conflict("the image has no data or no manifest yet"))?;
+    if image.attributes.visibility != Visibility::Public
+        && !authorize::allows(&app.policy, "service_api", context, &image)
+    {
+        return Err(ApiError::forbidden(
+            "Only services may hold an image that is not public.",
+        ));
+    }
+    let guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
+    let needed_until = registry.clock().plus(ttl / 2);
+    let existing = holds::valid_at(&registry.read_local(), image.id, needed_until)?;
+    let hold = match existing.into_iter().find(|hold| hold.manifest == manifest) {
+        Some(hold) => hold,
+        None => Hold::create(registry, image.id, manifest, ttl).await?,
+    };
+    drop(guard);
+    // If the image was deleted before the hold was stored, the reaper may have removed its data.
+    find_downloadable(app, context, id).await?;
+    let grant = HoldGrant {
+        expires_in: hold.until.since(registry.clock()).as_secs(),
+        token: hold.token,
+    };
+    Ok(responses::json(json!(grant).to_string()))
+}
+
+/// Serves chunks like `GET .../chunks`, but on the authority of a hold's token alone.
+pub(crate) async fn chunks(
+    app: &Arc<ApiState>,
+    edges: &Arc<EdgeApiState>,
+    context: &Context,
+    id: &str,
+    request: &Parts,
+) -> ApiResult {
+    let image = find_held(app, id, request).await?;
+    let image = image.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))?;
+    batch::send_chunks(app, edges, context, &image, request, None).await
+}
+
+async fn find_held(app: &ApiState, id: &str, request: &Parts) -> ApiResult<Option<Arc<Image>>> {
+    let (Ok(id), Some(token)) = (id.parse(), request.headers.get(HEADER)) else {
+        return Ok(None);
+    };
+    let view = app.registry.read().await?;
+    let holds = holds::valid_at(&view, id, app.registry.clock())?;
+    match holds.iter().find(|hold| hold.has_token(token.as_bytes())) {
+        Some(hold) => Ok(hold.record(&view)?),
+        None => Ok(None),
+    }
+}

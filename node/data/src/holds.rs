@@ -1,0 +1,124 @@
+//! Holds keep an image's data readable for edges whose guests already run on it.
+//!
+//! A hold is a key-value record in the registry with a random token and an expiry time. It never changes: a renewal is
+//! another hold, so nodes that create holds at the same time cannot invalidate each other's tokens. A deletion removes
+//! the image's record as usual, but the reaper leaves its data and manifest in place until the last hold has expired.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_protocol::attribute;
+use glimpse_registry::{
+    Registry, Result, View,
+    image::{Image, ImageId, ManifestRef, Timestamp},
+    status::Status,
+};
+use serde::{Deserialize, Serialize};
+
+/// The prefix of the registry keys. The image's ID and the token follow.
+const PREFIX: &str = "holds/";
+
+/// How many expired holds one call of [`forget_expired`] removes.
+const MAX_REMOVALS_PER_STEP: usize = 64;
+
+/// A promise to serve one image's data until a certain time.
+#[derive(Serialize, Deserialize)]
+pub struct Hold {
+    image: ImageId,
+    /// The secret that gives access to the data.
+    pub token: String,
+    /// When the hold expires.
+    pub until: Timestamp,
+    /// The data that is held.
+    pub manifest: ManifestRef,
+}
+
+impl Hold {
+    /// Stores a new hold on `manifest`, the data of `image`.
+    pub async fn create(
+        registry: &Registry,
+        image: ImageId,
+        manifest: ManifestRef,
+        ttl: Duration,
+    ) -> Result<Self> {
+        let hold = Self {
+            image,
+            token: hex::encode(rand::random::<[u8; 32]>()),
+            until: registry.clock().plus(ttl),
+            manifest,
+        };
+        let note = serde_json::to_string(&hold).ok();
+        registry.put_note(&hold.key(), note).await?;
+        Ok(hold)
+    }
+
+    fn key(&self) -> String {
+        format!("{PREFIX}{}/{}", self.image, self.token)
+    }
+
+    /// Compares `token` with this hold's, in constant time.
+    pub fn has_token(&self, token: &[u8]) -> bool {
+        blake3::hash(token) == blake3::hash(self.token.as_bytes())
+    }
+
+    /// Returns a record from which the held data can be read. For a deleted image it is made up from the locations
+    /// that wait in the deletion queue. Returns `None` if the data is gone.
+    pub fn record(&self, view: &View) -> Result<Option<Arc<Image>>> {
+        let image = match view.image(self.image)? {
+            Some(image) => image,
+            None => Arc::new(Image {
+                id: self.image,
+                row: 0,
+                version: 0,
+                status: Status::Deleted,
+                attributes: attribute::defaults(),
+                size: Some(self.manifest.length),
+                virtual_size: None,
+                checksum: None,
+                os_hash_algo: None,
+                os_hash_value: None,
+                created_at: Timestamp::default(),
+                updated_at: Timestamp::default(),
+                locations: view.leaving(self.image)?,
+                manifest: Some(self.manifest),
+                upload: None,
+                import: None,
+            }),
+        };
+        let has_data = image.manifest == Some(self.manifest) && !image.locations.is_empty();
+        Ok(has_data.then_some(image))
+    }
+}
+
+fn under(view: &View, prefix: &str) -> Result<Vec<Hold>> {
+    let notes = view.notes_under(prefix, usize::MAX)?.into_iter();
+    Ok(notes
+        .filter_map(|(_, note)| serde_json::from_str(&note).ok())
+        .collect())
+}
+
+/// Returns the holds on all images, including expired ones that have not been removed yet.
+pub fn all(view: &View) -> Result<Vec<Hold>> {
+    under(view, PREFIX)
+}
+
+/// Returns the holds on an image that are still valid at `time`.
+pub fn valid_at(view: &View, image: ImageId, time: Timestamp) -> Result<Vec<Hold>> {
+    let mut holds = under(view, &format!("{PREFIX}{image}/"))?;
+    holds.retain(|hold| hold.until > time);
+    Ok(holds)
+}
+
+/// Returns true if the image is deleted, but its data must still be kept at the time `now`.
+pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result<bool> {
+    Ok(!valid_at(view, image, now)?.is_empty() && view.image(image)?.is_none())
+}
+
+/// Removes expired holds from the registry.
+pub async fn forget_expired(registry: &Registry) -> Result<()> {
+    let mut expired = all(&registry.read_local())?;
+    expired.retain(|hold| hold.until <= registry.clock());
+    for hold in expired.iter().take(MAX_REMOVALS_PER_STEP) {
+        registry.put_note(&hold.key(), None).await?;
+    }
+    Ok(())
+}

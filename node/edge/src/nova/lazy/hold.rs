@@ -1,0 +1,65 @@
+//! Asks a Glimpse upstream to hold a lazy image, so that its guests keep their data if the image is deleted,
+//! deactivated or made private before the copy is complete. See [`glimpse_protocol::hold`].
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_cache::{CHUNK_SIZE, ChunkName};
+use glimpse_protocol::{
+    batch,
+    hold::{HEADER, HoldGrant},
+};
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, Method};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use crate::{account::AccountError, caller::Caller, data::Reader, error::EdgeError, nova::Nova};
+
+const MAX_GRANT_BYTES: usize = 1 << 10;
+const MAX_FRAME_BYTES: usize = batch::HEADER_BYTES + CHUNK_SIZE as usize;
+
+/// The bounds for the time between two renewals.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Requests a hold, and returns its token and the time after which to request the next one. Waits for at most
+/// `edge.health_timeout`.
+pub(super) async fn request(nova: &Nova, id: ImageId) -> Result<(String, Duration), AccountError> {
+    let path = &format!("/v2/images/{id}/glimpse/v1/hold");
+    let send = nova.with_login(|caller: Arc<Caller>| async move {
+        let make = || caller.request(Method::POST, path);
+        nova.plane.upstream.get(make, MAX_GRANT_BYTES).await
+    });
+    let body = timeout(nova.plane.config.edge.health_timeout, send).await;
+    let grant: HoldGrant = serde_json::from_slice(&body.or(Err(EdgeError::Timeout))??)
+        .or(Err(EdgeError::InvalidResponse("it is not a hold")))?;
+    let interval = Duration::from_secs(grant.expires_in) / 4;
+    Ok((
+        grant.token,
+        interval.clamp(MIN_RENEWAL_INTERVAL, MAX_RENEWAL_INTERVAL),
+    ))
+}
+
+/// Fetches and verifies a chunk of a held image. It does not enter the chunk cache, which serves other clients.
+pub(super) async fn fetch(reader: Reader, token: &str, index: u32) -> Result<Bytes, AccountError> {
+    let (image, upstream) = (&reader.image, &reader.plane.upstream);
+    let path = format!("/v2/images/{}/glimpse/v1/hold/chunks?at={index}", image.id);
+    let make = || {
+        let mut request = reader.caller.request(Method::GET, &path);
+        if let Ok(mut token) = HeaderValue::try_from(token) {
+            token.set_sensitive(true);
+            request.headers_mut().insert(HEADER, token);
+        }
+        request
+    };
+    let permit = upstream.link.acquire(reader.priority).await;
+    let frame = upstream.get(make, MAX_FRAME_BYTES).await?;
+    drop(permit);
+    let (len, digest) = (image.chunk_len(index), image.chunk_digest(index));
+    let verified = spawn_blocking(move || {
+        let chunk = batch::decode(&frame, index, len).ok()?;
+        (Some(ChunkName::of([&chunk])) == digest).then_some(chunk)
+    });
+    let wrong = EdgeError::InvalidResponse("a chunk does not match its digest");
+    Ok(verified.await.ok().flatten().ok_or(wrong)?)
+}

@@ -1,0 +1,192 @@
+//! Tests the holds with which an edge finishes an image that is deleted, deactivated or made private.
+
+use bytes::Bytes;
+use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
+use serde_json::json;
+
+use crate::{
+    cluster::start_each,
+    edge::{edge_setup, url},
+    node_local_stores::with_one_copy,
+    repair::with_fast_workers,
+};
+
+const MIB: usize = 1 << 20;
+
+/// The size of a frame's header. Random data follows it uncompressed.
+const FRAME_HEADER_BYTES: usize = 9;
+
+/// Returns a node whose reaper removes whatever it may at once.
+fn eager_reaper() -> Setup {
+    Setup::trusted()
+        .set("workers.reaper.interval", "50ms")
+        .set("workers.reaper.sweep_interval", "100ms")
+        .set("workers.reaper.orphan_grace", "1ms")
+}
+
+async fn create_public(admin: &Client, seed: u64) -> (String, Bytes) {
+    let data = random_bytes(3 * MIB, seed);
+    let attributes = json!({"visibility": "public"});
+    (admin.create_active(attributes, data.clone()).await, data)
+}
+
+async fn request_hold(client: &Client, id: &str) -> TestResponse {
+    let path = format!("/v2/images/{id}/glimpse/v1/hold");
+    client.call("POST", &path).send().await
+}
+
+async fn hold(client: &Client, id: &str) -> String {
+    let grant = request_hold(client, id).await.expect(200).json();
+    grant["token"].as_str().unwrap().to_owned()
+}
+
+/// Requests a chunk with a hold's token and no other credentials.
+async fn held_chunk(node: &Node, id: &str, token: &str, index: usize) -> TestResponse {
+    let path = format!("/v2/images/{id}/glimpse/v1/hold/chunks?at={index}");
+    let holder = node.client().with_header("glimpse-hold", token);
+    holder.get(&path).await
+}
+
+async fn assert_held_chunk(node: &Node, id: &str, token: &str, data: &Bytes, index: usize) {
+    let frame = held_chunk(node, id, token, index).await.expect(200);
+    assert!(frame.body[FRAME_HEADER_BYTES..] == data[index * MIB..][..MIB]);
+}
+
+#[tokio::test]
+async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
+    let mut node = eager_reaper().start().await;
+    let admin = node.client_of(&Persona::admin());
+    let host = node.client_of(&Persona::member("host"));
+    let (id, data) = create_public(&admin, 1).await;
+    let (unheld, _) = create_public(&admin, 2).await;
+    let token = hold(&host, &id).await;
+
+    admin.post_action(&id, "deactivate").await.expect(204);
+    host.download(&id).await.expect(403);
+    request_hold(&host, &id).await.expect(403);
+    assert_held_chunk(&node, &id, &token, &data, 0).await;
+
+    let private = admin.replace(&id, "visibility", json!("private")).await;
+    private.expect(200);
+    request_hold(&host, &id).await.expect(404);
+    assert_held_chunk(&node, &id, &token, &data, 1).await;
+
+    // The held image is first in the deletion queue, so the reaper has passed it when the other one is gone.
+    admin.remove(&id).await.expect(204);
+    admin.show(&id).await.expect(404);
+    admin.remove(&unheld).await.expect(204);
+    node.wait_for_file_count(1).await;
+    node.stop().await;
+    node.restart().await;
+    assert_held_chunk(&node, &id, &token, &data, 2).await;
+    assert!(node.images().join(&id).exists());
+}
+
+#[tokio::test]
+async fn a_hold_serves_an_image_that_can_still_be_restored() {
+    let setup = eager_reaper().set("workers.reaper.keep_deleted", "1h");
+    let node = setup.start().await;
+    let admin = node.client_of(&Persona::admin());
+    let (id, data) = create_public(&admin, 1).await;
+    let token = hold(&admin, &id).await;
+    admin.remove(&id).await.expect(204);
+    assert_held_chunk(&node, &id, &token, &data, 2).await;
+}
+
+#[tokio::test]
+async fn a_token_opens_only_its_own_image_and_no_other_route() {
+    let node = Setup::trusted().start().await;
+    let admin = node.client_of(&Persona::admin());
+    let (id, _) = create_public(&admin, 1).await;
+    let (same_data, _) = create_public(&admin, 1).await;
+    let token = hold(&admin, &id).await;
+    hold(&admin, &same_data).await;
+
+    held_chunk(&node, &same_data, &token, 0).await.expect(403);
+    held_chunk(&node, "no-id", &token, 0).await.expect(403);
+    held_chunk(&node, &id, &token, 3).await.expect(400);
+    for wrong in ["", &token[1..], &format!("{token}0")] {
+        held_chunk(&node, &id, wrong, 0).await.expect(403);
+    }
+    let holder = node.client().with_header("glimpse-hold", &token);
+    for rest in ["", "/file", "/glimpse/v1/chunks?at=0"] {
+        let path = format!("/v2/images/{id}{rest}");
+        holder.get(&path).await.expect(401);
+    }
+    request_hold(&holder, &id).await.expect(401);
+}
+
+#[tokio::test]
+async fn only_a_service_may_hold_an_image_that_is_not_public() {
+    let node = Setup::trusted().start().await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let id = owner.create_active(json!({}), "data").await;
+    request_hold(&owner, &id).await.expect(403);
+    let service = Persona::new("alpha", &["reader", "member", "service"]);
+    request_hold(&node.client_of(&service), &id)
+        .await
+        .expect(200);
+    let queued = owner.create_queued(json!({})).await;
+    request_hold(&node.client_of(&service), &queued)
+        .await
+        .expect(409);
+}
+
+#[tokio::test]
+async fn all_callers_share_one_hold() {
+    let node = Setup::trusted().start().await;
+    let (id, _) = create_public(&node.client_of(&Persona::admin()), 1).await;
+    let first = hold(&node.client_of(&Persona::member("alpha")), &id).await;
+    let second = request_hold(&node.client_of(&Persona::member("beta")), &id).await;
+    let second = second.expect(200).json();
+    assert_eq!(second["token"], first);
+    assert!(second["expires_in"].as_u64().unwrap() > 3 * 3600);
+}
+
+#[tokio::test]
+async fn the_data_of_a_deleted_image_is_removed_when_its_hold_expires() {
+    let node = eager_reaper().set("api.hold_ttl", "2s").start().await;
+    let admin = node.client_of(&Persona::admin());
+    let (id, _) = create_public(&admin, 1).await;
+    let token = hold(&admin, &id).await;
+    admin.remove(&id).await.expect(204);
+    node.wait_for_file_count(0).await;
+    held_chunk(&node, &id, &token, 0).await.expect(403);
+}
+
+#[tokio::test]
+async fn a_renewal_has_a_new_token_and_the_old_one_expires() {
+    let node = eager_reaper().set("api.hold_ttl", "2s").start().await;
+    let admin = node.client_of(&Persona::admin());
+    let (id, _) = create_public(&admin, 1).await;
+    let first = hold(&admin, &id).await;
+    eventually("only the newest token is valid", async || {
+        let newest = hold(&admin, &id).await;
+        let is_expired = held_chunk(&node, &id, &first, 0).await.status == 403;
+        (is_expired && held_chunk(&node, &id, &newest, 0).await.status == 200).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn holds_can_be_disabled() {
+    let node = Setup::new().set("api.hold_ttl", "0s").start().await;
+    let (id, _) = create_public(&node.client(), 1).await;
+    request_hold(&node.client(), &id).await.expect(404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_and_edge_serves_a_hold_on_data_that_is_on_one_nodes_disk() {
+    let nodes = start_each(3, || with_fast_workers(with_one_copy(Setup::new()))).await;
+    let edge = edge_setup(&url(&nodes[1])).start().await;
+    let (id, data) = create_public(&nodes[0].client(), 1).await;
+    let (unheld, _) = create_public(&nodes[0].client(), 2).await;
+    let token = hold(&edge.client(), &id).await;
+    for id in [&id, &unheld] {
+        nodes[2].client().remove(id).await.expect(204);
+    }
+    nodes[0].wait_for_file_count(1).await;
+    for (index, through) in [&nodes[2], &edge, &nodes[0]].into_iter().enumerate() {
+        assert_held_chunk(through, &id, &token, &data, index).await;
+    }
+}
