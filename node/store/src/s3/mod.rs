@@ -83,6 +83,9 @@ impl Store for S3Store {
             writable: true,
             random_access: true,
             one_server: true,
+            // A gateway such as Ceph's authenticates each request and looks up its object again. AWS limits the rate of
+            // each connection, so concurrent short ranges suit it better.
+            long_ranges: !self.config.is_aws(),
             ..Capabilities::default()
         }
     }

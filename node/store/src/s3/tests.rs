@@ -28,6 +28,19 @@ fn a_location_is_kept_without_its_credentials() {
 }
 
 #[test]
+fn every_server_but_aws_is_read_in_long_ranges() {
+    for (endpoint, expected) in [
+        ("http://s3.example:8443/", true),
+        ("https://s3.eu-west-1.amazonaws.com/", false),
+    ] {
+        let mut config = config();
+        endpoint.clone_into(&mut config.endpoint);
+        let store = S3Store::open(config, Settings::default()).unwrap();
+        assert_eq!(store.capabilities().long_ranges, expected, "{endpoint}");
+    }
+}
+
+#[test]
 fn no_location_leads_out_of_the_bucket() {
     for url in [
         "https://s3.example:8443/images/id",
