@@ -280,7 +280,7 @@ async fn forward(
 /// positions in the path are ignored, because any client could put one there.
 fn changed_image(head: &Parts) -> Option<ImageId> {
     with_path_segments(head, |parts| match parts {
-        ["images", _, "glimpse", _, "bootset"] => None,
+        ["images", _, "glimpse", _, "bootset" | "hold"] => None,
         ["images", id, ..] | ["stores", _, id] => id.parse().ok(),
         _ => None,
     })

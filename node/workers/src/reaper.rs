@@ -272,8 +272,8 @@ impl Reaper {
     /// that the server cannot still carry them out. Also removes expired holds.
     async fn forget_expired_records(&self) -> Result<(), StepError> {
         if self.store().is_none() {
-            holds::forget_expired(&self.services.registry).await?;
             late_deletes::forget_expired(&self.services.registry).await?;
+            holds::forget_expired(&self.services.registry).await?;
         }
         Ok(())
     }

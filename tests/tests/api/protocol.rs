@@ -149,6 +149,8 @@ async fn a_body_where_none_belongs_is_refused() {
         ("GET", of_image("/glimpse/v1/manifest")),
         ("GET", of_image("/glimpse/v1/chunks?at=0")),
         ("GET", of_image("/glimpse/v1/bootset")),
+        ("POST", of_image("/glimpse/v1/hold")),
+        ("GET", of_image("/glimpse/v1/hold/chunks?at=0")),
         ("POST", of_image("/actions/deactivate")),
         ("POST", of_image("/actions/reactivate")),
         ("PUT", of_image("/tags/blue")),

@@ -274,11 +274,6 @@ async fn a_deleted_image_is_withdrawn_and_its_guest_reads_all_of_it_also_after_a
     assert_block(&file, &data, 22 * MIB).await;
     assert_eq!(chunks_fetched(&host).await, 2);
 
-    let saved = host.edge.folder().join("data/edge/images").join(&id);
-    eventually("the edge has saved the digests", async || {
-        saved.exists().then_some(())
-    })
-    .await;
     host.edge.kill();
     let reading = read(&file, 0, data.len());
     host.edge.restart().await;

@@ -17,7 +17,7 @@ use glimpse_config::Config;
 use glimpse_host::single_flight::SingleFlight;
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
@@ -44,6 +44,8 @@ pub(crate) struct ImageTable {
     folder: PathBuf,
     /// True if `folder` may still contain the state files of images that are no longer in the table.
     has_leftovers: AtomicBool,
+    /// Held during a save, so that a second one does not return before the first has written its files.
+    saving: Mutex<()>,
     manifests: SingleFlight<Result<Arc<Manifest>, EdgeError>>,
     /// Merges concurrent requests for a continuation token with the same image and credentials.
     pub(super) continuations: SingleFlight<Result<Option<HeaderValue>, EdgeError>>,
@@ -66,6 +68,7 @@ impl ImageTable {
             capacity: config.edge.max_images,
             folder,
             has_leftovers: true.into(),
+            saving: Mutex::default(),
             manifests: SingleFlight::new(config.limits.concurrent_downloads),
             continuations: SingleFlight::new(config.limits.concurrent_downloads),
             fills: SingleFlight::new(
@@ -79,6 +82,7 @@ impl ImageTable {
     /// Saves the images that have changed, and deletes the files of images that are no longer in the table. Blocks on
     /// disk I/O.
     pub(crate) fn save(&self) -> Result<(), String> {
+        let _saving = self.saving.lock();
         let is_known = |name: &str| {
             name.parse()
                 .is_ok_and(|id| self.all.read().contains_key(&id))

@@ -123,6 +123,9 @@ impl LazyImage {
 
     /// Records the token of a new hold, unless the image's files have been removed.
     pub(super) fn save_hold_token(&self, token: &str) -> io::Result<()> {
+        // After a restart the token is useless without the image's digests, which the upstream may no longer give out.
+        // The periodic save repeats and logs a failure.
+        drop(self.shared.nova.plane.images.save());
         let is_removed = self.is_removed.lock();
         self.saved.lock().hold_token = Some(token.to_owned());
         match *is_removed {
