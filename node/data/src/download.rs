@@ -297,7 +297,7 @@ impl ChunkBody {
                 let is_own = cluster
                     .as_ref()
                     .is_none_or(|cluster| cluster.owners(&name.0).is_empty());
-                is_own && cache.count_held(&[name]) == 0
+                is_own && !cache.has_or_gets(name)
             }
             ChunkRef::Data(_) | ChunkRef::Zero => false,
         };

@@ -130,15 +130,9 @@ pub async fn bytes_read_from(node: &Node, store: &str) -> usize {
         .await as usize
 }
 
-/// Asserts that the node has read exactly `bytes` from the store. Swift gets some slack, because a multi-chunk request
-/// may include a chunk that was just read on its own.
+/// Asserts that the node has read exactly `bytes` from the store.
 pub async fn assert_read_once(node: &Node, store: &str, bytes: usize) {
-    let twice = if store == "swift" { bytes / 3 } else { 0 };
-    let read = bytes_read_from(node, store).await;
-    assert!(
-        (bytes..=bytes + twice).contains(&read),
-        "{store}: {read} of {bytes}"
-    );
+    assert_eq!(bytes_read_from(node, store).await, bytes, "{store}");
 }
 
 /// Waits until `/ready` and the metrics report the store as up or down, according to `up`. The node must be ready

@@ -18,6 +18,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer};
 use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of chunks that one store request (a "run") covers. A run also ends at every chunk index that is a
 /// multiple of this number, which aligns runs with the segments of a segmented object.
@@ -26,8 +27,8 @@ pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
 /// Maximum number of open multi-chunk requests. Each holds a connection and at worst buffers all of its chunks. The
 /// limits on such requests are not configurable, because a chunk can always be read with a request of its own.
 const MAX_OPEN_RUNS: usize = 16;
-/// How long a multi-chunk request stays open for cache fills to take their chunks from it.
-const RUN_TTL: Duration = Duration::from_secs(10);
+/// How long a multi-chunk request stays open while no cache fill takes a chunk from it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The open store requests that each cover several consecutive chunks.
 #[derive(Default)]
@@ -42,6 +43,8 @@ struct MultiChunkRead {
     url: String,
     range: Range<u64>,
     response: tokio::sync::Mutex<RunResponse>,
+    /// When the request is closed, unless a fill takes another chunk before then.
+    expires_at: Mutex<Instant>,
 }
 
 /// The progress of a multi-chunk response. It is kept here and not in the future that reads the response, so that no
@@ -80,7 +83,10 @@ impl MultiChunkReads {
             self.open.lock().retain(|other| !Arc::ptr_eq(other, &run));
         }
         match (chunk, &response.failure) {
-            (Some(chunk), _) => Some(Ok(chunk)),
+            (Some(chunk), _) => {
+                *run.expires_at.lock() = Instant::now() + IDLE_TIMEOUT;
+                Some(Ok(chunk))
+            }
             (None, Some(error @ StoreError::Unavailable(_))) => Some(Err(error.clone())),
             // The chunk was already taken, or the failure may concern another chunk, so the caller reads it separately.
             (None, _) => None,
@@ -113,11 +119,15 @@ impl MultiChunkReads {
             url: url.to_owned(),
             response: RunResponse::new(Arc::clone(store), url.to_owned(), range.clone()).into(),
             range,
+            expires_at: Mutex::new(Instant::now() + IDLE_TIMEOUT),
         });
         runs.push(Arc::clone(&run));
         let (all, this) = (Arc::clone(&self.open), Arc::downgrade(&run));
         tokio::spawn(async move {
-            tokio::time::sleep(RUN_TTL).await;
+            let expiry = || this.upgrade().map(|run| *run.expires_at.lock());
+            while let Some(at) = expiry().filter(|at| *at > Instant::now()) {
+                sleep_until(at).await;
+            }
             all.lock().retain(|run| Arc::as_ptr(run) != this.as_ptr());
         });
         Some(run)
