@@ -24,9 +24,9 @@ pub(crate) enum RequestPattern {
     Same(String),
     /// `GET` of random aligned ranges of `len` bytes within `size`.
     Ranges { path: String, len: u64, size: u64 },
-    /// `GET` of random aligned ranges of `len` bytes within `size`. Each connection alternates between the two paths.
+    /// `GET` of random aligned ranges of `len` bytes within `size`. Each connection requests the paths in turn.
     AlternatingRanges {
-        paths: [String; 2],
+        paths: Vec<String>,
         len: u64,
         size: u64,
     },
@@ -436,7 +436,7 @@ impl RequestGenerator<'_> {
             }
             RequestPattern::Ranges { path, len, size } => range(path, *len, *size),
             RequestPattern::AlternatingRanges { paths, len, size } => {
-                range(&paths[requests_sent % 2], *len, *size)
+                range(&paths[requests_sent % paths.len()], *len, *size)
             }
             RequestPattern::Paths(paths) => {
                 let path = &paths[usize::try_from(self.state % paths.len() as u64).unwrap_or(0)];

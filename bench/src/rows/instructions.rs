@@ -5,7 +5,10 @@ use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{serve::SMALL_RANGE, side::Side};
+use super::{
+    serve::{SMALL_RANGE, alternating_paths},
+    side::Side,
+};
 use crate::{
     Options,
     api::Api,
@@ -33,18 +36,17 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     super::pinned(|| {
         let (node, api) = start_node(options, &dir)?;
         let upload = || Side::upload("glimpse", &node, api, &file);
-        let (first, second) = (upload()?, upload()?);
+        let first = upload()?;
         first.warm_up()?;
-        second.warm_up()?;
         let (len, size) = (SMALL_RANGE, IMAGE_BYTES);
-        let (path, paths) = (first.path.clone(), [first.path.clone(), second.path]);
+        let (path, paths) = (first.path.clone(), alternating_paths(&first, upload)?);
         let loads = [
             (
                 "per warm 4 KiB range",
                 RequestPattern::Ranges { path, len, size },
             ),
             (
-                "per warm 4 KiB range of two images in turn",
+                "per warm 4 KiB range of five images in turn",
                 RequestPattern::AlternatingRanges { paths, len, size },
             ),
             (

@@ -24,6 +24,10 @@ pub(super) const SMALL_RANGE: u64 = 4 << 10;
 pub(super) const RANGE_CONNECTIONS: usize = 32;
 const SHOW_CONNECTIONS: usize = 64;
 
+/// The number of images that a connection reads in turn. A node keeps prepared reads for one fewer (`MAX_READS` in
+/// node/http/src/serve/prepared), so every request goes to the usual handlers.
+const ALTERNATING_IMAGES: usize = 5;
+
 /// The ID and the range size of each row of ranges, and its goals against nginx and against lighttpd.
 const RANGE_ROWS: [(&str, u64, [f64; 2]); 3] = [
     ("ranges-4k", SMALL_RANGE, [1.3, 0.85]),
@@ -87,9 +91,8 @@ pub(super) fn run(
             rows.push(shows(options, &sides, &root)?);
         }
         if options.wants(ALTERNATING) {
-            let second = upload()?;
-            second.warm_up()?;
-            rows.push(ranges_of_two_images(options, &sides, &second)?);
+            let paths = alternating_paths(&sides[0], upload)?;
+            rows.push(ranges_of_several_images(options, &sides, &paths)?);
         }
         Ok(())
     })
@@ -140,13 +143,30 @@ fn ranges_of_one_image(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -
     Ok(())
 }
 
-/// Measures ranges of which none is for the same image as the previous request on its connection. Both images have the
-/// same data, so the node sends the same chunks as in `ranges-4k`. nginx serves its one file.
-fn ranges_of_two_images(options: &Options, sides: &[Side], second: &Side) -> Result<Row> {
+/// Returns the data paths of [`ALTERNATING_IMAGES`] warm images: `first`, and others that `upload` creates.
+pub(super) fn alternating_paths(
+    first: &Side,
+    upload: impl Fn() -> Result<Side>,
+) -> Result<Vec<String>> {
+    let mut paths = vec![first.path.clone()];
+    while paths.len() < ALTERNATING_IMAGES {
+        let image = upload()?;
+        image.warm_up()?;
+        paths.push(image.path);
+    }
+    Ok(paths)
+}
+
+/// Measures ranges that get no prepared read. The images at `paths` all have the same data, so the node sends the same
+/// chunks as in `ranges-4k`. nginx serves its one file.
+fn ranges_of_several_images(options: &Options, sides: &[Side], paths: &[String]) -> Result<Row> {
     let (ours, peers) = measure(options, sides, ALTERNATING, |side| {
-        let other = if side.pid == second.pid { second } else { side };
+        let paths = match side.pid == sides[0].pid {
+            true => paths.to_vec(),
+            false => vec![side.path.clone()],
+        };
         let pattern = RequestPattern::AlternatingRanges {
-            paths: [side.path.clone(), other.path.clone()],
+            paths,
             len: SMALL_RANGE,
             size: options.object_bytes(),
         };
@@ -158,7 +178,7 @@ fn ranges_of_two_images(options: &Options, sides: &[Side], second: &Side) -> Res
             &pattern,
         )
     })?;
-    let what = "warm random 4 KiB ranges of two images in turn";
+    let what = "warm random 4 KiB ranges of five images in turn";
     Ok(rate_row(
         ALTERNATING,
         what,
