@@ -113,10 +113,10 @@ pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result
     Ok(!valid_at(view, image, now)?.is_empty() && view.image(image)?.is_none())
 }
 
-/// Removes expired holds from the registry.
-pub async fn forget_expired(registry: &Registry) -> Result<()> {
+/// Removes expired holds from the registry. If `ttl` is zero, holds are disabled and all count as expired.
+pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
     let mut expired = all(&registry.read_local())?;
-    expired.retain(|hold| hold.until <= registry.clock());
+    expired.retain(|hold| ttl.is_zero() || hold.until <= registry.clock());
     for hold in expired.iter().take(MAX_REMOVALS_PER_STEP) {
         registry.put_note(&hold.key(), None).await?;
     }

@@ -273,7 +273,8 @@ impl Reaper {
     async fn forget_expired_records(&self) -> Result<(), StepError> {
         if self.store().is_none() {
             late_deletes::forget_expired(&self.services.registry).await?;
-            holds::forget_expired(&self.services.registry).await?;
+            let ttl = self.services.config.api.hold_ttl;
+            holds::forget_expired(&self.services.registry, ttl).await?;
         }
         Ok(())
     }

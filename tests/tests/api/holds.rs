@@ -169,10 +169,18 @@ async fn a_renewal_has_a_new_token_and_the_old_one_expires() {
 }
 
 #[tokio::test]
-async fn holds_can_be_disabled() {
-    let node = Setup::new().set("api.hold_ttl", "0s").start().await;
+async fn disabling_holds_ends_the_existing_ones_and_frees_their_data() {
+    let mut node = Setup::new().start().await;
     let (id, _) = create_public(&node.client(), 1).await;
-    request_hold(&node.client(), &id).await.expect(404);
+    let token = hold(&node.client(), &id).await;
+    node.client().remove(&id).await.expect(204);
+    node.stop().await;
+    node.configure("api.hold_ttl", "0s");
+    node.restart().await;
+    held_chunk(&node, &id, &token, 0).await.expect(404);
+    node.wait_for_file_count(0).await;
+    let (other, _) = create_public(&node.client(), 2).await;
+    request_hold(&node.client(), &other).await.expect(404);
 }
 
 #[tokio::test(flavor = "multi_thread")]

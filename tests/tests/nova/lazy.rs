@@ -103,6 +103,16 @@ async fn reconfigure_upstream(host: &mut Host, key: &str, value: impl Into<toml:
     host.upstream.restart().await;
 }
 
+/// Waits until `glimpse edge status` shows `text` for the image.
+async fn wait_for_reason(host: &Host, id: &str, text: &str) {
+    eventually(text, async || {
+        let shown = host.edge.command(&["edge", "status"]).await.stdout;
+        let has_text = |line: &str| line.contains(id) && line.contains(text);
+        shown.lines().any(has_text).then_some(())
+    })
+    .await;
+}
+
 /// Waits until Nova's cache has no entry for the image, and checks that the edge's next updates make none.
 async fn assert_not_offered(host: &Host, id: &str) {
     let is_absent = || host.nova.entry(id).symlink_metadata().is_err();
@@ -282,6 +292,35 @@ async fn a_deleted_image_is_withdrawn_and_its_guest_reads_all_of_it_also_after_a
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn a_deactivated_or_private_image_is_withdrawn_and_its_guest_reads_all_of_it() {
+    let mut host = Host::start(true).await;
+    // Without authentication the edge is an admin. This rule refuses it like any other login.
+    let policy = host.upstream.folder().join("policy.yaml");
+    let rule = "'public':%(visibility)s and 'active':%(status)s";
+    fs::write(&policy, format!("download_image: \"{rule}\"\n")).unwrap();
+    reconfigure_upstream(&mut host, "auth.policy_file", policy.to_str().unwrap()).await;
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    for (seed, is_deactivated) in [(3, true), (4, false)] {
+        let data = random_bytes(8 * MIB, seed);
+        let id = host.offer("lazy", "raw", &data).await;
+        let file = open(host.nova.entry(&id)).await.unwrap();
+        wait_for_reason(&host, &id, "the upstream holds it for 35").await;
+        let client = host.upstream.client();
+        match is_deactivated {
+            true => client.post_action(&id, "deactivate").await.expect(204),
+            false => client
+                .replace(&id, "visibility", "private".into())
+                .await
+                .expect(200),
+        };
+        client.download(&id).await.expect(403);
+        assert_not_offered(&host, &id).await;
+        assert!(read(&file, 0, data.len()).await.unwrap().unwrap() == data);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn the_hold_is_renewed_for_as_long_as_the_copy_is_incomplete() {
     let (mut host, data) = (Host::start(true).await, disk());
     reconfigure_upstream(&mut host, "api.hold_ttl", "1s").await;
@@ -317,6 +356,7 @@ async fn without_a_hold_a_deleted_image_keeps_its_present_chunks_until_the_last_
     let id = host.offer("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     host.edge.wait_for_log("does not hold a lazy image").await;
+    wait_for_reason(&host, &id, "the upstream does not hold it").await;
     host.upstream.client().remove(&id).await.expect(204);
     host.link.pause_after(u64::MAX);
     assert!(read(&file, 22 * MIB, 4096).await.unwrap().is_err());

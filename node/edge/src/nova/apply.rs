@@ -100,13 +100,21 @@ pub(super) fn describe(
         ..
     } = found.facts;
     let no_links = no_links.map(str::to_owned);
+    let hold = match found.status.as_ref().and_then(|status| status.held_for) {
+        None => String::new(),
+        Some(time) if time.is_zero() => "; the upstream does not hold it".to_owned(),
+        Some(time) => format!("; the upstream holds it for {} min", time.as_secs() / 60),
+    };
     if is_wanted == Some(false) {
         let user = match (has_disks, is_open) {
             (true, _) => "; an instance's disk still uses it",
             (false, true) => "; a guest still has it open",
             (false, false) => "",
         };
-        return (State::Withdrawn, Some(format!("{}{user}", found.reason)));
+        return (
+            State::Withdrawn,
+            Some(format!("{}{user}{hold}", found.reason)),
+        );
     }
     if attachment == Attachment::Other {
         return (State::Foreign, None);
@@ -129,7 +137,7 @@ pub(super) fn describe(
         (_, false) => (State::Complete, None),
         (Some(status), true) if status.state != LazyState::Offered => {
             let progress = format!(
-                "{} of {} bytes are present",
+                "{} of {} bytes are present{hold}",
                 status.present_bytes, status.size
             );
             (State::Filling, no_links.or(Some(progress)))

@@ -19,7 +19,13 @@ use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{backing::BackingFile, error::LazyError, hold, login::ImageLogin, pacing::Pacer};
+use super::{
+    backing::BackingFile,
+    error::LazyError,
+    hold::{self, Hold},
+    login::ImageLogin,
+    pacing::Pacer,
+};
 use crate::{
     account::AccountError,
     caller::Caller,
@@ -43,9 +49,9 @@ pub(super) struct Filler {
     is_resumed: bool,
     /// Why the latest attempt to fetch the rest of the image was denied.
     denial: Mutex<Option<String>>,
-    /// The token of the latest hold that the upstream has granted.
-    pub(super) hold_token: Mutex<Option<String>>,
-    /// True while the upstream serves the image only to the holder of that token.
+    /// The latest hold that the upstream has granted.
+    pub(super) hold: Mutex<Option<Hold>>,
+    /// True while the upstream serves the image only with that hold's token.
     needs_hold: AtomicBool,
 }
 
@@ -58,7 +64,7 @@ impl Filler {
         name: ImageName,
         backing: BackingFile,
         is_resumed: bool,
-        hold_token: Option<String>,
+        hold: Option<Hold>,
     ) -> Result<Arc<Self>, LazyError> {
         let login = ImageLogin::new(nova, name.id).await;
         let mut known = nova.plane.images.all();
@@ -82,13 +88,21 @@ impl Filler {
             backing,
             is_resumed,
             denial: Mutex::default(),
-            hold_token: Mutex::new(hold_token),
+            hold: Mutex::new(hold),
             needs_hold: false.into(),
         }))
     }
 
     pub(super) fn denial(&self) -> Option<String> {
         self.denial.lock().clone()
+    }
+
+    /// Returns how long the upstream still holds the image, which is zero if it does not.
+    pub(super) fn held_for(&self) -> Duration {
+        self.hold
+            .lock()
+            .as_ref()
+            .map_or(Duration::ZERO, Hold::remaining)
     }
 
     fn reader(&self, caller: &Arc<Caller>, priority: Priority) -> Reader {
@@ -185,11 +199,12 @@ impl Filler {
         if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
             let attempt = |caller| self.try_fetch(reader(caller), index);
             match self.login.retry(attempt).await {
-                Err(LazyError::Denied(_)) if self.hold_token.lock().is_some() => {}
+                Err(LazyError::Denied(_)) if self.hold.lock().is_some() => {}
                 fetched => return fetched,
             }
         }
-        let token = self.hold_token.lock().clone().unwrap_or_default();
+        let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
+        let token = token.unwrap_or_default();
         let attempt = |caller| hold::fetch(reader(caller), &token, index);
         let fetched = self.login.retry(attempt).await;
         self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);

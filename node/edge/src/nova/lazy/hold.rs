@@ -9,11 +9,14 @@ use glimpse_protocol::{
     batch,
     hold::{HEADER, HoldGrant},
 };
-use glimpse_registry::image::ImageId;
+use glimpse_registry::image::{ImageId, Timestamp};
 use http::{HeaderValue, Method};
+use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use crate::{account::AccountError, caller::Caller, data::Reader, error::EdgeError, nova::Nova};
+use crate::{
+    account::AccountError, caller::Caller, clock, data::Reader, error::EdgeError, nova::Nova,
+};
 
 const MAX_GRANT_BYTES: usize = 1 << 10;
 const MAX_FRAME_BYTES: usize = batch::HEADER_BYTES + CHUNK_SIZE as usize;
@@ -22,9 +25,28 @@ const MAX_FRAME_BYTES: usize = batch::HEADER_BYTES + CHUNK_SIZE as usize;
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Requests a hold, and returns its token and the time after which to request the next one. Waits for at most
-/// `edge.health_timeout`.
-pub(super) async fn request(nova: &Nova, id: ImageId) -> Result<(String, Duration), AccountError> {
+/// A hold that the upstream has granted. It does not implement `Debug`, because the token is secret.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Hold {
+    pub(super) token: String,
+    /// When the hold expires, by this host's clock.
+    until: Timestamp,
+}
+
+impl Hold {
+    /// Returns how long the hold is still valid.
+    pub(super) fn remaining(&self) -> Duration {
+        self.until.since(clock::now())
+    }
+
+    /// Returns the time after which to request the next hold.
+    pub(super) fn renewal_delay(&self) -> Duration {
+        (self.remaining() / 4).clamp(MIN_RENEWAL_INTERVAL, MAX_RENEWAL_INTERVAL)
+    }
+}
+
+/// Requests a hold. Waits for at most `edge.health_timeout`.
+pub(super) async fn request(nova: &Nova, id: ImageId) -> Result<Hold, AccountError> {
     let path = &format!("/v2/images/{id}/glimpse/v1/hold");
     let send = nova.with_login(|caller: Arc<Caller>| async move {
         let make = || caller.request(Method::POST, path);
@@ -33,11 +55,10 @@ pub(super) async fn request(nova: &Nova, id: ImageId) -> Result<(String, Duratio
     let body = timeout(nova.plane.config.edge.health_timeout, send).await;
     let grant: HoldGrant = serde_json::from_slice(&body.or(Err(EdgeError::Timeout))??)
         .or(Err(EdgeError::InvalidResponse("it is not a hold")))?;
-    let interval = Duration::from_secs(grant.expires_in) / 4;
-    Ok((
-        grant.token,
-        interval.clamp(MIN_RENEWAL_INTERVAL, MAX_RENEWAL_INTERVAL),
-    ))
+    Ok(Hold {
+        token: grant.token,
+        until: clock::now().plus(Duration::from_secs(grant.expires_in)),
+    })
 }
 
 /// Fetches and verifies a chunk of a held image. It does not enter the chunk cache, which serves other clients.

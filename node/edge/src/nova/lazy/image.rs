@@ -80,6 +80,8 @@ pub(crate) struct LazyStatus {
     pub(crate) size: u64,
     /// The bytes that can be read without the edge, including chunks of zeros.
     pub(crate) present_bytes: u64,
+    /// How long the upstream still holds an image that is being filled, which is zero if it does not.
+    pub(crate) held_for: Option<Duration>,
     /// Why the edge cannot complete the image.
     pub(crate) reason: Option<String>,
 }
@@ -180,7 +182,12 @@ impl LazyImage {
             Phase::Complete => (LazyState::Complete, 0),
             Phase::Refused(_) => (LazyState::Refused, size),
         };
+        let held_for = match self.phase() {
+            Phase::Filling(filler) => Some(filler.held_for()),
+            Phase::Idle | Phase::Starting | Phase::Complete | Phase::Refused(_) => None,
+        };
         LazyStatus {
+            held_for,
             state,
             size,
             present_bytes: size.saturating_sub(missing_bytes),
@@ -241,15 +248,7 @@ impl LazyImage {
         let Shared { nova, pacer, .. } = &*self.shared;
         let backing = self.on_disk(Self::open_backing_file).await?;
         let (is_resumed, saved) = (self.is_reserved(), self.saved.lock().clone());
-        let filler = Filler::open(
-            nova,
-            pacer,
-            self.name,
-            backing,
-            is_resumed,
-            saved.hold_token,
-        )
-        .await?;
+        let filler = Filler::open(nova, pacer, self.name, backing, is_resumed, saved.hold).await?;
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
             match is_resumed {
@@ -289,24 +288,29 @@ impl LazyImage {
     async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Duration {
         let (nova, id) = (&self.shared.nova, self.name.id);
         let granted = match filler.image.fetch_method() {
-            FetchMethod::Chunks => hold::request(nova, id).await,
-            FetchMethod::Ranges | FetchMethod::Whole => return nova.config.poll_interval,
+            FetchMethod::Chunks => hold::request(nova, id)
+                .await
+                .map_err(|cause| cause.to_string()),
+            FetchMethod::Ranges | FetchMethod::Whole => Err("it has no chunk API".to_owned()),
         };
         match granted {
-            Ok((token, delay)) => {
-                if filler.hold_token.lock().replace(token.clone()).as_ref() != Some(&token) {
-                    self.on_disk(move |image| image.save_hold_token(&token))
-                        .await;
+            Ok(hold) => {
+                let (delay, before) = (
+                    hold.renewal_delay(),
+                    filler.hold.lock().replace(hold.clone()),
+                );
+                if before.is_none_or(|before| before.token != hold.token) {
+                    self.on_disk(move |image| image.save_hold(&hold)).await;
                 }
                 delay
             }
             Err(cause) => {
-                if filler.hold_token.lock().is_none()
+                if filler.held_for().is_zero()
                     && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
                 {
                     tracing::warn!(
                         image.id = %id,
-                        %cause,
+                        cause,
                         "the upstream does not hold a lazy image; do not delete it before its copy is complete"
                     );
                 }

@@ -20,6 +20,7 @@ use crate::{
         lazy::{
             backing::{self, BackingFile},
             error::LazyError,
+            hold::Hold,
         },
     },
     state_file,
@@ -33,9 +34,9 @@ pub(super) struct SavedState {
     pub(super) size: u64,
     pub(super) disk_format: String,
     pub(super) stage: Stage,
-    /// The token of the upstream's latest hold on the image.
+    /// The upstream's latest hold on the image.
     #[serde(default)]
-    pub(super) hold_token: Option<String>,
+    pub(super) hold: Option<Hold>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +65,7 @@ impl LazyImage {
                 size,
                 disk_format,
                 stage,
-                hold_token: None,
+                hold: None,
             },
         );
         image.write_state(stage)?;
@@ -121,13 +122,13 @@ impl LazyImage {
         }
     }
 
-    /// Records the token of a new hold, unless the image's files have been removed.
-    pub(super) fn save_hold_token(&self, token: &str) -> io::Result<()> {
+    /// Records a new hold, unless the image's files have been removed.
+    pub(super) fn save_hold(&self, hold: &Hold) -> io::Result<()> {
         // After a restart the token is useless without the image's digests, which the upstream may no longer give out.
         // The periodic save repeats and logs a failure.
         drop(self.shared.nova.plane.images.save());
         let is_removed = self.is_removed.lock();
-        self.saved.lock().hold_token = Some(token.to_owned());
+        self.saved.lock().hold = Some(hold.clone());
         match *is_removed {
             true => Ok(()),
             false => self.write_state(self.stage()),
