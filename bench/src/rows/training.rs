@@ -1,5 +1,6 @@
 //! The workload of the profile-guided build (`cargo xtask pgo`). It measures nothing. It sends common requests to a
-//! node with TLS, a node that applies the policy to a member, a node with an edge in front, and a cluster.
+//! node with TLS, a node that applies the policy to a member, a node with an edge in front, a node on SQLite
+//! whose registry is then imported, and a cluster.
 //!
 //! The compiler optimizes code that never runs here for size, so add a load for each path whose speed matters. Every
 //! request must succeed, and every node must exit normally, because an instrumented binary writes its profile at exit.
@@ -13,7 +14,7 @@ use super::nodes::Nodes;
 use crate::{
     Options,
     api::Api,
-    glimpse::Glimpse,
+    glimpse::{self, Glimpse},
     harness::Content,
     load::{self, RequestPattern},
     process,
@@ -66,6 +67,7 @@ impl Workload {
         self.with_tls().context("a node with TLS")?;
         self.as_member().context("a node with trusted headers")?;
         self.with_edge().context("a node and an edge")?;
+        self.on_database().context("a node on SQLite")?;
         self.in_cluster().context("a cluster")
     }
 
@@ -110,6 +112,27 @@ impl Workload {
         self.scenario("boot", 40, &[&endpoint_option(edge.api), "--images=1"])?;
         edge.process.stop_normally()?;
         node.process.stop_normally()
+    }
+
+    fn on_database(&self) -> Result<()> {
+        let url = format!("sqlite:///{}", self.options.dir.join("glance.db").display());
+        let settings = format!("[registry]\ntype = \"sqlite\"\nurl = {url:?}\n");
+        self.run_command("migrate", &settings, &["registry", "migrate"])?;
+        let mut node = self.start("database", &settings)?;
+        self.metadata(&node)?;
+        node.process.stop_normally()?;
+        self.run_command(
+            "import",
+            "",
+            &["registry", "import", "--from", &url, "--cut-over"],
+        )
+    }
+
+    /// Runs a command of the binary with a data directory of its own.
+    fn run_command(&self, name: &str, settings: &str, words: &[&str]) -> Result<()> {
+        let data = self.options.dir.join(name);
+        let config = glimpse::configure(&data, process::free_ports()?, settings)?;
+        process::run(&mut glimpse::command(&self.options, words, &config))
     }
 
     fn in_cluster(&self) -> Result<()> {
