@@ -27,7 +27,7 @@ pub(crate) use self::{
     images::{DownloadHeaders, ImageTable, get_or_add_image},
     plane::DataPlane,
     read_ahead::ChunkStream,
-    reader::Reader,
+    reader::{Reader, WRONG_CHUNK},
     tee::Tee,
     verification::DownloadVerifier,
 };

@@ -40,7 +40,8 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter()
     .without_max_times();
 
-const WRONG_CHUNK: EdgeError = EdgeError::InvalidResponse("a chunk does not match its digest");
+pub(crate) const WRONG_CHUNK: EdgeError =
+    EdgeError::InvalidResponse("a chunk does not match its digest");
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]

@@ -15,7 +15,12 @@ use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
-    account::AccountError, caller::Caller, clock, data::Reader, error::EdgeError, nova::Nova,
+    account::AccountError,
+    caller::Caller,
+    clock,
+    data::{Reader, WRONG_CHUNK},
+    error::EdgeError,
+    nova::Nova,
 };
 
 const MAX_GRANT_BYTES: usize = 1 << 10;
@@ -81,6 +86,5 @@ pub(super) async fn fetch(reader: Reader, token: &str, index: u32) -> Result<Byt
         let chunk = batch::decode(&frame, index, len).ok()?;
         (Some(ChunkName::of([&chunk])) == digest).then_some(chunk)
     });
-    let wrong = EdgeError::InvalidResponse("a chunk does not match its digest");
-    Ok(verified.await.ok().flatten().ok_or(wrong)?)
+    Ok(verified.await.ok().flatten().ok_or(WRONG_CHUNK)?)
 }
