@@ -265,7 +265,7 @@ pub(super) struct Fetched {
 }
 
 impl Fetched {
-    /// Returns the bytes if they match the digest. Only the first call hashes them. Blocks.
+    /// Returns the bytes if they match the digest. The first call blocks while it computes the hash.
     pub(super) fn verify(&self) -> Option<&[Bytes]> {
         let compare = || ChunkName::of(&self.pieces) == self.name;
         let is_intact = *self.is_intact.get_or_init(compare);

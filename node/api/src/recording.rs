@@ -1,4 +1,4 @@
-//! Counts finished and panicked requests, for both the usual handlers and prepared reads.
+//! Records request metrics and panics. The request handlers and prepared reads both call it.
 
 use std::{any::Any, time::Duration};
 

@@ -60,7 +60,7 @@ impl Hold {
         blake3::hash(token) == blake3::hash(self.token.as_bytes())
     }
 
-    /// Returns a record from which the held data can be read. For a deleted image it is made up from the locations
+    /// Returns a record from which the held data can be read. For a deleted image it is built from the locations
     /// that wait in the deletion queue. Returns `None` if the data is gone.
     pub fn record(&self, view: &View) -> Result<Option<Arc<Image>>> {
         let image = match view.image(self.image)? {

@@ -14,7 +14,7 @@
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `snapshots` names, writes and verifies the scheduled snapshots of the registry.
 //! - `cached` tracks cached images, pins and the prefetch queue.
-//! - `holds`, `imports`, `key_deletion` and `worker_state` hold what the API shares with the workers.
+//! - `holds`, `imports`, `key_deletion` and `worker_state` contain what the API shares with the workers.
 
 pub mod base_indexes;
 pub mod cached;

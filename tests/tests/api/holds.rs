@@ -71,7 +71,7 @@ async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
     request_hold(&host, &id).await.expect(404);
     assert_held_chunk(&node, &id, &token, &data, 1).await;
 
-    // The held image is first in the deletion queue, so the reaper has passed it when the other one is gone.
+    // The reaper works in order, so the removal of the second image shows that it has skipped the held one.
     admin.remove(&id).await.expect(204);
     admin.show(&id).await.expect(404);
     admin.remove(&unheld).await.expect(204);

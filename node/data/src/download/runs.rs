@@ -43,7 +43,7 @@ struct MultiChunkRead {
     url: String,
     range: Range<u64>,
     response: tokio::sync::Mutex<RunResponse>,
-    /// When the request is closed, unless a fill takes another chunk before then.
+    /// The time at which the idle request is closed. Each chunk that is read from it postpones this.
     expires_at: Mutex<Instant>,
 }
 

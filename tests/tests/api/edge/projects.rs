@@ -179,7 +179,7 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
         client.post(EVENTS, tickets.clone()).await.expect(503);
     }
 
-    // The edge caches authorizations for ten minutes, so only an event can end this one.
+    // The edge caches authorizations for ten minutes, so an earlier refusal shows that it was notified.
     owner(&edge).download(&id).await.expect(200);
     centre.admin().remove(&id).await.expect(204);
     wait_for_download_status(&owner(&edge), &id, 404).await;

@@ -37,7 +37,7 @@ async fn from_the_last_release_an_edge_shares_chunks_with_current_edges_and_all_
     }
     assert_eq!(fetched_by(&edges).await, 24);
 
-    // The edges cache authorizations for ten minutes, so only an event can end them.
+    // The edges cache authorizations for ten minutes, so an earlier refusal shows that they were notified.
     centre.admin().remove(&id).await.expect(204);
     for edge in &edges {
         wait_for_download_status(&owner(edge), &id, 404).await;

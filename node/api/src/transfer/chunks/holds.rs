@@ -1,5 +1,5 @@
-//! `POST .../hold` and `GET .../hold/chunks`: let an edge finish an image that guests already run on, whatever happens
-//! to the image meanwhile. [`glimpse_data::holds`] stores the holds.
+//! `POST .../hold` and `GET .../hold/chunks`: let an edge finish an image that guests already run on, even if it is
+//! deleted, deactivated or made private. [`glimpse_data::holds`] stores the holds.
 //!
 //! A hold reveals nothing that its caller could not have downloaded when it was granted. It does keep data in a store
 //! without counting against a quota, so only services may hold an image that is not public.
@@ -54,7 +54,7 @@ pub(crate) async fn grant(
     Ok(responses::json(json!(grant).to_string()))
 }
 
-/// Serves chunks like `GET .../chunks`, but on the authority of a hold's token alone.
+/// Serves chunks like `GET .../chunks`, but checks a hold's token instead of an auth token and the policy.
 pub(crate) async fn chunks(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,

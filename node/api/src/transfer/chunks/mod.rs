@@ -3,8 +3,8 @@
 //! Knowing a chunk's digest never grants access to it. No endpoint looks up a chunk by digest alone: the caller must
 //! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boot_sets`), and
 //! learn when a cached authorization may have become invalid (`tickets`, `events`, `subscribers`). With
-//! `continuation`, a download through an edge outlives its auth token, and with `holds`, a lazy image outlives its
-//! record.
+//! `continuation`, a download through an edge outlives its auth token. With `holds`, an edge can finish fetching an
+//! image that has been deleted.
 
 mod batch;
 pub(crate) mod boot_sets;
