@@ -9,6 +9,8 @@ use std::{
 
 use bytes::Bytes;
 
+use crate::chunk_hasher::ChunkHasher;
+
 /// Bytes of image data in one chunk (the last of an image may be shorter).
 pub const CHUNK_SIZE: u32 = 1 << 20;
 
@@ -68,11 +70,11 @@ pub enum ChunkRef {
 impl ChunkName {
     /// Computes the digest of the concatenation of `pieces`.
     pub fn of<T: AsRef<[u8]>>(pieces: impl IntoIterator<Item = T>) -> Self {
-        let mut hasher = blake3::Hasher::new();
+        let mut hasher = ChunkHasher::default();
         for piece in pieces {
             hasher.update(piece.as_ref());
         }
-        Self(*hasher.finalize().as_bytes())
+        Self(hasher.finish())
     }
 
     /// Returns the first 64 bits of the digest, for uses where a collision is harmless.

@@ -2,6 +2,7 @@
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS, is_zero},
+    chunk_hasher::ChunkHasher,
     manifest::Manifest,
 };
 
@@ -13,7 +14,7 @@ pub struct ManifestBuilder {
     filled: usize,
     /// Hasher for the current chunk, created at its first nonzero piece. Zeros before that are only counted, so a chunk
     /// of all zeros is never hashed.
-    hasher: Option<Box<blake3::Hasher>>,
+    hasher: Option<Box<ChunkHasher>>,
 }
 
 impl ManifestBuilder {
@@ -45,10 +46,10 @@ impl ManifestBuilder {
 
     fn append_piece(&mut self, piece: &[u8]) {
         match &mut self.hasher {
-            Some(hasher) => drop(hasher.update(piece)),
+            Some(hasher) => hasher.update(piece),
             None if is_zero(piece) => {}
             None => {
-                let mut hasher = Box::<blake3::Hasher>::default();
+                let mut hasher = Box::<ChunkHasher>::default();
                 hasher.update(ZEROS.get(..self.filled).unwrap_or_default());
                 hasher.update(piece);
                 self.hasher = Some(hasher);
@@ -59,7 +60,7 @@ impl ManifestBuilder {
 
     fn end_chunk(&mut self) {
         let chunk = match self.hasher.take() {
-            Some(hasher) => ChunkRef::Data(ChunkName(*hasher.finalize().as_bytes())),
+            Some(hasher) => ChunkRef::Data(ChunkName(hasher.finish())),
             None => ChunkRef::Zero,
         };
         let len = u32::try_from(std::mem::take(&mut self.filled)).unwrap_or(CHUNK_SIZE);

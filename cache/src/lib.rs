@@ -10,7 +10,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `chunk`, `manifest`, `digest` | chunk digests, manifests, and computing both from a stream |
-//! | `chunk_buffer` | cutting a stream into chunks |
+//! | `chunk_buffer`, `chunk_hasher` | cutting a stream into chunks, and hashing a chunk that arrives in pieces |
 //! | `manifests` | durable storage of manifests in files |
 //! | `pool` | mapped slots on disk and in memory: size limits, the index, the only `unsafe` code |
 //! | `eviction`, `replay` | the eviction policy, free of I/O, and trace replay |
@@ -20,6 +20,7 @@
 mod cache;
 mod chunk;
 mod chunk_buffer;
+mod chunk_hasher;
 mod digest;
 mod errors;
 mod eviction;
@@ -41,6 +42,7 @@ pub use chunk::{
     overlapping_chunks, range_in_chunk,
 };
 pub use chunk_buffer::ChunkBuffer;
+pub use chunk_hasher::ChunkHasher;
 pub use digest::ManifestBuilder;
 pub use errors::Error;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};

@@ -7,7 +7,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_auth::Context;
-use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef, chunk_index};
+use glimpse_cache::{CHUNK_SIZE, Cache, ChunkHasher, ChunkName, ChunkRef, chunk_index};
 use glimpse_data::{
     download::{ChunkBody, locations::Locations, open::download_slot},
     manifests::{LoadedManifest, pass_progress::ChunkDigests},
@@ -51,7 +51,7 @@ pub(crate) struct Expansion {
 /// that the upload does not mistake a slow connection for a dead one.
 struct InlineEntry {
     /// The expected chunk digest and the running hash. `None` for raw bytes, which have no digest.
-    verifier: Option<(ChunkName, blake3::Hasher)>,
+    verifier: Option<(ChunkName, ChunkHasher)>,
     left: u64,
 }
 
@@ -140,7 +140,7 @@ impl Expansion {
                 })?
             }
             DeltaEntry::Inline(name) => {
-                let verifier = Some((name, blake3::Hasher::new()));
+                let verifier = Some((name, ChunkHasher::default()));
                 self.read_inline(InlineEntry { verifier, left }).await?
             }
             DeltaEntry::Raw(_) => {
@@ -214,13 +214,16 @@ impl Expansion {
         let max_len = usize::try_from(entry.left).unwrap_or(usize::MAX);
         let piece = self.read_required(max_len).await?;
         entry.left -= piece.len() as u64;
-        if let Some((name, hasher)) = &mut entry.verifier {
+        if let Some((_, hasher)) = &mut entry.verifier {
             hasher.update(&piece);
-            if entry.left == 0 && hasher.finalize() != name.0 {
-                return Err(malformed("has a chunk that does not match its digest"));
-            }
         }
-        self.inline = Some(entry).filter(|entry| entry.left > 0);
+        if entry.left > 0 {
+            self.inline = Some(entry);
+        } else if let Some((name, hasher)) = entry.verifier
+            && hasher.finish() != name.0
+        {
+            return Err(malformed("has a chunk that does not match its digest"));
+        }
         Ok(piece)
     }
 
