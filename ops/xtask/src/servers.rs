@@ -59,6 +59,7 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap("site", "network namespaces need root"));
     }
+    workspace.build()?;
     workspace.build_harness()?;
     let mut bench = Command::new(workspace.harness());
     bench.args(["edge", "--quick", "--rounds", budget.select(("1", "9"))]);

@@ -23,9 +23,9 @@ pub(crate) struct Workspace {
     pub(crate) servers: RefCell<Option<Servers>>,
 }
 
-/// Cargo arguments that build the node. Including one test target makes cargo select the same dependency features as
-/// for the tests, so the dependencies are built only once.
-const NODE: [&str; 5] = ["--workspace", "--bin", "glimpse", "--test", "bounds"];
+/// Cargo arguments that select the same dependency features as for the tests, so that the dependencies are built only
+/// once. Including one test target has that effect.
+const TEST_FEATURES: [&str; 3] = ["--workspace", "--test", "bounds"];
 
 /// The crates whose tests exercise a node from the outside.
 const BLACK_BOX: [&str; 2] = ["glimpse-tests", "glimpse-bench"];
@@ -69,7 +69,7 @@ impl Workspace {
 
     /// Builds [`Workspace::binary`]; cheap when nothing changed.
     pub(crate) fn build(&self) -> Result<(), String> {
-        command::run(self.cargo().arg("build").args(NODE))
+        self.build_debug("glimpse")
     }
 
     /// Path of the load harness binary.
@@ -77,14 +77,14 @@ impl Workspace {
         self.target.join("debug").join("glimpse-bench")
     }
 
-    /// Builds [`Workspace::harness`] with the same dependency features as [`NODE`].
+    /// Builds [`Workspace::harness`].
     pub(crate) fn build_harness(&self) -> Result<(), String> {
+        self.build_debug("glimpse-bench")
+    }
+
+    fn build_debug(&self, binary: &str) -> Result<(), String> {
         let mut cargo = self.cargo();
-        cargo
-            .arg("build")
-            .args(NODE)
-            .args(["--bin", "glimpse-bench"]);
-        command::run(&mut cargo)
+        command::run(cargo.args(["build", "--bin", binary]).args(TEST_FEATURES))
     }
 
     /// Path of the optimized node binary, which is packaged and benchmarked.
