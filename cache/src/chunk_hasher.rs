@@ -1,16 +1,15 @@
 //! Computes a chunk's digest from pieces of any size.
 //!
-//! BLAKE3 uses its widest vector instructions only for whole blocks that start at a multiple of their size. Pieces from
-//! a socket end anywhere, which can double the time of the hash. The bytes around each end are therefore collected into
-//! a whole block first.
+//! BLAKE3 uses its widest vector instructions only for complete, aligned blocks of input. Reads from a socket have
+//! arbitrary lengths, which can double the hashing time. This hasher therefore buffers each incomplete block.
 
-/// The number of bytes that BLAKE3 hashes in parallel with AVX-512. It is a multiple of that number on other CPUs.
+/// The block size. BLAKE3 hashes 16 KiB in parallel with AVX-512, and 4 or 8 KiB with narrower instructions.
 const BLOCK_BYTES: usize = 16 << 10;
 
 /// An incremental hasher for one chunk.
 #[derive(Default)]
 pub struct ChunkHasher {
-    /// Has received whole blocks only.
+    /// The hash state of all complete blocks.
     hasher: blake3::Hasher,
     /// The bytes after the last whole block.
     partial: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Records request metrics and panics. The request handlers and prepared reads both call it.
+//! Records metrics and panics for API requests, whether a handler or the fast path in `prepared` serves them.
 
 use std::{any::Any, time::Duration};
 

@@ -23,8 +23,8 @@ pub(crate) struct Workspace {
     pub(crate) servers: RefCell<Option<Servers>>,
 }
 
-/// Cargo arguments that select the same dependency features as for the tests, so that the dependencies are built only
-/// once. Including one test target has that effect.
+/// Cargo arguments for a debug build. They include a test target, so that cargo enables the same dependency features
+/// as `cargo test` and does not compile the dependencies twice.
 const TEST_FEATURES: [&str; 3] = ["--workspace", "--test", "bounds"];
 
 /// The crates whose tests exercise a node from the outside.

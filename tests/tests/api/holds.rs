@@ -71,7 +71,7 @@ async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
     request_hold(&host, &id).await.expect(404);
     assert_held_chunk(&node, &id, &token, &data, 1).await;
 
-    // The reaper works in order, so the removal of the second image shows that it has skipped the held one.
+    // The reaper deletes data in queue order. Once the second image's data is gone, it has skipped the held image.
     admin.remove(&id).await.expect(204);
     admin.show(&id).await.expect(404);
     admin.remove(&unheld).await.expect(204);

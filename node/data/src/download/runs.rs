@@ -43,7 +43,7 @@ struct MultiChunkRead {
     url: String,
     range: Range<u64>,
     response: tokio::sync::Mutex<RunResponse>,
-    /// The time at which the idle request is closed. Each chunk that is read from it postpones this.
+    /// The idle deadline, at which the request is closed. Reading a chunk from the response resets it.
     expires_at: Mutex<Instant>,
 }
 

@@ -54,7 +54,7 @@ pub(crate) async fn grant(
     Ok(responses::json(json!(grant).to_string()))
 }
 
-/// Serves chunks like `GET .../chunks`, but checks a hold's token instead of an auth token and the policy.
+/// Serves chunks like `GET .../chunks`. The token from `POST .../hold` replaces authentication and the policy check.
 pub(crate) async fn chunks(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
