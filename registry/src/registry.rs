@@ -60,14 +60,6 @@ pub struct Confirmed {
     index: LogIndex,
 }
 
-impl Confirmed {
-    /// Returns the log position. If two confirmations have the same one, no write was acknowledged between them that
-    /// the first did not already cover.
-    pub fn index(&self) -> LogIndex {
-        self.index
-    }
-}
-
 /// The identity, clock and sequence counter that this process puts in command envelopes.
 struct Proposer {
     clock: Arc<dyn Clock>,

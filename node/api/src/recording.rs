@@ -1,4 +1,4 @@
-//! Records metrics and panics for API requests, whether a handler or the fast path in `prepared` serves them.
+//! Records metrics and panics for API requests, whether a handler or a prepared read serves them.
 
 use std::{any::Any, time::Duration};
 

@@ -70,7 +70,7 @@ impl AccessLogEntry {
     /// Starts the log line and the span for a request that arrived at `started`, once it is certain that a prepared
     /// read responds to it. Returns `None` if the log is off and the request is not sampled.
     #[inline]
-    pub fn begun_at(
+    pub fn begin_if_recorded(
         started: Instant,
         log: &'static AccessLog,
         request: &Request<()>,
@@ -86,9 +86,13 @@ impl AccessLogEntry {
         Some(entry)
     }
 
-    /// Writes the entry for a response whose whole body is handed to the connection at once.
-    pub fn complete(mut self, status: StatusCode, bytes: u64) {
+    /// Records a response whose whole body is handed to the connection at once.
+    pub fn record_whole_response(&mut self, status: StatusCode, bytes: u64) {
         (self.status, self.bytes) = (status.as_u16(), bytes);
+    }
+
+    /// Writes the entry for a response that the connection has written completely.
+    pub fn complete(mut self) {
         self.outcome = Some("complete");
     }
 

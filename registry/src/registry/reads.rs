@@ -84,6 +84,12 @@ impl Registry {
         Ok(self.reader.has_note(key)?)
     }
 
+    /// Returns the index of the last entry that this node has applied. It changes together with the records, whereas a
+    /// confirmed position may lag behind records that other readers have already seen.
+    pub fn applied_index(&self) -> LogIndex {
+        self.reader.applied_index()
+    }
+
     /// Returns the state machine time of the last entry that this node has applied.
     pub fn time(&self) -> Timestamp {
         self.reader.time()

@@ -127,6 +127,40 @@ async fn a_response_that_may_vary_is_not_prepared() {
 }
 
 #[tokio::test]
+async fn a_connection_does_not_keep_a_large_record() {
+    let node = Node::start().await;
+    let (id, _) = warm_image(&node, &Persona::admin(), json!({"a": "x".repeat(9000)})).await;
+    let mut record = Reader::of_record(&node, &id, "").await;
+    record.assert_never_prepared(&node).await;
+    let mut data = Reader::of_data(&node, &id, "").await;
+    data.assert_never_prepared(&node).await;
+}
+
+#[tokio::test]
+async fn a_prepared_range_that_the_client_abandons_is_logged_as_left() {
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, REQUEST_ID).await;
+    reader.prepare(&node).await;
+    // The responses do not fit into the sockets' buffers.
+    let requests = reader.request(&format!("bytes=0-{}", MIB - 1)).repeat(50);
+    reader.exchange(&requests).await;
+    drop(reader);
+    eventually("the lost response is logged", async || {
+        let log = node.log();
+        let mut lines = log.lines().filter(|line| line.contains("req-same"));
+        lines
+            .any(|line| line.contains(r#""outcome":"left""#))
+            .then_some(())
+    })
+    .await;
+    eventually("the lost response is counted", async || {
+        (node.metric("download_left_total").await == 1.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_prepared_range_is_counted_logged_traced_and_explained() {
     const COUNTERS: [(&str, f64); 6] = [
         ("http_prepared_responses_total", 1.0),

@@ -17,6 +17,10 @@ use crate::{authorize, state::ApiState, transfer::image_data};
 /// prepared read can delay the 503 of a node without a quorum.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// Maximum size of the record of a prepared read, and of its JSON. An idle connection keeps both, and no memory budget
+/// counts them.
+pub(super) const MAX_RECORD_BYTES: usize = 8 << 10;
+
 /// What a handler's response depends on, besides the request and its caller. It is read before the handler runs, so
 /// if it is unchanged at any later time, the handler has seen the same.
 pub(super) struct Inputs {
@@ -26,7 +30,8 @@ pub(super) struct Inputs {
 }
 
 impl Inputs {
-    /// Returns `None` if the image is unknown here, or if the response could change without a change of these inputs.
+    /// Returns `None` if the image is unknown here or has a large record, or if the response could change without a
+    /// change of these inputs.
     pub(super) fn read(app: &ApiState, id: ImageId) -> Option<Self> {
         // With a database, each request waits for a query, which a prepared read would not save.
         if app.config.registry.is_database() {
@@ -37,9 +42,20 @@ impl Inputs {
             rules: app.policy.rules(),
             image: app.registry.image_local(id).ok()??,
         };
-        let is_repeatable = location_repair::is_valid(&app.stores, &inputs.image);
+        let is_repeatable = record_bytes(&inputs.image) <= MAX_RECORD_BYTES
+            && location_repair::never_needs_repair(&app.stores, &inputs.image);
         is_repeatable.then_some(inputs)
     }
+}
+
+/// Returns the approximate size of a record in memory, including its locations.
+fn record_bytes(image: &Image) -> usize {
+    let locations = image.locations.iter().map(|location| {
+        let metadata = location.metadata.iter();
+        let metadata = metadata.map(|(key, value)| key.len() + value.len());
+        location.url.len() + metadata.sum::<usize>()
+    });
+    image.weight() + locations.sum::<usize>()
 }
 
 /// The handlers' decision that a caller may read an image.
@@ -84,8 +100,8 @@ impl Decision {
         self.inputs.image.id
     }
 
-    /// Returns true if the decision holds after every write that any node has acknowledged before this call.
-    pub(super) async fn still_holds(&mut self, app: &ApiState) -> bool {
+    /// Returns true if the decision is valid after every write that was acknowledged or visible before this call.
+    pub(super) async fn is_current(&mut self, app: &ApiState) -> bool {
         let confirmed = match &app.cluster {
             None => app.registry.confirm().await.ok(),
             Some(cluster) if cluster.has_lost_data_dir() => None,
@@ -97,11 +113,12 @@ impl Decision {
         let Some(now) = confirmed else {
             return false;
         };
-        if self.checked_at != Some(now.index()) {
+        let applied = app.registry.applied_index();
+        if self.checked_at != Some(applied) {
             if !self.has_same_record(app, now) {
                 return false;
             }
-            self.checked_at = Some(now.index());
+            self.checked_at = Some(applied);
         }
         app.config.version() == self.inputs.config_version
             && app.policy.is_current(&self.inputs.rules)

@@ -13,16 +13,15 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::download::cached_ranges::{CachedRanges, MAX_RANGE_BYTES};
 use glimpse_http::{access::AccessLogEntry, serve::Client};
-use http::{Request, StatusCode, header};
+use http::{HeaderValue, Request, StatusCode, header};
 use http_body::Body as _;
 
 use self::{
-    decision::{Decision, Inputs},
+    decision::{Decision, Inputs, MAX_RECORD_BYTES},
     reads::{Content, PreparedImageRead},
 };
 use crate::{
     images::image_view,
-    memory::MAX_UNCOUNTED_BYTES,
     resource::Resource,
     service::Api,
     transfer::{
@@ -56,7 +55,7 @@ pub(crate) struct Candidate {
 impl Candidate {
     /// Returns `None` unless the connection is repeating a show or a range request that could be prepared.
     pub(crate) fn of(api: &Api, client: &Client, request: &Request<Body>) -> Option<Box<Self>> {
-        if !client.is_repeating(request) {
+        if !client.count_repetition(request) {
             return None;
         }
         let (app, headers) = (&api.app, request.headers());
@@ -73,13 +72,10 @@ impl Candidate {
         {
             return None;
         }
+        client.record_attempt();
         let inputs = Inputs::read(app, id)?;
-        let mut head = Request::new(());
-        *head.uri_mut() = request.uri().clone();
-        *head.version_mut() = request.version();
-        *head.headers_mut() = headers.clone();
         Some(Box::new(Self {
-            request: head,
+            request: copy_head(request)?,
             is_range: file.is_some(),
             inputs,
             context: None,
@@ -131,10 +127,10 @@ impl Candidate {
             let ranges = CachedRanges::new(&app.plane, image, project, client.address())?;
             (headers.get(header::ETAG) == Some(ranges.etag())).then_some(Content::Ranges(ranges))?
         } else {
-            if length > MAX_UNCOUNTED_BYTES as u64 {
+            if length > MAX_RECORD_BYTES as u64 {
                 return None;
             }
-            let mut json = Vec::with_capacity(image_view::TYPICAL_JSON_BYTES);
+            let mut json = Vec::with_capacity(length as usize);
             image_view::write(&mut json, app, &context, image);
             (json.len() as u64 == length).then(|| Content::Record(json.into()))?
         };
@@ -151,4 +147,17 @@ impl Candidate {
             content,
         })
     }
+}
+
+/// Copies the head of a request. A clone would keep the connection's whole read buffer in memory.
+fn copy_head(request: &Request<Body>) -> Option<Request<()>> {
+    let mut head = Request::new(());
+    *head.uri_mut() = request.uri().to_string().parse().ok()?;
+    *head.version_mut() = request.version();
+    for (name, value) in request.headers() {
+        let mut copy = HeaderValue::from_bytes(value.as_bytes()).ok()?;
+        copy.set_sensitive(value.is_sensitive());
+        head.headers_mut().append(name, copy);
+    }
+    Some(head)
 }

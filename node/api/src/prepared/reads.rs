@@ -69,7 +69,7 @@ impl PreparedImageRead {
             let Ok(id) = adopt_or_generate(sent_id.as_ref(), limits.max_request_id_length) else {
                 break;
             };
-            if !self.decision.still_holds(app).await {
+            if !self.decision.is_current(app).await {
                 break;
             }
             let pieces;
@@ -102,24 +102,30 @@ impl PreparedImageRead {
             if let Some(token) = &self.decision.token {
                 token.count_hit();
             }
-            if let Some(mut line) = AccessLogEntry::begun_at(started, self.log, &self.request, &id)
-            {
+            let mut line = AccessLogEntry::begin_if_recorded(started, self.log, &self.request, &id);
+            if let Some(line) = &mut line {
                 line.route = self.route;
                 line.client = Some(connection.client().clone());
                 line.caller = Some(self.decision.context.clone());
                 line.image = Some(self.decision.image());
                 line.chunks = chunks;
-                line.complete(
-                    self.status,
-                    body.iter().map(|piece| piece.len() as u64).sum(),
-                );
+                let bytes = body.iter().map(|piece| piece.len() as u64).sum();
+                line.record_whole_response(self.status, bytes);
             }
             let parts = ResponseParts {
                 request_id: &id,
                 content_range,
                 body,
             };
-            connection.respond(&parts).await?;
+            if let Err(error) = connection.respond(&parts).await {
+                if let Content::Ranges(ranges) = &self.content {
+                    ranges.record_left();
+                }
+                return Err(error);
+            }
+            if let Some(line) = line {
+                line.complete();
+            }
         }
         Ok(())
     }

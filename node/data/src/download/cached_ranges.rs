@@ -1,7 +1,11 @@
 //! Reads small ranges of one image from the cache, for a client that asks for many. The manifest and the locations are
 //! looked up once. Each range is counted and read ahead like any other download (`accounting`).
 
-use std::{net::IpAddr, ops::Range, sync::Arc};
+use std::{
+    net::IpAddr,
+    ops::Range,
+    sync::{Arc, Weak},
+};
 
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, overlapping_chunks};
@@ -22,7 +26,10 @@ pub const MAX_RANGE_BYTES: u64 = CHUNK_SIZE as u64;
 /// One client's access to the cached chunks of one image. Authorization is the caller's job.
 pub struct CachedRanges {
     plane: Arc<DataPlane>,
-    known: Arc<LoadedManifest>,
+    /// Weak, so that an idle client does not keep the manifest in memory beyond `cache.manifest_memory`.
+    known: Weak<LoadedManifest>,
+    length: u64,
+    etag: HeaderValue,
     locations: Arc<Locations>,
 }
 
@@ -34,7 +41,11 @@ impl CachedRanges {
         project: Option<&str>,
         client: IpAddr,
     ) -> Option<Self> {
-        let known = plane.data.manifests.in_memory(image.manifest.as_ref()?)?;
+        let known = plane
+            .data
+            .manifests
+            .in_memory(image.manifest.as_ref()?)?
+            .ok()?;
         let mut stores = image
             .locations
             .iter()
@@ -49,28 +60,30 @@ impl CachedRanges {
         };
         Some(Self {
             plane: Arc::clone(plane),
-            known: known.ok()?,
+            known: Arc::downgrade(&known),
+            length: known.manifest.length(),
+            etag: known.etag.clone(),
             locations: Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader)),
         })
     }
 
     /// Returns the size of the image data in bytes.
     pub fn length(&self) -> u64 {
-        self.known.manifest.length()
+        self.length
     }
 
     /// Returns the data's `ETag`.
     pub fn etag(&self) -> &HeaderValue {
-        &self.known.etag
+        &self.etag
     }
 
     /// Returns the bytes of a non-empty range within the image, and records the download. The second piece is empty
     /// unless the range crosses into another chunk.
     ///
-    /// Never waits. Returns `None` and records no download if the range is too long, a chunk is not ready in the cache,
-    /// no download permit is free, or downloads must be reported as events.
+    /// Never waits. Returns `None` and records no download if the range is too long, the manifest has left memory, a
+    /// chunk is not ready in the cache, no download permit is free, or downloads must be reported as events.
     pub fn read(&self, range: &Range<u64>, chunks: &Arc<ChunkUse>) -> Option<[Bytes; 2]> {
-        let (plane, known, locations) = (&self.plane, &self.known, &self.locations);
+        let (plane, known, locations) = (&self.plane, &self.known.upgrade()?, &self.locations);
         let project = locations.reader().project.as_deref();
         // A body holds its permit until the connection has its last bytes. Here that is at once, so none is taken.
         if range.end - range.start > MAX_RANGE_BYTES
@@ -80,7 +93,7 @@ impl CachedRanges {
             return None;
         }
         let indexes = overlapping_chunks(range);
-        let pieces = self.read_pieces(range, &indexes, chunks)?;
+        let pieces = self.read_pieces(known, range, &indexes, chunks)?;
         let found = accounting::find_stream(plane, locations, range);
         let stream = found.as_ref().map(|(stream, _)| stream);
         accounting::record_request(chunks, stream);
@@ -93,23 +106,30 @@ impl CachedRanges {
         Some(pieces)
     }
 
+    /// Records that the connection ended before the client had all of the last range.
+    pub fn record_left(&self) {
+        self.plane.data.counters.downloads_left.add(1);
+    }
+
     /// Returns the parts of the one or two chunks at `indexes` that are within `range`.
     fn read_pieces(
         &self,
+        known: &LoadedManifest,
         range: &Range<u64>,
         indexes: &Range<u32>,
         chunks: &ChunkUse,
     ) -> Option<[Bytes; 2]> {
-        let manifest = &self.known.manifest;
+        let manifest = &known.manifest;
         let read = |index: u32| {
-            let chunk = accounting::read_hit(&self.plane, &self.known, index, chunks)?;
+            let chunk = accounting::read_hit(&self.plane, known, index, chunks)?;
             accounting::trim_to_range(chunk, index, manifest.chunk_len(index), range).ok()
         };
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);
         if first == last {
             return Some([read(first)?, Bytes::new()]);
         }
-        // A successful lookup counts as a cache hit, so make none if the second chunk is missing.
+        // A successful lookup counts as a cache hit, so make none if the second chunk is missing. If that chunk only
+        // needs verification, the usual handler counts the first chunk's hit again.
         if let ChunkRef::Data(name) = manifest.chunk(last)
             && self.plane.cache.count_held(&[name]) == 0
         {

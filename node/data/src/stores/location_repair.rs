@@ -51,7 +51,7 @@ pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
 }
 
 /// Returns true if none of the image's locations will ever need repair under this configuration.
-pub fn is_valid(stores: &Stores, image: &Image) -> bool {
+pub fn never_needs_repair(stores: &Stores, image: &Image) -> bool {
     let is_valid =
         |at: &Location| stores.get(&at.store).is_some() && strip_credentials(&at.url).is_none();
     image.locations.iter().all(is_valid)
@@ -59,7 +59,9 @@ pub fn is_valid(stores: &Stores, image: &Image) -> bool {
 
 /// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
 pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
-    if is_valid(stores, image) || !matches!(image.status, Status::Active | Status::Deactivated) {
+    if never_needs_repair(stores, image)
+        || !matches!(image.status, Status::Active | Status::Deactivated)
+    {
         return None;
     }
     let mut locations = Vec::new();

@@ -47,11 +47,7 @@ impl Metrics {
         status: http::StatusCode,
         duration: Duration,
     ) {
-        let labels = request_labels(route, method, status);
-        self.http_requests.get_or_create(&labels).inc();
-        self.http_request_duration
-            .get_or_create(&RouteLabel { route })
-            .observe(duration.as_secs_f64());
+        self.route(route, method, status).record(duration);
     }
 
     /// Looks up the metrics that [`Metrics::request`] updates for these arguments.
@@ -61,7 +57,11 @@ impl Metrics {
         method: &http::Method,
         status: http::StatusCode,
     ) -> RouteMetrics {
-        let labels = request_labels(route, method, status);
+        let labels = RequestLabels {
+            route,
+            method: method_label(method),
+            status: status_class(status),
+        };
         RouteMetrics {
             requests: self.http_requests.get_or_create_owned(&labels),
             duration: self
@@ -100,18 +100,6 @@ impl Metrics {
 pub(super) fn unix_seconds() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX)
-}
-
-fn request_labels(
-    route: &'static str,
-    method: &http::Method,
-    status: http::StatusCode,
-) -> RequestLabels {
-    RequestLabels {
-        route,
-        method: method_label(method),
-        status: status_class(status),
-    }
 }
 
 fn method_label(method: &http::Method) -> &'static str {

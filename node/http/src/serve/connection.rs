@@ -281,6 +281,7 @@ impl<S: Service> ListenerState<S> {
                     .is_ready()
             {
                 finishing = true;
+                client.handover().cancel();
                 Pin::new(&mut connection).graceful_shutdown();
                 ended = Pin::new(&mut connection).poll(context);
             }

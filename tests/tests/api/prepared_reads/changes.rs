@@ -1,9 +1,9 @@
-//! Tests that an acknowledged change affects the very next request of a connection with a prepared read.
+//! Tests that a change affects the very next request of a connection with a prepared read.
 
 use std::fs;
 
 use glimpse_tests::{Node, Persona, Setup, eventually};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::reader::{Reader, any_image, identity, warm_image};
 use crate::{
@@ -96,6 +96,43 @@ async fn a_change_through_another_node_affects_the_next_request() {
     let nodes = cluster::start_each(3, setup).await;
     let leader = cluster::leader(&nodes).await;
     assert_changes_take_effect(&nodes[leader], &nodes[(leader + 1) % 3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_another_connection_has_seen_affects_the_next_request() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    // Writes to large records keep the node busy between applying a change and acknowledging it.
+    let large = Value::from_iter((0..12).map(|number| (format!("p{number}"), "x".repeat(60_000))));
+    let mut written = vec![id.clone()];
+    for _ in 0..3 {
+        written.push(client.create_queued(large.clone()).await);
+    }
+    let writers = written.into_iter().map(|id| {
+        let client = node.client();
+        tokio::spawn(async move {
+            for value in 1..=60 {
+                client
+                    .replace(&id, "min_ram", json!(value))
+                    .await
+                    .expect(200);
+            }
+        })
+    });
+    let writers = Vec::from_iter(writers);
+    // A request with a query is never prepared.
+    let mut usual = Reader::of_record(&node, &format!("{id}?usual"), "").await;
+    let mut repeated = Reader::of_record(&node, &id, "").await;
+    while !writers.iter().all(|writer| writer.is_finished()) {
+        let first = usual.get().await.json()["min_ram"].as_u64();
+        let second = repeated.get().await.json()["min_ram"].as_u64();
+        assert!(first <= second, "read {second:?} after {first:?}");
+    }
+    for writer in writers {
+        writer.await.unwrap();
+    }
+    assert_eq!(repeated.prepare(&node).await.json()["min_ram"], 60);
 }
 
 #[tokio::test]

@@ -31,6 +31,21 @@ async fn pipelined_requests_get_their_responses_in_order() {
 }
 
 #[tokio::test]
+async fn health_checks_do_not_delay_a_prepared_read() {
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::of_data(&node, &id, "").await;
+    for _ in 0..100 {
+        reader
+            .exchange("GET /healthcheck HTTP/1.1\r\nHost: a\r\n\r\n")
+            .await;
+    }
+    reader.get().await;
+    reader.get().await;
+    assert!(reader.probe(&node).await.1);
+}
+
+#[tokio::test]
 async fn a_request_may_arrive_in_two_parts() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;

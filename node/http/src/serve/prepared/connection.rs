@@ -18,11 +18,11 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use super::{MAX_READS, Offer, RepeatedRequest, RequestTemplate, ResponseParts, ResponseTemplate};
+use super::{
+    MAX_READS, Offer, READ_BUFFER, RepeatedRequest, RequestTemplate, ResponseParts,
+    ResponseTemplate,
+};
 use crate::serve::{Client, CountedStream};
-
-/// Maximum number of bytes that are read at once. A longer request is left to hyper.
-const READ_BUFFER: usize = 8 << 10;
 
 /// The prepared reads of one connection, newest first. They are kept while hyper serves the connection, which is safe
 /// because each checks for every request that it is still valid.
@@ -91,7 +91,8 @@ impl Offers {
                 response: &mut offer.response,
             };
             offer.read.serve(connection).await?;
-            if io.request_bytes > 0 {
+            let has_declined = io.request_bytes > 0;
+            if has_declined {
                 self.0.remove(index);
                 break;
             }

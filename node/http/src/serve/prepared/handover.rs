@@ -59,7 +59,7 @@ impl fmt::Debug for Handover {
 impl Client {
     /// Counts the GET requests for each of the last few paths on this connection. Returns true when the count of this
     /// request's path reaches the threshold for offering a prepared read.
-    pub fn is_repeating<B>(&self, request: &Request<B>) -> bool {
+    pub fn count_repetition<B>(&self, request: &Request<B>) -> bool {
         let path = request.uri().path();
         let state = &mut *self.handover().state.lock();
         if request.method() != Method::GET || !(1..=MAX_PATH_BYTES).contains(&path.len()) {
@@ -81,12 +81,17 @@ impl Client {
             return false;
         }
         *repetitions = 0;
-        state.doublings = (state.doublings + 1).min(MAX_DOUBLINGS);
         true
     }
 
+    /// Records an attempt to prepare a read. Unless it serves a request, the next one needs twice as many repetitions.
+    pub fn record_attempt(&self) {
+        let doublings = &mut self.handover().state.lock().doublings;
+        *doublings = (*doublings + 1).min(MAX_DOUBLINGS);
+    }
+
     /// Offers `read` for the requests that follow `response`, whose headers must be final. The offer is ignored if the
-    /// request has a body or may end the connection.
+    /// request has a body or a long head, or may end the connection.
     pub fn offer<B>(
         &self,
         read: Box<dyn PreparedRead>,

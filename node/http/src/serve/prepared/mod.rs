@@ -21,6 +21,9 @@ pub(super) use self::{connection::Offers, handover::Handover};
 /// Maximum number of prepared reads that a connection keeps, and of paths whose repetitions it counts.
 const MAX_READS: usize = 4;
 
+/// Maximum number of bytes that are read at once. A longer request is left to hyper.
+const READ_BUFFER: usize = 8 << 10;
+
 /// The part of a service that responds to repetitions of one request.
 pub trait PreparedRead: Send {
     /// Responds to the connection's requests for as long as it can. If [`PreparedConnection::next_request`] has

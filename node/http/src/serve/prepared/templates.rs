@@ -13,6 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Request, Version, header};
 
+use super::READ_BUFFER;
 use crate::{range, request_id::REQUEST_ID};
 
 /// The request headers that announce a body or change what happens on the connection.
@@ -46,12 +47,16 @@ pub struct RepeatedRequest<'a> {
 }
 
 impl RequestTemplate {
-    /// Returns `None` unless the request is a bodiless one that keeps an HTTP/1.1 connection open.
+    /// Returns `None` unless the request is a short, bodiless one that keeps an HTTP/1.1 connection open.
     pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
         let headers = request.headers();
         let keeps_alive =
             |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"keep-alive");
+        let header_bytes = headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
         let is_plain = request.version() == Version::HTTP_11
+            && header_bytes.sum::<usize>() < READ_BUFFER
             && headers.len() == headers.keys_len()
             && headers.get(header::CONNECTION).is_none_or(keeps_alive)
             && !FRAMING_HEADERS
