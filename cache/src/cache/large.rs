@@ -51,9 +51,8 @@ impl Cache {
     fn admit_to_disk(&self, name: ChunkName, pieces: &[Bytes], victims: Victims) -> Option<Filled> {
         let written = self.pool.write_unnamed(pieces, victims);
         let unnamed = written.inspect_err(record_write_failure).ok()??;
-        let slot = self.pool.publish(unnamed, name);
         Some(Filled {
-            bytes: self.pool.slot_table.bytes(&slot)?,
+            bytes: self.pool.publish_and_pin(unnamed, name)?,
             pooled: true,
             unwritten_slot: None,
         })

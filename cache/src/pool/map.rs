@@ -174,7 +174,10 @@ pub(super) fn open_memory(slots: u32) -> io::Result<(Vec<SlotHandle>, bool)> {
             "cannot lock the memory cache, so it may be swapped out; raise RLIMIT_MEMLOCK to prevent that"
         );
     }
-    Ok((slot_handles(&segment, 0, slots), locked == 0))
+    // Only mapped pages are locked, and kernels before 5.14 cannot map a slot's pages when it is written.
+    let can_populate = segment.map.advise_range(Advice::PopulateRead, 0, 0).is_ok();
+    let is_locked = locked == 0 && can_populate;
+    Ok((slot_handles(&segment, 0, slots), is_locked))
 }
 
 /// Returns the options for mapping a file of `slots` slots.

@@ -56,6 +56,17 @@ impl Pool {
         slot
     }
 
+    /// Publishes a chunk and returns a slice that pins it. Returns `None` if the chunk was cached already, in a slot
+    /// that must be verified first.
+    pub(crate) fn publish_and_pin(&self, unnamed: UnnamedSlot, name: ChunkName) -> Option<Bytes> {
+        let number = unnamed.handle.number();
+        let slot = self.publish(unnamed, name);
+        match slot.number() == number {
+            true => Some(slot.pin()),
+            false => self.slot_table.bytes(&slot),
+        }
+    }
+
     /// Publishes a chunk that no client has asked for. For eviction, its first read then counts like a fill.
     pub(crate) fn publish_unread(&self, unnamed: UnnamedSlot, name: ChunkName) {
         let number = unnamed.handle.number();

@@ -78,6 +78,21 @@ async fn a_large_chunk_is_served_from_the_disk_tier_and_verified_again_after_it_
     assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
+// The paused clock keeps a slow write from timing out.
+#[tokio::test(start_paused = true)]
+async fn a_large_chunk_skips_the_memory_tier_even_if_every_read_is_verified() {
+    let dir = dir_on_disk();
+    let config = Config {
+        memory: MIB as u64,
+        audit_interval: Duration::ZERO,
+        ..config(dir.path(), 4)
+    };
+    let (cache, (name, data)) = (Cache::open(config).unwrap(), full_chunk(0));
+    let source = Arc::new(LargeSource(CountingSource::new(data.clone()), Keep::Both));
+    assert!(cache.read(name, CHUNK_SIZE, source).await.unwrap() == data);
+    assert_eq!(cache.whereabouts(name), Whereabouts::Disk);
+}
+
 #[tokio::test]
 async fn a_large_chunk_with_the_wrong_digest_is_not_stored() {
     let dir = dir_on_disk();
