@@ -160,7 +160,7 @@ impl ReadLimiter {
     /// raise the limit too, or it would stay low after an outage.
     pub(crate) fn note_untimed(&self) {
         self.permits
-            .with_policy(|policy, in_use| policy.limit.record_untimed_read(in_use));
+            .with_policy(|policy, in_use| policy.limit.record_untimed_read(in_use, Instant::now()));
     }
 
     /// Returns the recent average time to get a chunk, including the wait for a permit.
@@ -271,6 +271,8 @@ struct AdaptiveLimit {
     was_full: bool,
     /// The number of reads without a time that found all permits in use, since they last raised the limit.
     untimed_reads: usize,
+    /// When timed reads last found the store saturated. Untimed reads do not raise the limit for a while afterwards.
+    saturated_at: Option<Instant>,
 }
 
 impl AdaptiveLimit {
@@ -283,6 +285,7 @@ impl AdaptiveLimit {
             reads: (0, Duration::ZERO),
             was_full: false,
             untimed_reads: 0,
+            saturated_at: None,
         }
     }
 
@@ -305,6 +308,7 @@ impl AdaptiveLimit {
         let queued = self.permits as f64 * (1.0 - shortest / average.max(f64::MIN_POSITIVE));
         if queued > TARGET_QUEUE_DEPTH.1 {
             self.permits -= 1;
+            self.saturated_at = Some(now);
         } else if queued < TARGET_QUEUE_DEPTH.0 && self.was_full {
             self.permits = (self.permits + 1).min(self.max_permits);
         }
@@ -312,7 +316,11 @@ impl AdaptiveLimit {
         self.was_full = false;
     }
 
-    fn record_untimed_read(&mut self, in_use: usize) {
+    fn record_untimed_read(&mut self, in_use: usize, now: Instant) {
+        let is_recent = |at: Instant| now.duration_since(at) <= MIN_LATENCY_WINDOW;
+        if self.saturated_at.is_some_and(is_recent) {
+            return;
+        }
         self.untimed_reads += usize::from(in_use >= self.permits);
         if self.untimed_reads >= self.permits {
             self.permits = (self.permits + 1).min(self.max_permits);
@@ -432,9 +440,20 @@ mod tests {
     fn untimed_reads_restore_the_limit_after_an_outage_if_it_is_reached() {
         let mut limit = AdaptiveLimit::new(16);
         (0..20).for_each(|_| limit.record_failure());
-        (0..200).for_each(|_| limit.record_untimed_read(1));
+        (0..200).for_each(|_| limit.record_untimed_read(1, Instant::now()));
         assert_eq!(limit.permits, 2);
-        (0..200).for_each(|_| limit.record_untimed_read(16));
+        (0..200).for_each(|_| limit.record_untimed_read(16, Instant::now()));
+        assert_eq!(limit.permits, 16);
+    }
+
+    #[test]
+    fn untimed_reads_do_not_raise_the_limit_while_the_store_is_saturated() {
+        let (mut limit, now) = (AdaptiveLimit::new(16), Instant::now());
+        limit.record_read(Duration::from_millis(1), 1, now);
+        (0..15).for_each(|_| limit.record_read(Duration::from_secs(1), 16, now));
+        (0..200).for_each(|_| limit.record_untimed_read(16, now));
+        assert_eq!(limit.permits, 15);
+        (0..200).for_each(|_| limit.record_untimed_read(16, now + 2 * MIN_LATENCY_WINDOW));
         assert_eq!(limit.permits, 16);
     }
 

@@ -93,18 +93,13 @@ impl Config {
         ])
     }
 
-    /// Returns true if the endpoint belongs to AWS.
-    pub(super) fn is_aws(&self) -> bool {
-        self.endpoint
-            .trim_end_matches('/')
-            .ends_with(".amazonaws.com")
-    }
-
     /// Returns the URL of the bucket.
     pub(super) fn bucket_url(&self) -> String {
         let (endpoint, bucket) = (self.endpoint.trim_end_matches('/'), &self.bucket);
         let in_host = match self.addressing {
-            Addressing::Auto => self.is_aws() && !bucket.contains(['.', '_']),
+            Addressing::Auto => {
+                endpoint.ends_with(".amazonaws.com") && !bucket.contains(['.', '_'])
+            }
             Addressing::Path => false,
             Addressing::Virtual => true,
         };

@@ -85,7 +85,7 @@ impl Store for S3Store {
             one_server: true,
             // A gateway such as Ceph's authenticates each request and looks up its object again. AWS limits the rate of
             // each connection, so concurrent short ranges suit it better.
-            long_ranges: !self.config.is_aws(),
+            long_ranges: !self.config.endpoint.contains(".amazonaws.com"),
             ..Capabilities::default()
         }
     }

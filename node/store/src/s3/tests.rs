@@ -32,6 +32,8 @@ fn every_server_but_aws_is_read_in_long_ranges() {
     for (endpoint, expected) in [
         ("http://s3.example:8443/", true),
         ("https://s3.eu-west-1.amazonaws.com/", false),
+        ("https://s3.eu-west-1.amazonaws.com:443", false),
+        ("https://s3.cn-north-1.amazonaws.com.cn", false),
     ] {
         let mut config = config();
         endpoint.clone_into(&mut config.endpoint);
