@@ -52,7 +52,7 @@ pub(crate) struct Peer {
     /// True if this edge has had reason to doubt its view of the peer since the peer's last check.
     is_disputed: bool,
     /// True if the peer has responded without a digest, as an edge of release 8c8fe7e does.
-    lacks_list: bool,
+    lacks_member_list: bool,
 }
 
 impl Peer {
@@ -63,7 +63,7 @@ impl Peer {
             neighbour_rank: rand::random(),
             merged_digest: None,
             is_disputed: false,
-            lacks_list: false,
+            lacks_member_list: false,
         }
     }
 
@@ -100,7 +100,7 @@ impl MemberList {
 pub(super) fn neighbours(own_id: u64, peers: &[Peer]) -> Vec<usize> {
     let is_candidate = |at: &usize| {
         let peer = &peers[*at];
-        peer.is_up() && !peer.lacks_list && peer.id != Some(own_id)
+        peer.is_up() && !peer.lacks_member_list && peer.id != Some(own_id)
     };
     let mut chosen = Vec::from_iter((0..peers.len()).filter(is_candidate));
     let distance = |at: &usize| peers[*at].id.map(|id| id.wrapping_sub(own_id));
@@ -115,7 +115,7 @@ fn choose_checks(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
     let mut retried = Vec::from_iter((0..peers.len()).filter(|&at| !peers[at].is_up()));
     retried.sort_by_cached_key(|_| rand::random::<u64>());
     retried.truncate(MAX_RETRIED_PEERS);
-    let is_due = |peer: &Peer| peer.is_disputed || (peer.lacks_list && peer.is_up());
+    let is_due = |peer: &Peer| peer.is_disputed || (peer.lacks_member_list && peer.is_up());
     let due = (0..peers.len()).filter(|&at| is_due(&peers[at]));
     let regular = neighbours(own_id, peers).into_iter().chain(retried);
     regular.chain(due).collect()
@@ -135,12 +135,16 @@ pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
         let id = probe.and_then(|probe| parse_number(probe.body()));
         let digest = probe.and_then(|probe| probe.headers().get(MEMBERS_DIGEST));
         let digest = digest.and_then(|digest| parse_number(digest.as_bytes()));
-        let lacks_list = id.map_or(peer.lacks_list, |_| digest.is_none());
-        if peer.is_disputed || lacks_list != peer.lacks_list || (id.is_some() && id != peer.id) {
+        let lacks_member_list = id.map_or(peer.lacks_member_list, |_| digest.is_none());
+        if peer.is_disputed
+            || lacks_member_list != peer.lacks_member_list
+            || (id.is_some() && id != peer.id)
+        {
             update_peers(site, |peers| {
                 peers[at].id = id.or(peer.id);
-                peers[at].lacks_list = lacks_list;
-                peers[at].is_disputed = false;
+                peers[at].lacks_member_list = lacks_member_list;
+                // A check that a concurrent one made unnecessary has not told the peer's id.
+                peers[at].is_disputed = peer.is_disputed && probe.is_none() && peer.is_up();
             });
         }
         if digest.is_some()

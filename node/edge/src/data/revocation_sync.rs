@@ -1,7 +1,7 @@
 //! Spreads revocations through a site, and reports the state of this edge's certificate. An edge that learns of a
 //! revocation sends its list once to every peer that is up. Each edge also regularly sends its list to its neighbours
-//! (see `membership`) and gets theirs, so an edge that was stopped or unreachable catches up by itself. Because lists
-//! travel in both directions, a revocation spreads even if only the revoked edge asks for it.
+//! (see `membership`) and gets theirs, so an edge that was stopped or unreachable catches up by itself. Lists travel in
+//! both directions, so that a revocation also spreads from an edge that is nobody's neighbour.
 
 use std::{
     sync::Arc,
@@ -112,7 +112,7 @@ pub(crate) async fn answer(plane: &DataPlane, site: &Site, body: Body) -> String
     site.tls.revocations().to_list()
 }
 
-/// Sends `peer` the list `own`, and returns the revocations that `peer` knows. An edge of an older version has no list.
+/// Sends `peer` the revocations in `own`, and returns those that `peer` knows. An edge of an older version has none.
 async fn exchange_lists(peer: &Peer, own: String) -> Option<String> {
     let request = caller::anonymous(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
     let response = peer.endpoint.send(request, PoolKind::Health).await.ok()?;
