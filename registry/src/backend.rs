@@ -48,7 +48,7 @@ pub(crate) struct Pacing {
     /// Set while a thread is waiting for writes to the tables, so that they are flushed without pauses. Clear while
     /// only a background checkpoint is writing.
     pub(crate) is_urgent: AtomicBool,
-    /// Set if no Raft log is in use on this node. Each sync then gives all pages to the disk at once.
+    /// Set during an import, when no commit waits for the disk. Each sync then gives all pages to the disk at once.
     pub(crate) is_off: AtomicBool,
 }
 

@@ -127,6 +127,7 @@ impl Draft {
         mut record: Option<Record>,
         now: Timestamp,
     ) -> Result<Option<Vec<u8>>, Fault> {
+        debug_assert!(before == self.record(key)?, "`before` is out of date");
         let version = self.state.meta().applied + 1;
         match &mut record {
             Some(Record::Image(after)) => {

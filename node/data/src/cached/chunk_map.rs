@@ -28,8 +28,18 @@ pub struct ChunkStateRun {
 
 /// Returns the states of an image's chunks, or `None` if this node does not have its manifest. Blocks on disk I/O.
 pub fn chunk_runs(plane: &DataPlane, image: &Image) -> Option<Vec<ChunkStateRun>> {
+    list_runs(plane, image, false)
+}
+
+/// Like [`chunk_runs`]. If `has_own_copy`, uncached chunks have the state `store` even if that store is not read
+/// directly.
+pub(crate) fn list_runs(
+    plane: &DataPlane,
+    image: &Image,
+    has_own_copy: bool,
+) -> Option<Vec<ChunkStateRun>> {
     let manifest = local_manifest(plane, image)?;
-    let is_local = Locations::of(image, &plane.stores, &[]).are_near();
+    let is_local = has_own_copy || Locations::of(image, &plane.stores, &[]).are_near();
     let mut runs: Vec<ChunkStateRun> = Vec::new();
     for index in 0..manifest.chunk_count() {
         let state = match manifest.chunk(index) {

@@ -8,6 +8,7 @@ mod pins;
 mod saving;
 pub(crate) mod tracker;
 
+pub(crate) use self::chunk_map::list_runs;
 pub use self::{
     chunk_map::{ChunkStateRun, chunk_runs},
     contents::{

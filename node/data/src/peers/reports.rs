@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::requests;
 use crate::{
-    cached::{ChunkStateRun, chunk_runs},
+    cached::{ChunkStateRun, list_runs},
     plane::DataPlane,
 };
 
@@ -79,18 +79,11 @@ pub(super) async fn local_image(plane: &Arc<DataPlane>, id: ImageId) -> ImageRep
     let plane = Arc::clone(plane);
     let runs = tokio::task::spawn_blocking(move || {
         let image = plane.registry.image_local(id).ok()??;
-        let mut runs = chunk_runs(&plane, &image)?;
-        // `chunk_runs` reports `store` only for a store that is read without the disk cache.
         let name = plane.config.node.name.as_str();
         let mut copies = image.copies();
-        if copies.any(|copy| copy.holder() == Some(name) && copy.defect().is_none()) {
-            for run in &mut runs {
-                if matches!(run.state.as_str(), "absent" | "evicted") {
-                    "store".clone_into(&mut run.state);
-                }
-            }
-        }
-        Some(runs)
+        let has_own_copy =
+            copies.any(|copy| copy.holder() == Some(name) && copy.defect().is_none());
+        list_runs(&plane, &image, has_own_copy)
     });
     ImageReport {
         runs: runs.await.unwrap_or_default(),
