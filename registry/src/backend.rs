@@ -48,7 +48,7 @@ pub(crate) struct Pacing {
     /// Set while a thread is waiting for writes to the tables, so that they are flushed without pauses. Clear while
     /// only a background checkpoint is writing.
     pub(crate) is_urgent: AtomicBool,
-    /// Set during an import, when no commit waits for the disk. Each sync then gives all pages to the disk at once.
+    /// Disables throttling of checkpoint writes. An import sets this, because it has no Raft log writes to delay.
     pub(crate) is_off: AtomicBool,
 }
 

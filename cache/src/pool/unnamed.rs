@@ -56,8 +56,8 @@ impl Pool {
         slot
     }
 
-    /// Publishes a chunk and returns a slice that pins it. Returns `None` if the chunk was cached already, in a slot
-    /// that must be verified first.
+    /// Makes a written chunk readable and returns its bytes. The slot is not reused until they are dropped. Returns
+    /// `None` if another slot already has the chunk and needs verification.
     pub(crate) fn publish_and_pin(&self, unnamed: UnnamedSlot, name: ChunkName) -> Option<Bytes> {
         let number = unnamed.handle.number();
         let slot = self.publish(unnamed, name);

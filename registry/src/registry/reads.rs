@@ -84,8 +84,8 @@ impl Registry {
         Ok(self.reader.has_note(key)?)
     }
 
-    /// Returns the index of the last entry that this node has applied. It changes together with the records, whereas a
-    /// confirmed position may lag behind records that other readers have already seen.
+    /// Returns the index of the last log entry that this node has applied. It is updated atomically with the records.
+    /// The read index from [`Registry::confirm`] can be lower, so it cannot show that a record is unchanged.
     pub fn applied_index(&self) -> LogIndex {
         self.reader.applied_index()
     }

@@ -17,8 +17,8 @@ use crate::{authorize, state::ApiState, transfer::image_data};
 /// prepared read can delay the 503 of a node without a quorum.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Maximum size of the record of a prepared read, and of its JSON. An idle connection keeps both, and no memory budget
-/// counts them.
+/// Size limit for the image record that a prepared read keeps, and for the record's JSON. It is small because idle
+/// connections keep both, outside of any memory budget.
 pub(super) const MAX_RECORD_BYTES: usize = 8 << 10;
 
 /// What a handler's response depends on, besides the request and its caller. It is read before the handler runs, so
@@ -100,7 +100,8 @@ impl Decision {
         self.inputs.image.id
     }
 
-    /// Returns true if the decision is valid after every write that was acknowledged or visible before this call.
+    /// Returns true if the record, membership, configuration, policy and token are unchanged. The registry read is
+    /// linearizable.
     pub(super) async fn is_current(&mut self, app: &ApiState) -> bool {
         let confirmed = match &app.cluster {
             None => app.registry.confirm().await.ok(),

@@ -106,7 +106,7 @@ impl CachedRanges {
         Some(pieces)
     }
 
-    /// Records that the connection ended before the client had all of the last range.
+    /// Counts an aborted download. Call this if the range from [`Self::read`] could not be sent.
     pub fn record_left(&self) {
         self.plane.data.counters.downloads_left.add(1);
     }

@@ -271,7 +271,7 @@ struct AdaptiveLimit {
     was_full: bool,
     /// The number of reads without a time that found all permits in use, since they last raised the limit.
     untimed_reads: usize,
-    /// When timed reads last found the store saturated. Untimed reads do not raise the limit for a while afterwards.
+    /// When high latency last lowered the limit. Untimed reads do not raise it for [`MIN_LATENCY_WINDOW`] afterwards.
     saturated_at: Option<Instant>,
 }
 

@@ -143,7 +143,7 @@ pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
             update_peers(site, |peers| {
                 peers[at].id = id.or(peer.id);
                 peers[at].lacks_member_list = lacks_member_list;
-                // A check that a concurrent one made unnecessary has not told the peer's id.
+                // Without a response, the peer's id is unconfirmed. Check it again in the next round if it is still up.
                 peers[at].is_disputed = peer.is_disputed && probe.is_none() && peer.is_up();
             });
         }

@@ -21,7 +21,7 @@ pub(super) use self::{connection::Offers, handover::Handover};
 /// Maximum number of prepared reads that a connection keeps, and of paths whose repetitions it counts.
 const MAX_READS: usize = 4;
 
-/// Maximum number of bytes that are read at once. A longer request is left to hyper.
+/// Size of the buffer for incoming requests, in bytes. A longer request is parsed by hyper and is never prepared.
 const READ_BUFFER: usize = 8 << 10;
 
 /// The part of a service that responds to repetitions of one request.
