@@ -66,20 +66,13 @@ impl Cache {
         if keep == Keep::Memory {
             return Err(pieces);
         }
-        match self.pool.store(name, &pieces) {
-            Ok(Some(slot)) => {
-                if let Some(bytes) = self.pool.slot_table.bytes(&slot) {
-                    return Ok(Filled {
-                        bytes,
-                        pooled: true,
-                        unwritten_slot: None,
-                    });
-                }
-            }
-            Ok(None) => {}
-            Err(error) => record_write_failure(&error),
-        }
-        Err(pieces)
+        let stored = self.pool.store_and_pin(name, &pieces);
+        let stored = stored.inspect_err(record_write_failure).ok().flatten();
+        Ok(Filled {
+            bytes: stored.ok_or(pieces)?,
+            pooled: true,
+            unwritten_slot: None,
+        })
     }
 
     /// Writes a memory slot to disk under a write permit. This runs after the fill has ended, so readers do not wait

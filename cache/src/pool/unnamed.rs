@@ -14,6 +14,7 @@ use crate::{chunk::ChunkName, eviction::Victims};
 pub(crate) struct UnnamedSlot {
     handle: SlotHandle,
     len: u32,
+    sum: u64,
     written_at: PoolMillis,
 }
 
@@ -36,6 +37,7 @@ impl Pool {
         Ok(written.map(|(handle, ())| UnnamedSlot {
             handle,
             len: u32::try_from(len).unwrap_or(u32::MAX),
+            sum: checksum::DEFERRED,
             written_at: self.slot_table.now(),
         }))
     }
@@ -46,12 +48,13 @@ impl Pool {
         let UnnamedSlot {
             handle,
             len,
+            sum,
             written_at,
         } = unnamed;
         let (number, contents) = (handle.number(), SlotContents { name, len });
         let slot = self
             .slot_table
-            .insert(handle, contents, checksum::DEFERRED, Some(written_at));
+            .insert(handle, contents, sum, Some(written_at));
         self.mark_dirty(number);
         slot
     }
@@ -65,6 +68,20 @@ impl Pool {
             true => Some(slot.pin()),
             false => self.slot_table.bytes(&slot),
         }
+    }
+
+    /// Writes a verified chunk with its checksum, and publishes it like [`Self::publish_and_pin`]. Also returns
+    /// `Ok(None)` if every slot is pinned or still being sent from. Blocks.
+    pub(crate) fn store_and_pin(
+        &self,
+        name: ChunkName,
+        pieces: &[Bytes],
+    ) -> io::Result<Option<Bytes>> {
+        let Some(mut unnamed) = self.write_unnamed(pieces, Victims::Any)? else {
+            return Ok(None);
+        };
+        unnamed.sum = checksum::compute_checksum(pieces);
+        Ok(self.publish_and_pin(unnamed, name))
     }
 
     /// Publishes a chunk that no client has asked for. For eviction, its first read then counts like a fill.

@@ -70,4 +70,5 @@ async fn an_audit_interval_of_zero_verifies_every_read() {
         assert!(cache.get(name).is_none());
     }
     assert_eq!((cache.stats().checks, source.reads()), (3, 1));
+    assert_eq!(cache.stats().unpooled, 0);
 }
