@@ -163,6 +163,13 @@ impl Location {
     pub fn any_in(locations: &[Self], store: &str) -> bool {
         locations.iter().any(|location| location.store == store)
     }
+
+    /// Returns the size of the URL and the metadata, in bytes.
+    fn weight(&self) -> usize {
+        let metadata = self.metadata.iter();
+        let metadata = metadata.map(|(key, value)| key.len() + value.len());
+        self.url.len() + metadata.sum::<usize>()
+    }
 }
 
 impl fmt::Debug for Location {
@@ -335,6 +342,7 @@ impl Image {
         let properties = attributes.properties.iter();
         let tags = attributes.tags.iter();
         REST + length(&attributes.name)
+            + self.locations.iter().map(Location::weight).sum::<usize>()
             + tags.map(String::len).sum::<usize>()
             + properties
                 .map(|(key, value)| key.len() + length(value))

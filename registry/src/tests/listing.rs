@@ -166,6 +166,22 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
 }
 
 #[test]
+fn locations_count_towards_the_size_of_a_page() {
+    let small = Node::new().create_active(1, attributes(), 1);
+    let (mut long_url, mut large_metadata) = (small.clone(), small.clone());
+    long_url.locations[0].url.push_str(&"a".repeat(4096));
+    let metadata = &mut large_metadata.locations[0].metadata;
+    metadata.insert("note".to_owned(), "a".repeat(4096));
+    let query = ListQuery {
+        weight: 4096,
+        ..query(Scope::Admin { project: None })
+    };
+    assert!(!query.is_full(&[small.into()]));
+    assert!(query.is_full(&[long_url.into()]));
+    assert!(query.is_full(&[large_metadata.into()]));
+}
+
+#[test]
 fn equal_names_are_searched_for_once() {
     let names = ["café", "CAFE  ", "café", "tea"].map(str::to_owned);
     let distinct = Vec::from_iter(crate::collation::distinct(&names));

@@ -42,20 +42,10 @@ impl Inputs {
             rules: app.policy.rules(),
             image: app.registry.image_local(id).ok()??,
         };
-        let is_repeatable = record_bytes(&inputs.image) <= MAX_RECORD_BYTES
+        let is_repeatable = inputs.image.weight() <= MAX_RECORD_BYTES
             && location_repair::never_needs_repair(&app.stores, &inputs.image);
         is_repeatable.then_some(inputs)
     }
-}
-
-/// Returns the approximate size of a record in memory, including its locations.
-fn record_bytes(image: &Image) -> usize {
-    let locations = image.locations.iter().map(|location| {
-        let metadata = location.metadata.iter();
-        let metadata = metadata.map(|(key, value)| key.len() + value.len());
-        location.url.len() + metadata.sum::<usize>()
-    });
-    image.weight() + locations.sum::<usize>()
 }
 
 /// The handlers' decision that a caller may read an image.
