@@ -439,7 +439,7 @@ impl Body for ChunkBody {
 impl Drop for ChunkBody {
     fn drop(&mut self) {
         if self.response_started && !self.failed && !self.range.is_empty() {
-            self.plane.data.counters.downloads_left.add(1);
+            accounting::record_left(&self.plane);
         }
         accounting::record_end(
             &self.plane,

@@ -124,8 +124,9 @@ impl Candidate {
                 return None;
             }
             let (project, client) = (context.project_id.as_deref(), line.client.as_ref()?);
-            let ranges = CachedRanges::new(&app.plane, image, project, client.address())?;
-            (headers.get(header::ETAG) == Some(ranges.etag())).then_some(Content::Ranges(ranges))?
+            let etag = headers.get(header::ETAG)?;
+            let ranges = CachedRanges::new(&app.plane, image, etag, project, client.address())?;
+            Content::Ranges(ranges)
         } else {
             if length > MAX_RECORD_BYTES as u64 {
                 return None;

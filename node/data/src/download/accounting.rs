@@ -79,6 +79,11 @@ pub(super) fn record_sent(plane: &DataPlane, stream: Option<&Arc<SequentialStrea
     }
 }
 
+/// Records that the connection closed before the response was complete.
+pub(super) fn record_left(plane: &DataPlane) {
+    plane.data.counters.downloads_left.add(1);
+}
+
 /// Records that a download has ended. It counts as a read of the image only if its response has started.
 pub(super) fn record_end(
     plane: &DataPlane,

@@ -29,15 +29,16 @@ pub struct CachedRanges {
     /// Weak, so that an idle client does not keep the manifest in memory beyond `cache.manifest_memory`.
     known: Weak<LoadedManifest>,
     length: u64,
-    etag: HeaderValue,
     locations: Arc<Locations>,
 }
 
 impl CachedRanges {
-    /// Returns `None` if the image's manifest is not in memory, or if a trusted store may serve the image.
+    /// Returns `None` if the image's manifest is not in memory, if the data's `ETag` is not `etag`, or if a trusted
+    /// store may serve the image.
     pub fn new(
         plane: &Arc<DataPlane>,
         image: &Image,
+        etag: &HeaderValue,
         project: Option<&str>,
         client: IpAddr,
     ) -> Option<Self> {
@@ -50,7 +51,7 @@ impl CachedRanges {
             .locations
             .iter()
             .filter_map(|at| plane.stores.get(&at.store));
-        if stores.any(|store| store.trusted) {
+        if known.etag != *etag || stores.any(|store| store.trusted) {
             return None;
         }
         let reader = Reader {
@@ -62,7 +63,6 @@ impl CachedRanges {
             plane: Arc::clone(plane),
             known: Arc::downgrade(&known),
             length: known.manifest.length(),
-            etag: known.etag.clone(),
             locations: Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader)),
         })
     }
@@ -70,11 +70,6 @@ impl CachedRanges {
     /// Returns the size of the image data in bytes.
     pub fn length(&self) -> u64 {
         self.length
-    }
-
-    /// Returns the data's `ETag`.
-    pub fn etag(&self) -> &HeaderValue {
-        &self.etag
     }
 
     /// Returns the bytes of a non-empty range within the image, and records the download. The second piece is empty
@@ -108,7 +103,7 @@ impl CachedRanges {
 
     /// Counts an aborted download. Call this if the range from [`Self::read`] could not be sent.
     pub fn record_left(&self) {
-        self.plane.data.counters.downloads_left.add(1);
+        accounting::record_left(&self.plane);
     }
 
     /// Returns the parts of the one or two chunks at `indexes` that are within `range`.
