@@ -116,7 +116,12 @@ def a_task_on_another_node_shows_its_progress_and_its_end(scene: Scene) -> None:
     browser = scene.browser
     browser.open(scene.nodes[0], "tasks", "No task is running.")
     with samples.running_import(scene.nodes[1]):
-        browser.wait_for(IMPORTED, "web-download", "node-2", "of 40 MiB")
+        # Any node may claim the task, not only the one that received the request.
+        runner = until("a node runs it", lambda: scene.nodes[1].admin("GET", "/console/api/tasks")["open"][0]["node"])
+        browser.wait_for(IMPORTED, "web-download", runner, "of 40 MiB")
+        viewer = next(node for node in scene.nodes[1:] if node.name != runner)
+        browser.unlock(viewer)
+        browser.open(viewer, "tasks", IMPORTED, runner, "of 40 MiB")
         until("the bar shows 40 %", lambda: 0.39 < browser.run("return document.querySelector('progress').value") < 0.5)
         browser.screenshot("running-task")
     browser.wait_for("No task is running.", "success")
