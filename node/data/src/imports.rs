@@ -94,6 +94,11 @@ impl ImportJobs {
         self.callers.lock().insert(id, (Instant::now(), caller));
     }
 
+    /// Returns true if this process holds the user and token for a task.
+    pub fn has_caller(&self, id: TaskId) -> bool {
+        self.callers.lock().contains_key(&id)
+    }
+
     /// Discards the user and token that were kept for a task.
     pub fn forget_caller(&self, id: TaskId) {
         self.callers.lock().remove(&id);

@@ -1,13 +1,16 @@
 //! The importer runs the registry's import tasks as jobs, up to a concurrency limit, and expires the records of
 //! finished tasks. Tasks left unfinished by a killed process are resumed by the next one.
 
-use std::sync::Arc;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
-use glimpse_data::services::Services;
+use glimpse_data::{peers::reports, services::Services};
 use glimpse_registry::{
     View,
     cluster::Node,
-    task::{Task, TaskKind},
+    task::{Source, Task, TaskId, TaskKind},
 };
 use glimpse_store::Listed;
 use tokio::{
@@ -31,6 +34,9 @@ pub struct Importer {
     next_sweep: Instant,
     /// Staged files that the last sweep of staging found to be unused. The next sweep removes those that still are.
     suspects: Vec<Listed>,
+    /// For each unclaimed task whose caller's token this node lacks: when another node last reported that it has the
+    /// token, or else when this node first saw the task.
+    token_last_seen: HashMap<TaskId, Instant>,
     /// The importer's status. `passes` counts the sweeps of staging, and `backlog` the open tasks of all nodes.
     report: Report,
 }
@@ -43,25 +49,24 @@ impl Importer {
             jobs: JoinSet::new(),
             next_sweep: Instant::now(),
             suspects: Vec::new(),
+            token_last_seen: HashMap::new(),
             report: Report::default(),
         }
     }
 
-    fn start(&mut self) -> Result<(), StepError> {
+    async fn start(&mut self) -> Result<(), StepError> {
         while let Some(ended) = self.jobs.try_join_next() {
             if let Err(error) = ended {
                 tracing::error!(%error, "an import job ended unexpectedly");
             }
         }
-        let last = self.services.registry.read_local();
-        let is_open = |id| last.task(id).ok()?.map(|task| task.is_open());
-        self.services.data.jobs.forget_callers(is_open);
-        let open = last.open_tasks()?;
+        let open = self.open_tasks()?;
         self.report.backlog = open.len() as u64;
         self.report.backlog_since = open.iter().map(|task| task.created_at).min();
         if open.is_empty() {
             return Ok(());
         }
+        let open = self.skip_if_token_is_elsewhere(open).await;
         let (view, config) = (self.services.registry.read_local(), &self.services.config);
         for task in open {
             let limit = match task.made.kind {
@@ -83,6 +88,44 @@ impl Importer {
             }
         }
         Ok(())
+    }
+
+    /// Returns the open tasks of all nodes, and discards the tokens of the tasks that have ended.
+    fn open_tasks(&self) -> Result<Vec<Task>, StepError> {
+        let view = self.services.registry.read_local();
+        let is_open = |id| view.task(id).ok()?.map(|task| task.is_open());
+        self.services.data.jobs.forget_callers(is_open);
+        Ok(view.open_tasks()?)
+    }
+
+    /// Removes the unclaimed `glance-download` tasks whose caller's token another node may hold, because they would
+    /// fail here. Once no node has reported the token for `limits.upload_lease`, this node claims and fails the task.
+    async fn skip_if_token_is_elsewhere(&mut self, mut tasks: Vec<Task>) -> Vec<Task> {
+        let (services, config) = (&self.services, &self.services.config);
+        let lacks_token = |task: &&Task| {
+            task.run.incarnation == 0
+                && matches!(task.made.plan.origin(), Source::Region { .. })
+                && !services.data.jobs.has_caller(task.id)
+        };
+        let ids: HashSet<TaskId> = tasks.iter().filter(lacks_token).map(|it| it.id).collect();
+        self.token_last_seen.retain(|id, _| ids.contains(id));
+        let is_only_node = services.cluster.is_none() && !config.registry.is_database();
+        if ids.is_empty() || is_only_node {
+            return tasks;
+        }
+        let (reported, now) = (
+            reports::imports_on_all_nodes(services).await,
+            Instant::now(),
+        );
+        for id in ids {
+            let last_seen = self.token_last_seen.entry(id).or_insert(now);
+            if reported.contains_key(&id.to_string()) {
+                *last_seen = now;
+            }
+        }
+        let has_expired = |last_seen: &Instant| now - *last_seen >= config.limits.upload_lease;
+        tasks.retain(|task| self.token_last_seen.get(&task.id).is_none_or(has_expired));
+        tasks
     }
 
     async fn expire(&self) -> Result<(), StepError> {
@@ -176,7 +219,7 @@ impl Worker for Importer {
     const NAME: &'static str = "importer";
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let results = [self.sweep().await, self.start(), self.expire().await];
+        let results = [self.sweep().await, self.start().await, self.expire().await];
         results.into_iter().collect::<Result<(), _>>()?;
         Ok(Progress::Idle)
     }

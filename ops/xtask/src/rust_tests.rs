@@ -64,6 +64,7 @@ const CLUSTERS: &[&str] = &[
     "for_edges::any_node_of_a_cluster",
     "notifications::a_cluster_records_events",
     "notifications::no_event_is_lost_when_the_publisher_or_the_leader",
+    "regions::a_cluster_",
     "replicate::an_upload_that_was_cut",
     "sites::one_node_of_a_cluster",
     "workers::a_paused_reaper",

@@ -3,13 +3,19 @@
 //!
 //! These tests use the mock Keystone from `keystone.rs`. `tests/keystone.rs` uses a real one.
 
-use std::path::Path;
+use std::{collections::HashSet, path::Path, sync::Mutex, time::Duration};
 
-use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, random_bytes};
+use glimpse_tests::{Client, Database, Node, Setup, WebPage, WebServer, eventually, random_bytes};
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
 
-use super::keystone::{MockKeystone, client_with_new_token, token};
+use super::{
+    cluster::{start_each, with_long_election_timeout},
+    keystone::{MockKeystone, client_with_new_token, token},
+};
 
 /// Returns the configuration for the importing node, which may fetch from loopback.
 fn importing_node(liar: &MockKeystone) -> Setup {
@@ -201,6 +207,122 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     let client = with_token(&node);
     let told = wait_for_failure(&client, &id).await;
     assert!(told.contains("tokens are not kept"), "{told}");
+}
+
+/// Returns the configuration for one of several importing nodes. It has a single import slot.
+fn node_with_one_slot(keystone: &MockKeystone) -> Setup {
+    with_long_election_timeout(importing_node(keystone)).set("import.concurrent_jobs", 1)
+}
+
+/// Two imports that the same node has received.
+struct QueuedImports {
+    /// The image whose import occupies the node's only slot.
+    running: String,
+    /// The running import's connection to the other region. Dropping it ends that import.
+    connection: TcpStream,
+    /// The image whose import waits for the slot.
+    waiting: String,
+}
+
+impl QueuedImports {
+    /// Sends the first node two requests to import `source`, and waits until all importers have seen both tasks.
+    async fn start(keystone: &MockKeystone, nodes: &[Node], source: &str) -> Self {
+        let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = silent.local_addr().expect("an address");
+        region(keystone, &address.to_string());
+        let client = client_with_new_token(&nodes[0]);
+        let request_import = async || {
+            let id = create_with_other_metadata(&client).await;
+            let request = import("north", source);
+            client.import(&id, request).await.expect(202);
+            id
+        };
+        let running = request_import().await;
+        let accepted = timeout(Duration::from_secs(60), silent.accept()).await;
+        let (connection, _) = accepted.expect("a download").expect("a connection");
+        let waiting = request_import().await;
+        for node in nodes {
+            let has_seen_both = |status: &Value| status["report"]["backlog"] == 2;
+            node.worker("importer", has_seen_both).await;
+        }
+        Self {
+            running,
+            connection,
+            waiting,
+        }
+    }
+
+    /// Frees the slot, and asserts that the waiting import copies `DATA` from `remote`.
+    async fn assert_completes(self, keystone: &MockKeystone, remote: &Node, client: &Client) {
+        region(keystone, &remote.address());
+        drop(self.connection);
+        let task = client.wait_for_task(&self.waiting).await;
+        assert_eq!(task["status"], "success", "{task}");
+        assert_eq!(client.download(&self.waiting).await.expect(200).body, DATA);
+    }
+}
+
+const DATA: &str = "the data of an image in another region";
+
+/// Starts the other region's node. Returns it with the ID of an image that contains `DATA`.
+async fn start_remote(keystone: &MockKeystone) -> (Node, String) {
+    let remote = keystone.setup().start().await;
+    region(keystone, &remote.address());
+    let client = client_with_new_token(&remote);
+    let source = client.create_active(json!({}), DATA).await;
+    (remote, source)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_leaves_the_import_to_the_node_that_has_the_token() {
+    let keystone = MockKeystone::start().await;
+    let (remote, source) = start_remote(&keystone).await;
+    let setup = || node_with_one_slot(&keystone).set("limits.upload_lease", "10s");
+    let nodes = start_each(3, setup).await;
+    let imports = QueuedImports::start(&keystone, &nodes, &source).await;
+
+    // The running task renews its lease three times per lease, so six renewals take longer than the lease.
+    let (client, renewals) = (client_with_new_token(&nodes[0]), Mutex::new(HashSet::new()));
+    eventually("six renewals of the lease", async || {
+        let task = client.tasks_of(&imports.running).await.pop()?;
+        let mut renewals = renewals.lock().expect("a lock");
+        renewals.insert(task["updated_at"].to_string());
+        (renewals.len() >= 6).then_some(())
+    })
+    .await;
+    imports.assert_completes(&keystone, &remote, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_fails_the_import_when_the_node_with_the_token_is_killed() {
+    let keystone = MockKeystone::start().await;
+    let setup = || node_with_one_slot(&keystone).set("limits.upload_lease", "10s");
+    let mut nodes = start_each(3, setup).await;
+    let source = "36d4b546-64a2-4bb9-bdd0-ba676aa48f2c";
+    let imports = QueuedImports::start(&keystone, &nodes, source).await;
+
+    nodes[0].kill();
+    let (client, id) = (client_with_new_token(&nodes[1]), &imports.waiting);
+    eventually("the failure of the task", async || {
+        // The request fails while the other nodes elect a leader.
+        let response = client.get(&format!("/v2/images/{id}/tasks")).await;
+        response.text().contains("failure").then_some(())
+    })
+    .await;
+    let message = wait_for_failure(&client, id).await;
+    assert!(message.contains("tokens are not kept"), "{message}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_share_only_a_database_leave_the_import_to_the_node_that_has_the_token() {
+    let (keystone, database) = (MockKeystone::start().await, Database::sqlite().migrated());
+    let (remote, source) = start_remote(&keystone).await;
+    let setup = || node_with_one_slot(&keystone).with_database(&database);
+    let nodes = [setup().start().await, setup().start().await];
+    let imports = QueuedImports::start(&keystone, &nodes, &source).await;
+
+    let client = client_with_new_token(&nodes[0]);
+    imports.assert_completes(&keystone, &remote, &client).await;
 }
 
 /// Returns whether any file under `folder` contains `bytes`. Skips the disk cache, which holds only image data.

@@ -1,5 +1,5 @@
-//! Collects node-local state from all nodes for the web console: the location of an image's chunks, and the progress of
-//! imports. Each report is available locally, and to peers as JSON.
+//! Collects node-local state from all nodes: the location of an image's chunks for the web console, and the progress of
+//! imports for the console and the importer. Each report is available locally, and to peers as JSON.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
     plane::DataPlane,
 };
 
-/// How long a peer may take to send a report. It is short because an operator is waiting for the page.
+/// How long a peer may take to send a report. It is short because an operator or the importer is waiting.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum size of a report in bytes. The longest chunk map is about half of this.
@@ -41,14 +41,15 @@ pub struct ImageReport {
 }
 
 /// The progress of an import's current step.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ImportProgress {
     bytes: u64,
     /// 0 if the size is unknown.
     expected: u64,
 }
 
-/// The progress of imports, by task ID.
+/// The progress of imports, by task ID. It includes the tasks that have not started but whose caller's token the node
+/// holds, so that other nodes do not claim them.
 pub type ImportReport = BTreeMap<String, ImportProgress>;
 
 /// A node's name, and its report or the reason why there is none.
@@ -93,15 +94,18 @@ pub(super) async fn local_image(plane: &Arc<DataPlane>, id: ImageId) -> ImageRep
 }
 
 pub(super) fn local_imports(plane: &DataPlane) -> ImportReport {
-    let running = plane.data.jobs.running.lock();
-    let entries = running.iter().map(|(id, job)| {
+    let jobs = &plane.data.jobs;
+    let mut report: ImportReport = (jobs.callers.lock().keys())
+        .map(|id| (id.to_string(), ImportProgress::default()))
+        .collect();
+    for (id, job) in jobs.running.lock().iter() {
         let progress = ImportProgress {
             bytes: job.bytes.load(Ordering::Relaxed),
             expected: job.expected_bytes.load(Ordering::Relaxed),
         };
-        (id.to_string(), progress)
-    });
-    entries.collect()
+        report.insert(id.to_string(), progress);
+    }
+    report
 }
 
 async fn ask_peers<T: DeserializeOwned>(plane: &DataPlane, path: &str) -> Vec<NodeReport<T>> {

@@ -29,8 +29,8 @@ impl ImportJob {
         let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
         else {
             return Err(failed(
-                "The node stopped before the data was fetched, and tokens are not kept across restarts. Request the \
-                 import again.",
+                "The node that received the request stopped or became unreachable before the data was fetched, and \
+                 tokens are not kept across restarts. Request the import again.",
             ));
         };
         let kind = &self.services.config.auth.keystone.service_type;
