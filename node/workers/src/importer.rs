@@ -34,8 +34,8 @@ pub struct Importer {
     next_sweep: Instant,
     /// Staged files that the last sweep of staging found to be unused. The next sweep removes those that still are.
     suspects: Vec<Listed>,
-    /// For each unclaimed task whose caller's token this node lacks: when another node last reported that it has the
-    /// token, or else when this node first saw the task.
+    /// When another node last reported holding the token of an unclaimed `glance-download` task. Until the first
+    /// report, it is the time when this node first saw the task.
     token_last_seen: HashMap<TaskId, Instant>,
     /// The importer's status. `passes` counts the sweeps of staging, and `backlog` the open tasks of all nodes.
     report: Report,

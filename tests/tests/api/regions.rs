@@ -209,7 +209,7 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     assert!(told.contains("tokens are not kept"), "{told}");
 }
 
-/// Returns the configuration for one of several importing nodes. It has a single import slot.
+/// Returns the configuration for an importing node that runs only one import at a time.
 fn node_with_one_slot(keystone: &MockKeystone) -> Setup {
     with_long_election_timeout(importing_node(keystone)).set("import.concurrent_jobs", 1)
 }
@@ -281,7 +281,8 @@ async fn a_cluster_leaves_the_import_to_the_node_that_has_the_token() {
     let nodes = start_each(3, setup).await;
     let imports = QueuedImports::start(&keystone, &nodes, &source).await;
 
-    // The running task renews its lease three times per lease, so six renewals take longer than the lease.
+    // Keep the second task waiting for longer than `limits.upload_lease`. The running task's `updated_at` changes three
+    // times in that period, so six different values span more than one period.
     let (client, renewals) = (client_with_new_token(&nodes[0]), Mutex::new(HashSet::new()));
     eventually("six renewals of the lease", async || {
         let task = client.tasks_of(&imports.running).await.pop()?;
@@ -304,7 +305,7 @@ async fn a_cluster_fails_the_import_when_the_node_with_the_token_is_killed() {
     nodes[0].kill();
     let (client, id) = (client_with_new_token(&nodes[1]), &imports.waiting);
     eventually("the failure of the task", async || {
-        // The request fails while the other nodes elect a leader.
+        // Do not check the status: this request can fail while the remaining nodes elect a leader.
         let response = client.get(&format!("/v2/images/{id}/tasks")).await;
         response.text().contains("failure").then_some(())
     })

@@ -48,8 +48,8 @@ pub struct ImportProgress {
     expected: u64,
 }
 
-/// The progress of imports, by task ID. It includes the tasks that have not started but whose caller's token the node
-/// holds, so that other nodes do not claim them.
+/// The progress of imports, by task ID. A node also lists a waiting task if it holds the token that the task needs, so
+/// that other nodes do not claim the task.
 pub type ImportReport = BTreeMap<String, ImportProgress>;
 
 /// A node's name, and its report or the reason why there is none.
