@@ -159,9 +159,8 @@ def defined_properties(service):
             for name, one in properties.items() if one.get("is_base") is False}
 
 
-def reference(folder, venv, properties, anonymous=False, more=""):
-    """The reference on SQLite, one process with one thread. It believes identity headers, or takes everybody for an
-    admin, as clients without a token need it. `more` ends its configuration."""
+def configure_reference(folder, venv, properties, anonymous=False, more=""):
+    """Writes the configuration and the database of `reference`, and returns the service without starting it."""
     folder = fresh(folder, "etc", "store1", "store2", "staging", "tasks", "cache")
     service = Service("reference", folder, free_port())
     config = os.path.join(folder, "etc", "glance-api.conf")
@@ -182,6 +181,13 @@ def reference(folder, venv, properties, anonymous=False, more=""):
         file.write(paste.replace("/etc/glance/healthcheck_disable", os.path.join(folder, "disable")))
     manage = [os.path.join(venv, "bin", "glance-manage"), "--config-file", config]
     subprocess.run([*manage, "db_sync"], check=True, capture_output=True)
+    return service
+
+
+def reference(folder, venv, properties, anonymous=False, more=""):
+    """The reference on SQLite, one process with one thread. It believes identity headers, or takes everybody for an
+    admin, as clients without a token need it. `more` ends its configuration."""
+    service = configure_reference(folder, venv, properties, anonymous, more)
     command = [os.path.join(venv, "bin", "uwsgi"), "--http", f"127.0.0.1:{service.port}",
                "--http-chunked-input", "--http-auto-chunked", "--http-raw-body",
                "--module", "glance.wsgi.api:application", "--master", "--die-on-term",
