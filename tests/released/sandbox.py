@@ -13,6 +13,8 @@ import ports
 from results import StepError
 
 PR_SET_PDEATHSIG = 1
+# All releases share one lock, because their fixtures contain the same ports. Older checkouts lock this file too.
+LOCK_FILE = "/tmp/glimpse-released-8c8fe7e.lock"
 LIBC = ctypes.CDLL(None)
 
 
@@ -36,7 +38,7 @@ def open_sandbox(binary, release):
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     with contextlib.ExitStack() as stack:
-        fcntl.flock(stack.enter_context(open(f"{release.work_dir}.lock", "a")), fcntl.LOCK_EX)
+        fcntl.flock(stack.enter_context(open(LOCK_FILE, "a")), fcntl.LOCK_EX)
         sandbox = Sandbox(os.path.abspath(binary), release, stack.enter_context(contextlib.ExitStack()))
         sandbox.reset()
         yield sandbox
