@@ -8,46 +8,17 @@ import time
 import dataset
 import ports
 from dataset import DATA, ID, IMAGE, UPLOAD_OFFSET
-from nodes import Node, poll, start_cluster, wait_until
-from queries import EDGE_QUERIES, observe, sha256
+from expectations import expect_data, expect_durable_write, expect_new_image, expect_responses, is_download
+from fixture_backups import check_restored, check_scheduled
+from fixture_joined import check_joined
+from fixture_notifications import check_notifications
+from fixture_nova import check_nova, check_nova_rebooted
+from fixture_retained import check_held, check_quarantine
+from nodes import Node, poll, send, start_cluster, wait_until
+from queries import EDGE_QUERIES, observe
 from releases import all_releases
-from results import Results, StepError
+from results import Results
 from sandbox import open_sandbox
-
-
-def is_download(query):
-    return "/file" in query
-
-
-def expect_responses(results, node, fixture, selected=lambda query: True):
-    recorded = node.sandbox.release.load(f"expected/{fixture}.json")
-    queries = list(filter(selected, recorded))
-    if not queries:
-        raise StepError(f"expected/{fixture}.json has no query for this step")
-    for query in queries:
-        # A failure shows only the first differences, so the status is compared first.
-        expected = {"status": recorded[query]["status"]} | recorded[query]
-        results.expect(query, expected, observe(node, query))
-
-
-def expect_data(results, node, path, data):
-    expected = {"status": 200, "sha256": sha256(data)}
-    results.expect(f"the data of {path}", expected, observe(node, f"admin GET {path}/file"))
-
-
-def expect_new_image(results, node):
-    """Uploads and downloads a new image, and returns its path and data."""
-    image = node.call("POST", "/v2/images", {"name": "new", **dataset.RAW}, "alice")
-    path, data = f"/v2/images/{image['id']}", dataset.content("new", dataset.MIB + 7)
-    node.call("PUT", path + "/file", data, "alice", dataset.OCTET_STREAM)
-    expect_data(results, node, path, data)
-    return path, data
-
-
-def expect_durable_write(results, node):
-    path, data = expect_new_image(results, node)
-    node.kill()
-    expect_data(results, node.start(), path, data)
 
 
 def expect_registry_state(results, node):
@@ -90,6 +61,24 @@ def check_stores(results, sandbox, _):
     for folder in ("cache", "manifests"):
         shutil.rmtree(sandbox.root / "stopped/data" / folder)
     expect_responses(results, Node(sandbox, "stopped").start(), "stopped", is_download)
+
+
+def check_admin_token(results, sandbox, _):
+    """With the default `admin.auth`, only the data directory says that commands need the token."""
+    sandbox.release.unpack("stopped")
+    node = Node(sandbox, "stopped")
+    token = (node.folder / "data/ADMIN_TOKEN").read_text().strip()
+    node.start()
+
+    def resume_updater(headers):
+        return send(node.admin_port, "POST", "/workers/updater/resume", headers=headers).status
+
+    results.expect("a command without a token", 401, resume_updater({}))
+    results.expect("a command with another token", 401, resume_updater({"Authorization": f"Bearer {token[::-1]}"}))
+    results.expect("a command with the stored token", 200, resume_updater({"Authorization": f"Bearer {token}"}))
+    results.expect("the updater is resumed", [{"paused": False}], node.admin("/workers/updater").body)
+    node.run("worker", "pause", "updater", "--config", node.config)
+    results.expect("`worker pause` finds the token", [{"paused": True}], node.admin("/workers/updater").body)
 
 
 def check_snapshot(results, sandbox, fixture):
@@ -157,7 +146,7 @@ def check_dump(results, sandbox, fixture):
     expect_new_image(results, node)
 
 
-CHECKS = {
+FIRST_CHECKS = {
     "stopped": check_node,
     "killed": check_node,
     "stores": check_stores,
@@ -167,6 +156,19 @@ CHECKS = {
     "edge": check_edge,
     "dump": check_dump,
 }
+CHECKS = FIRST_CHECKS | {
+    "admin-token": check_admin_token,
+    "joined": check_joined,
+    "held": check_held,
+    "quarantine": check_quarantine,
+    "notifications": check_notifications,
+    "scheduled": check_scheduled,
+    "restored": check_restored,
+    "nova": check_nova,
+    "nova-rebooted": check_nova_rebooted,
+}
+# The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
+OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS}
 
 
 def main():
@@ -178,7 +180,11 @@ def main():
         parser.error(f"unknown fixture {unknown[0]}; choose from {', '.join(CHECKS)}")
     results = Results()
     for release in all_releases():
-        for fixture in arguments.fixtures or CHECKS:
+        available = OLDER_RELEASES.get(release.name, CHECKS)
+        for fixture in arguments.fixtures or available:
+            if fixture not in available:
+                print(f"{release.name} {fixture}: not checked, because the release is older than this fixture")
+                continue
             with results.section(f"{release.name} {fixture}"), open_sandbox(arguments.binary, release) as sandbox:
                 CHECKS[fixture](results, sandbox, fixture)
     return results.finish()

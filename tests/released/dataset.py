@@ -5,6 +5,7 @@ The checks compare old fixtures with these definitions, so existing names, ids a
 
 import hashlib
 import struct
+import time
 import urllib.parse
 
 from nodes import Node, wait_until
@@ -23,6 +24,10 @@ IMAGE = {name: f"/v2/images/{image_id}" for name, image_id in ID.items()}
 NAMESPACE = "/v2/metadefs/namespaces/" + urllib.parse.quote("Glimpse::Größe")
 # The number of bytes that the unfinished resumable upload has received.
 UPLOAD_OFFSET = MIB + 4321
+# The images that `add_plain_images` creates.
+PLAIN_NAMES = ("plain", "unicode", "qcow2", "sparse", "queued", "deactivated")
+# A cluster is recorded once no image record has changed for this long.
+QUIET_SECONDS = 5
 
 
 def content(seed, size):
@@ -151,6 +156,19 @@ def populate(node):
         raise StepError("the node refused to pause the updater")
     wait_until("all tasks have succeeded", lambda: all(task["status"] == "success" for task in list_tasks(node)))
     wait_until("the pinned image is cached", lambda: is_pinned(node))
+
+
+def wait_until_quiet(node):
+    last_listing, changed_at = None, 0
+
+    def is_quiet():
+        nonlocal last_listing, changed_at
+        listing = node.call("GET", "/v2/images?visibility=all")
+        if listing != last_listing:
+            last_listing, changed_at = listing, time.monotonic()
+        return time.monotonic() - changed_at >= QUIET_SECONDS
+
+    wait_until("the image records stop changing", is_quiet)
 
 
 def add_late_changes(node):

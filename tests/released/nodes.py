@@ -92,6 +92,10 @@ class Node:
             raise StepError(f"`{command}` exited with {process.returncode}: {stderr.strip() or stdout}")
         return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
 
+    def run_json(self, *arguments, check=True):
+        """Runs a glimpse command with the node's configuration, and returns its JSON output."""
+        return json.loads(self.run(*arguments, "--config", self.config, "--output", "json", check=check).stdout)
+
     def spawn(self):
         with open(self.log, "ab") as log:
             arguments = ["serve", "--config", self.config]
@@ -128,6 +132,11 @@ class Node:
         token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if method == "POST" else None
         headers = {"Authorization": f"Bearer {token.read_text().strip()}"} if token else None
         return send(self.admin_port, method, path, headers=headers)
+
+    def metric(self, series):
+        """Returns the value of a series such as `name{label="value"}`, or None if the node does not report it."""
+        samples = (line.rpartition(" ") for line in self.admin("/metrics").body.decode().splitlines())
+        return next((float(value) for name, _, value in samples if name == series), None)
 
     def request(self, method, path, body=None, user="admin", headers=None):
         sent = {

@@ -8,6 +8,7 @@ from results import StepError
 # ephemeral range.
 CLUSTER_PORTS = (28841, 28842, 28843)
 UPSTREAM_PORT = 28844
+WEBHOOK_PORT = 28845
 
 
 def bind(port):

@@ -7,11 +7,13 @@ import hashlib
 import http.client
 from urllib.parse import urlencode
 
-from dataset import ID, IMAGE, NAMESPACE, list_tasks
+from dataset import DATA, ID, IMAGE, NAMESPACE, PLAIN_NAMES, list_tasks
 from nodes import ROLES
+from results import StepError
 
 RECORDED_HEADERS = ("ETag", "Content-MD5", "Content-Range", "Upload-Offset", "Upload-Length", "Upload-Complete")
 EDGE_QUERIES = [f"alice GET {IMAGE[name]}/file" for name in ("plain", "pinned", "qcow2", "unicode")]
+PLAIN_QUERIES = [f"admin GET {IMAGE[name]}{suffix}" for name in PLAIN_NAMES for suffix in ("", "/file")]
 IMAGE_FILTERS = (
     "visibility=all&sort=name:asc",
     "visibility=community",
@@ -62,6 +64,16 @@ def observe(node, query):
         else:
             observed["json"] = sort_tags(body)
     return observed
+
+
+def observe_all(node, queries=None):
+    """Returns the responses to `queries`, by default all of `node_queries`. Fails if a download has wrong data."""
+    responses = {query: observe(node, query) for query in queries or node_queries(node)}
+    for name, data in DATA.items():
+        response = responses.get(f"admin GET {IMAGE[name]}/file")
+        if response and response["status"] == 200 and response["sha256"] != sha256(data):
+            raise StepError(f"the download of image {name} differs from its upload")
+    return responses
 
 
 def sort_tags(value, key=None):

@@ -12,8 +12,8 @@ from releases import HERE, OTHER_FOLDERS, Release
 from results import StepError
 from sandbox import open_sandbox
 
-# Every later build must accept the test configuration of the first release, so new releases start from it.
-CONFIG_TEMPLATE = HERE / "8c8fe7e/config"
+# Every later build must accept the test configuration of a release, so a new release starts from one with all fixtures.
+CONFIG_TEMPLATE = HERE / "a56125f0/config"
 EXAMPLE_CONFIG = HERE.parent.parent / "ops/glimpse.example.toml"
 INVENTORY_RUNS = 3
 

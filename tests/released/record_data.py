@@ -1,26 +1,17 @@
 """Creates the fixtures of a release and records the responses that the release gives for them."""
 
-import time
-
 import dataset
-from dataset import DATA, ID, IMAGE
+from dataset import DATA, ID
+from fixture_backups import record_restored, record_scheduled
+from fixture_joined import record_joined
+from fixture_notifications import record_notifications
+from fixture_nova import record_nova
+from fixture_retained import record_held, record_quarantine
 from nodes import Node, start_cluster, wait_until
 from ports import UPSTREAM_PORT
-from queries import EDGE_QUERIES, node_queries, observe, sha256
+from queries import EDGE_QUERIES, observe, observe_all
 from results import StepError
 from sandbox import open_sandbox
-
-# The cluster fixture is recorded once no image record has changed for this long.
-QUIET_SECONDS = 5
-
-
-def observe_all(node):
-    responses = {query: observe(node, query) for query in node_queries(node)}
-    for name, data in DATA.items():
-        response = responses[f"admin GET {IMAGE[name]}/file"]
-        if response["status"] == 200 and response["sha256"] != sha256(data):
-            raise StepError(f"the download of image {name} differs from its upload")
-    return responses
 
 
 def record_killed(sandbox):
@@ -82,19 +73,6 @@ def record_sqlite(sandbox):
     sandbox.release.pack("sqlite")
 
 
-def wait_until_quiet(node):
-    last_listing, changed_at = None, 0
-
-    def is_quiet():
-        nonlocal last_listing, changed_at
-        listing = node.call("GET", "/v2/images?visibility=all")
-        if listing != last_listing:
-            last_listing, changed_at = listing, time.monotonic()
-        return time.monotonic() - changed_at >= QUIET_SECONDS
-
-    wait_until("the image records stop changing", is_quiet)
-
-
 def record_cluster(sandbox):
     nodes = start_cluster(sandbox)
     dataset.populate(nodes[0])
@@ -104,14 +82,30 @@ def record_cluster(sandbox):
 
     replicated = [name for name in DATA if name not in ("staged", "resumable", "pinned", "kept", "late")]
     wait_until("each image has two copies", lambda: all(count_copies(name) == 2 for name in replicated))
-    wait_until_quiet(nodes[0])
+    dataset.wait_until_quiet(nodes[0])
     sandbox.release.save("expected/cluster.json", observe_all(nodes[0]))
     for node in nodes:
         node.stop()
     sandbox.release.pack("cluster")
 
 
+# The fixture for Nova comes first, so that a machine without FUSE fails early.
+RECORDERS = (
+    record_nova,
+    record_killed,
+    record_stopped,
+    record_sqlite,
+    record_cluster,
+    record_joined,
+    record_held,
+    record_quarantine,
+    record_notifications,
+    record_scheduled,
+    record_restored,
+)
+
+
 def record_fixtures(binary, release):
-    for record in (record_killed, record_stopped, record_sqlite, record_cluster):
+    for record in RECORDERS:
         with open_sandbox(binary, release) as sandbox:
             record(sandbox)

@@ -1,0 +1,105 @@
+"""Records and checks data that no image refers to, but that the reaper must keep: `held` and `quarantine`."""
+
+import hashlib
+import re
+import shutil
+import struct
+
+import dataset
+from dataset import DATA, ID, IMAGE
+from expectations import expect_data, expect_new_image
+from nodes import Node, poll, send
+from queries import sha256
+
+# One chunk that does not compress, because Python cannot decode a compressed frame.
+HELD_DATA = hashlib.shake_256(b"held").digest(20_000)
+PLAIN_FRAME = 0
+# The folder of the data directory in which each image has a quarantined object.
+QUARANTINED = {"plain": "images", "staged": "staging"}
+
+
+def wait_for_reaper(node):
+    """Returns when the reaper has worked through its queue, and has then scanned the store from start to end."""
+    image_id = node.call("POST", "/v2/images", dataset.RAW)["id"]
+    node.call("PUT", f"/v2/images/{image_id}/file", b"deleted", headers=dataset.OCTET_STREAM)
+    node.call("DELETE", f"/v2/images/{image_id}")
+    file = node.folder / "data/images" / image_id
+    node.wait_for("the data of a deleted image is gone", lambda: not file.exists())
+    for _ in range(2):
+        file.write_bytes(b"orphan")
+        node.wait_for("an orphan is gone", lambda: not file.exists())
+
+
+def record_held(sandbox):
+    node = Node(sandbox, "held", "retained.toml").start()
+    dataset.add_image(node, "deleted", "admin", upload=False, visibility="public")
+    node.call("PUT", IMAGE["deleted"] + "/file", HELD_DATA, headers=dataset.OCTET_STREAM)
+    hold = node.call("POST", IMAGE["deleted"] + "/glimpse/v1/hold", user="bob")
+    node.call("DELETE", IMAGE["deleted"])
+    wait_for_reaper(node)
+    node.stop()
+    sandbox.release.save("expected/held.json", {"token": hold["token"]})
+    sandbox.release.pack("held")
+
+
+def read_held_chunk(node, token):
+    response = send(
+        node.port, "GET", IMAGE["deleted"] + "/glimpse/v1/hold/chunks?at=0", headers={"Glimpse-Hold": token}
+    )
+    return {"status": response.status, "sha256": sha256(response.body) if response.status == 200 else None}
+
+
+def check_held(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    token = sandbox.release.load("expected/held.json")["token"]
+    node = Node(sandbox, fixture, "retained.toml")
+    # The store must supply the data.
+    shutil.rmtree(node.folder / "data/cache")
+    wait_for_reaper(node.start())
+    results.expect("the image is deleted", 404, node.request("GET", IMAGE["deleted"]).status)
+    frame = struct.pack("<IBI", 0, PLAIN_FRAME, len(HELD_DATA)) + HELD_DATA
+    results.expect("the held data", {"status": 200, "sha256": sha256(frame)}, read_held_chunk(node, token))
+    results.expect("another token is refused", {"status": 403}, read_held_chunk(node, token[::-1]))
+    expect_new_image(results, node)
+    node.stop()
+
+    # With orphans left alone, only the recorded deletion can remove the data.
+    Node(sandbox, fixture, "retained.toml", API__HOLD_TTL="0s", WORKERS__REAPER__ORPHAN_GRACE="1h").start()
+    file = node.folder / "data/images" / ID["deleted"]
+    results.expect("the data is deleted when the hold ends", True, poll(lambda: not file.exists()))
+
+
+def list_quarantined(node):
+    """Returns the URLs of the quarantined objects that `glimpse doctor` explains how to recover."""
+    report = node.run("doctor", "orphans", "--config", node.config, check=False).stdout
+    return sorted(re.findall(r"glimpse store get (\S+-quarantine-\S+) FILE", report))
+
+
+def record_quarantine(sandbox):
+    node = Node(sandbox, "quarantine", "retained.toml").start()
+    for name, folder in QUARANTINED.items():
+        dataset.add_image(node, name, upload=False)
+        # This is what a node finds after its registry has lost an upload.
+        upload, file = node.folder / "upload", node.folder / "data" / folder / ID[name]
+        upload.write_bytes(DATA[name])
+        upload.rename(file)
+        node.wait_for(f"the data of image {name} is quarantined", lambda file=file: not file.exists())
+    urls = list_quarantined(node)
+    node.stop()
+    objects = {name: next(url for url in urls if ID[name] in url) for name in QUARANTINED}
+    sandbox.release.save("expected/quarantine.json", objects)
+    sandbox.release.pack("quarantine")
+
+
+def check_quarantine(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    objects = sandbox.release.load("expected/quarantine.json")
+    node = Node(sandbox, fixture, "retained.toml").start()
+    wait_for_reaper(node)
+    results.expect("the quarantined objects", sorted(objects.values()), list_quarantined(node))
+    for name, url in objects.items():
+        results.expect(f"the status of image {name}", "queued", node.call("GET", IMAGE[name])["status"])
+        recovered = sandbox.root / f"{name}.img"
+        node.run("store", "get", url, recovered, "--config", node.config)
+        node.call("PUT", IMAGE[name] + "/file", recovered.read_bytes(), "alice", dataset.OCTET_STREAM)
+        expect_data(results, node, IMAGE[name], DATA[name])

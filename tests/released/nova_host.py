@@ -1,0 +1,115 @@
+"""Acts as Nova and as the mount towards an edge: reads Nova's image cache, makes disks and asks for chunks."""
+
+import contextlib
+import hashlib
+import socket
+import struct
+import subprocess
+from pathlib import Path
+
+from dataset import MIB
+from nodes import TIMEOUT_SECONDS, wait_until
+from results import StepError
+
+# The protocol on the edge's socket, from node/mount/src/wire.rs.
+OPEN_PREFIX, OPEN_LENGTH = b"GLMT\x01", 64
+MESSAGE = struct.Struct("<II")
+NEED = 1
+OPENED, READY = 1, 3
+# The layout of a chunk map, from node/mount/src/chunk_map.rs.
+BOOT_ID_OFFSET, MAP_HEADER_LENGTH = 16, 64
+
+
+def current_boot_id():
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+class NovaHost:
+    """An edge and the instances directory that it fills."""
+
+    def __init__(self, edge, instances):
+        self.edge = edge
+        self.instances = instances
+        self.own = self.instances / ".glimpse"
+
+    def states(self):
+        return {image["id"]: image["state"] for image in self.edge.admin("/status").body["edge"]["nova"]["images"]}
+
+    def entry(self, image_id):
+        """Returns the path at which Nova looks for an image."""
+        return self.instances / "_base" / hashlib.sha1(image_id.encode()).hexdigest()
+
+    def has_file(self, image_id):
+        entry = self.entry(image_id)
+        return not entry.is_symlink() and entry.is_file()
+
+    def chunk_map(self, image_id):
+        if found := next((self.own / "images").glob(f"{image_id}.*.map"), None):
+            return found
+        raise StepError(f"image {image_id} has no chunk map")
+
+    def backing_file(self, image_id):
+        return self.chunk_map(image_id).with_suffix("")
+
+    def listed_chunks(self, image_id):
+        entries = self.chunk_map(image_id).read_bytes()[MAP_HEADER_LENGTH:]
+        return [index for index, entry in enumerate(entries) if entry]
+
+    def set_boot_id(self, boot_id):
+        """Makes the chunk maps look as if they had been written during that boot of the host."""
+        for path in (self.own / "images").glob("*.map"):
+            with open(path, "r+b") as file:
+                file.seek(BOOT_ID_OFFSET)
+                file.write(boot_id.encode())
+
+    def add_disk(self, image_id):
+        """Writes the qcow2 header of an instance's disk whose backing file is the image's entry."""
+        name, name_offset = str(self.entry(image_id)).encode(), 512
+        header = struct.pack(">4sIQI", b"QFI\xfb", 2, name_offset, len(name))
+        disk = self.instances / f"instance-of-{image_id}" / "disk"
+        disk.parent.mkdir()
+        disk.write_bytes(header.ljust(name_offset, b"\0") + name)
+
+    def read_chunks(self, image_id, indexes):
+        """Opens a lazy image as the mount does, and returns the given chunks once the edge has supplied them."""
+        backing_file, chunks = self.backing_file(image_id), []
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
+
+            def expect_answer(*expected):
+                try:
+                    answer = answers.read(MESSAGE.size)
+                except TimeoutError:
+                    answer = "nothing"
+                if answer != MESSAGE.pack(*expected):
+                    raise StepError(f"the edge answered {answer!r} instead of {expected} for image {image_id}")
+
+            connection.settimeout(TIMEOUT_SECONDS)
+            self.edge.wait_for("the edge listens", lambda: connection.connect_ex(str(self.own / "edge.sock")) == 0)
+            connection.sendall((OPEN_PREFIX + backing_file.name.encode()).ljust(OPEN_LENGTH, b"\0"))
+            expect_answer(OPENED, 0)
+            for index in indexes:
+                connection.sendall(MESSAGE.pack(NEED, index))
+                expect_answer(READY, index)
+                with open(backing_file, "rb") as file:
+                    file.seek(index * MIB)
+                    chunks.append(file.read(MIB))
+        return chunks
+
+    @contextlib.contextmanager
+    def mounted(self):
+        """Runs the real mount, without which an edge offers no new lazy image. It needs FUSE."""
+        edge, arguments = self.edge, ["mount", "--nova", "--config", self.edge.config]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "encoding": "utf-8"}
+        mount = edge.sandbox.spawn(arguments, cwd=edge.folder, env=edge.env, **pipes)
+
+        def is_mounted():
+            if mount.poll() is not None:
+                raise StepError(f"`glimpse mount --nova` exited: {mount.stdout.read().strip()}")
+            return (self.own / "view").is_mount()
+
+        try:
+            wait_until("the view is mounted", is_mounted)
+            yield
+        finally:
+            mount.terminate()
+            mount.communicate(timeout=TIMEOUT_SECONDS)
