@@ -11,6 +11,15 @@ from operations import OPERATIONS, Operation
 UNSUITABLE = 0.02
 # Callers whose decisions hardly depend on the target, or that are like another caller, are chosen less often.
 RARE_CALLERS = dict.fromkeys(["system-admin", "domain-member", "rejected", "unscoped", "other-no-role"], 0.3)
+# Cases that every sample includes, because few others take the same path: operation, caller and target.
+ALWAYS = {
+    ("members.update-self", "owner", "owned-shared-active-owner-is-member"),
+    ("members.delete-self", "accepted", "owned-shared-active"),
+    ("members.add", "accepted", "owned-shared-active"),
+    ("data.download", "accepted", "owned-private-active-once-shared"),
+    ("locations.add", "service", "owned-public-queued"),
+    ("images.create-private-for-owner", "other", "None"),
+}
 
 
 @dataclasses.dataclass
@@ -33,5 +42,11 @@ def weighted_cases():
 def choose(seed, policy, everything=False):
     """Returns a weighted sample of the cases without repetitions, or all of them."""
     generator = random.Random(f"{seed}/{policy}")
-    ranked = sorted(weighted_cases(), key=lambda pair: generator.expovariate(pair[1]))
+
+    def rank(pair):
+        case, weight = pair
+        is_required = (case.operation.name, case.caller, str(case.target)) in ALWAYS
+        return 0 if is_required else generator.expovariate(weight)
+
+    ranked = sorted(weighted_cases(), key=rank)
     return [case for case, _ in (ranked if everything else ranked[: policy.decisions])]

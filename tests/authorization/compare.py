@@ -66,5 +66,5 @@ def compare(plan, folder, binary, venv):
                 results.append(
                     Result(str(policy), case.operation.name, case.caller, str(case.target or ""), *decisions)
                 )
-            print(f"{policy}: {len(cases)} decisions", flush=True)
+            print(f"{os.path.basename(folder)}: {len(cases)} decisions under {policy}", flush=True)
         return results

@@ -23,6 +23,8 @@ class Operation:
     headers: dict = dataclasses.field(default_factory=dict)
     # Tells whether the operation can succeed on a target. Other targets are tried less often.
     suits: Callable = lambda target: True
+    # Other targets are never tried.
+    suitable_only: bool = False
     # Returns the set of things that a response reveals.
     shows: Callable | None = None
     # Requests that an admin sends first, as (method, path).
@@ -40,15 +42,17 @@ class Operation:
             return [None]
         if self.path.startswith(NAMESPACES):
             return METADEF_NAMESPACES
-        return TASKS if self.path.startswith("/v2/tasks") else IMAGES
+        if self.path.startswith("/v2/tasks"):
+            return TASKS
+        return [image for image in IMAGES if self.suits(image) or not self.suitable_only]
 
 
 def in_state(*states):
     return lambda image: image.state in states
 
 
-def is_shared(image):
-    return image.visibility == "shared"
+def has_members(image):
+    return bool(image.members) and image.state == "active"
 
 
 def listed(collection, field):
@@ -103,7 +107,9 @@ def data_operations():
     yield Operation("data.stage", "PUT", f"{IMAGE}/stage", DATA, OCTETS, suits=queued)
     yield Operation("data.download", "GET", file, suits=readable)
     yield Operation("data.download-cached", "GET", file, suits=readable, before=(("GET", file),))
-    yield Operation("data.download-range", "GET", file, headers={"Range": "bytes=0-1"}, suits=readable)
+    # Glance crashes on a range of an image without data, whoever asks.
+    first_bytes = {"Range": "bytes=0-1"}
+    yield Operation("data.download-range", "GET", file, headers=first_bytes, suits=readable, suitable_only=True)
     yield Operation("data.download-from-store", "GET", f"{file}?prefer=store2", suits=in_state("copied"))
     for state, method, more in [
         ("staged", {"name": "glance-direct"}, {}),
@@ -128,12 +134,12 @@ def location_operations():
 
 def member_operations():
     path = f"{IMAGE}/members"
-    yield Operation("members.list", "GET", path, suits=is_shared, shows=listed("members", "member_id"))
-    yield Operation("members.add", "POST", path, {"member": "newcomer"}, suits=is_shared)
+    yield Operation("members.list", "GET", path, suits=has_members, shows=listed("members", "member_id"))
+    yield Operation("members.add", "POST", path, {"member": "newcomer"}, suits=has_members)
     for name, member in [("accepted", "accepted"), ("self", "@project@")]:
-        yield Operation(f"members.show-{name}", "GET", f"{path}/{member}", suits=is_shared)
-        yield Operation(f"members.update-{name}", "PUT", f"{path}/{member}", {"status": "accepted"}, suits=is_shared)
-        yield Operation(f"members.delete-{name}", "DELETE", f"{path}/{member}", suits=is_shared)
+        yield Operation(f"members.show-{name}", "GET", f"{path}/{member}", suits=has_members)
+        yield Operation(f"members.update-{name}", "PUT", f"{path}/{member}", {"status": "accepted"}, suits=has_members)
+        yield Operation(f"members.delete-{name}", "DELETE", f"{path}/{member}", suits=has_members)
 
 
 def task_operations():

@@ -86,8 +86,12 @@ class Reference(Service):
         call = webob.Request.blank(self.fill(request.path), method=request.method, headers=headers | request.headers)
         if request.body is not None:
             call.body = self.fill(request.payload().decode()).encode()
-        response = call.get_response(self.application)
-        answer = wire.Answer(response.status_int, {}, response.body)
+        try:
+            response = call.get_response(self.application)
+            answer = wire.Answer(response.status_int, {}, response.body)
+        except Exception as error:
+            # A WSGI server would answer in the same way.
+            answer = wire.Answer(500, {}, f"uncaught {error!r}".encode())
         self.tasks.run()
         poll(lambda: not cached_images.WORKER.q.unfinished_tasks, "Glance's cache worker")
         return answer
