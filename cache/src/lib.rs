@@ -16,6 +16,9 @@
 //! | `eviction`, `replay` | the eviction policy, free of I/O, and trace replay |
 //! | `read`, `fill`, `cache` | a read's urgency and result; one fill per missing chunk; the read path |
 //! | `sync` | the shared lock types, which concurrency tests replace |
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod cache;
 mod chunk;

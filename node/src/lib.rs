@@ -1,5 +1,8 @@
 //! The `glimpse` program. This crate starts and stops a node, serves the admin listener, and has the commands that open
 //! a data directory. It wires together the other crates below `node/`, which ARCHITECTURE.md describes.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod admin;
 pub mod app;
@@ -15,6 +18,5 @@ mod systemd;
 mod tests;
 mod trace_export;
 
-#[doc(hidden)]
 pub use compat::*;
 pub use node::Node;

@@ -6,6 +6,7 @@ import tomllib
 from collections import Counter
 from pathlib import Path
 
+from . import lists
 from .check import Check, Strength
 from .compiler import Compiler
 from .inventory import crate_checks
@@ -19,26 +20,39 @@ WORKSPACE_MANIFEST = ROOT / "Cargo.toml"
 
 
 def main() -> None:
-    """Generates the checks for one release and prints their coverage."""
-    parser = argparse.ArgumentParser(prog="python3 -m public_api", description="Generates the public API checks.")
-    parser.add_argument("--release", required=True, help="the abbreviated commit of the release")
-    parser.add_argument("--target-dir", required=True, type=Path, help="has the release's doc/*.json and debug/deps")
-    parser.add_argument("--output", type=Path, help="default: tests/released/RELEASE/public_api")
+    """Runs one of the commands."""
+    parser = argparse.ArgumentParser(prog="python3 -m public_api", description="`cargo xtask public-api` runs this.")
+    parser.add_argument("command", choices=["check", "update", "record"])
+    parser.add_argument("files", nargs="+", type=Path, help="the rustdoc JSON of each crate")
+    parser.add_argument("--release", help="for `record`: the abbreviated commit of the release")
+    parser.add_argument("--artifacts", type=Path, help="for `record`: cargo's JSON messages from checking the crates")
     arguments = parser.parse_args()
 
-    files = sorted(arguments.target_dir.glob("doc/*.json"))
-    if not files:
-        raise SystemExit(f"{arguments.target_dir / 'doc'} has no rustdoc JSON")
-    api = Api([Crate(file) for file in files])
+    api = Api([Crate(file) for file in sorted(arguments.files)])
+    if arguments.command == "check":
+        lists.check(api)
+    elif arguments.command == "update":
+        lists.update(api)
+    elif arguments.release and arguments.artifacts:
+        _record(api, arguments.release, arguments.artifacts.read_text(encoding="utf-8"))
+    else:
+        parser.error("`record` needs --release and --artifacts")
+
+
+def _record(api: Api, release: str, cargo_messages: str) -> None:
+    """Generates the checks for one release and prints their coverage."""
+    output = RELEASED_DIR / release / "public_api"
+    if output.exists():
+        raise SystemExit(f"{output} exists, and a recorded release is never regenerated")
     workspace = tomllib.loads(WORKSPACE_MANIFEST.read_text(encoding="utf-8"))["workspace"]
     packages = {package.replace("-", "_"): package for package in workspace["dependencies"]}
-    compiler = Compiler(api, arguments.target_dir / "debug" / "deps", set(packages))
+    compiler = Compiler(api, cargo_messages, set(packages))
 
     paths = public_paths(api.third_party_definitions(), compiler) | api.preferred_paths
     checks_by_crate = {crate.name: crate_checks(api, crate, paths) for crate in api.crates}
     checks = [check for crate in checks_by_crate.values() for check in crate]
     compiler.select(checks)
-    write_files(arguments.output or RELEASED_DIR / arguments.release / "public_api", arguments.release, checks_by_crate)
+    write_files(output, release, checks_by_crate)
 
     _print_coverage(checks_by_crate)
     code = "\n".join(check.candidates[0].code for check in checks if check.candidates)

@@ -6,27 +6,35 @@ import tempfile
 from pathlib import Path
 
 from .check import NAME_PLACEHOLDER, Check
-from .output import ATTRIBUTES, SUPPORT_FUNCTIONS
+from .output import ATTRIBUTES
 from .rustdoc import Api
+
+# The functions that checks call. `tests/released/lib.rs` has them too.
+SUPPORT_FUNCTIONS = """\
+const fn any<T>() -> T { panic!() }
+fn send<T: Send>(value: T) -> T { value }
+"""
 
 
 class Compiler:
     """Type-checks lines of Rust against the `.rmeta` files of a release."""
 
-    def __init__(self, api: Api, deps_dir: Path, allowed_crates: set[str]) -> None:
-        self.deps_dir = deps_dir
-        # A crate may have been built in several versions. The JSON records the file that the release uses.
-        self.externs: dict[str, Path] = {}
+    def __init__(self, api: Api, cargo_messages: str, allowed_crates: set[str]) -> None:
+        """`cargo_messages` is the output of `cargo check --message-format=json` for the release's crates."""
+        messages = [json.loads(line) for line in cargo_messages.splitlines()]
+        built = {
+            Path(file): message["target"]["name"]
+            for message in messages
+            if message["reason"] == "compiler-artifact"
+            for file in message["filenames"]
+        }
+        self.externs = {name: file for file, name in built.items() if name in api.exports and file.suffix == ".rmeta"}
+        self.deps_dir = self.externs[api.crates[0].name].parent
+        # A dependency may have been built in several versions. The JSON records the file that the release uses.
         for crate in api.crates:
             for name, file in crate.dependencies:
-                if name in allowed_crates and (deps_dir / file.name).exists():
-                    self.externs.setdefault(name, deps_dir / file.name)
-        for crate in api.crates:
-            if crate.name not in self.externs:
-                files = list(deps_dir.glob(f"lib{crate.name}-*.rmeta"))
-                if len(files) != 1:
-                    raise SystemExit(f"expected one .rmeta file for {crate.name} in {deps_dir}, found {len(files)}")
-                self.externs[crate.name] = files[0]
+                if name in allowed_crates and (self.deps_dir / file.name).exists():
+                    self.externs.setdefault(name, self.deps_dir / file.name)
 
     def select(self, checks: list[Check]) -> None:
         """Drops candidates until the first candidate of every check compiles."""

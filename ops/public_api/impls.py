@@ -29,13 +29,13 @@ def impl_checks(renderer: Renderer) -> Iterator[Check]:
         if block["trait"] is None:
             yield from _inherent_checks(label, block, renderer)
             continue
-        name = block["trait"]["path"].split("::")[-1]
-        if name in UNSTABLE_TRAITS or name == "Drop" or (block["is_synthetic"] and name not in CHECKED_AUTO_TRAITS):
+        if not is_checked_trait(block):
             continue
         try:
             owner = _owner(block, renderer)
-            bound = _trait_bound(block, owner.renderer)
+            bound = trait_bound(block, owner.renderer)
         except UnnameableError as error:
+            name = _trait_name(block)
             yield Check(f"{label}::impl {name}", "implemented traits", reason=f"no public path to {error}")
             continue
         if "<" in bound:
@@ -45,6 +45,16 @@ def impl_checks(renderer: Renderer) -> Iterator[Check]:
             simple_traits[label, owner.renderer.self_type, owner.generics].append(bound)
     for (label, self_type, generics), bounds in simple_traits.items():
         yield _trait_check(f"{label}::impls", self_type, generics, " + ".join(sorted(bounds)))
+
+
+def is_checked_trait(block: Json) -> bool:
+    """Returns whether a caller can rely on the trait that an impl block implements."""
+    name = _trait_name(block)
+    return name in CHECKED_AUTO_TRAITS if block["is_synthetic"] else name not in UNSTABLE_TRAITS and name != "Drop"
+
+
+def _trait_name(block: Json) -> str:
+    return str(block["trait"]["path"]).split("::")[-1]
 
 
 def _type_label(node: Json, renderer: Renderer) -> str:
@@ -98,7 +108,7 @@ def _constant_check(label: str, member: Json, block: Json, renderer: Renderer) -
     return check.propose(Strength.NAME, lambda: render(False))
 
 
-def _trait_bound(block: Json, renderer: Renderer) -> str:
+def trait_bound(block: Json, renderer: Renderer) -> str:
     """Returns the implemented trait with its associated types, such as `FromStr<Err = ParseError>`."""
     members = (renderer.crate.items.get(member) for member in block["items"])
     constraints = []

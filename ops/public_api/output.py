@@ -15,17 +15,9 @@ ATTRIBUTES = """\
 #![allow(clippy::all, clippy::pedantic, clippy::restriction)]
 """
 
-SUPPORT_FUNCTIONS = """\
-/// Stands for a value of any type.
-const fn any<T>() -> T { panic!("the checks are never run") }
-
-/// Requires `value` to be `Send`.
-fn send<T: Send>(value: T) -> T { value }
-"""
-
 
 def write_files(directory: Path, release: str, checks_by_crate: dict[str, list[Check]]) -> None:
-    """Writes `lib.rs` and one module per crate."""
+    """Writes `mod.rs` and one module per crate."""
     directory.mkdir(parents=True, exist_ok=True)
     modules = {crate: crate.removeprefix("glimpse_") for crate in checks_by_crate}
     summary = (
@@ -33,8 +25,8 @@ def write_files(directory: Path, release: str, checks_by_crate: dict[str, list[C
         "//! Each line uses one item the way a caller does. An error here means that a change breaks such a caller.\n"
     )
     declarations = "".join(f"mod {module};\n" for module in sorted(modules.values()))
-    parts = [BANNER, summary, ATTRIBUTES, declarations, SUPPORT_FUNCTIONS]
-    (directory / "lib.rs").write_text("\n".join(parts), encoding="utf-8")
+    parts = [BANNER, summary, ATTRIBUTES, declarations]
+    (directory / "mod.rs").write_text("\n".join(parts), encoding="utf-8")
     for crate, checks in checks_by_crate.items():
         parts = [BANNER, f"//! The public API of `{crate}` in release {release}.\n", _lines(checks)]
         (directory / f"{modules[crate]}.rs").write_text("\n".join(parts), encoding="utf-8")

@@ -40,6 +40,7 @@ PRELUDE = {
     "std::string": "String ToString",
     "std::vec": "Vec",
 }
+PRELUDE_NAMES = {f"{module}::{name}": name for module, names in PRELUDE.items() for name in names.split()}
 
 
 def public_paths(definitions: set[Definition], compiler: Compiler) -> dict[Definition, str]:
@@ -55,6 +56,5 @@ def public_paths(definitions: set[Definition], compiler: Compiler) -> dict[Defin
             paths_by_code[import_check(path)] = path
             check.propose(Strength.NAME, partial(import_check, path))
     compiler.select(list(checks.values()))
-    short = {f"{module}::{name}": name for module, names in PRELUDE.items() for name in names.split()}
     found = {key: paths_by_code[check.candidates[0].code] for key, check in checks.items() if check.candidates}
-    return {definition: short.get(path, path) for definition, path in found.items()}
+    return {definition: PRELUDE_NAMES.get(path, path) for definition, path in found.items()}

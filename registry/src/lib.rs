@@ -12,6 +12,9 @@
 //! A simulation calls [`Registry::start`] with its own clock, log disk and transport ([`glimpse_replication::Seams`]),
 //! and with tables in a file on the same disk ([`store::Store::open_on`]). It can also drive a [`store::Store`]
 //! directly.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod audit;
 mod backend;

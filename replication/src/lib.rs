@@ -11,6 +11,9 @@
 //!
 //! Time, disk and network are reached only through traits ([`Clock`], [`disk::Disk`], [`transport::Transport`]), so
 //! that a whole cluster can be simulated on one thread from one seed.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 use std::{sync::Arc, time::Duration};
 

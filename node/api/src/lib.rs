@@ -4,6 +4,9 @@
 //! `layers` receives a request, `resource` identifies what its path names, and `router` calls the handler. The handler
 //! returns a response or an [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and
 //! logs the request. `prepared` serves the shows and ranges that a connection repeats.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod authorize;
 mod cache;

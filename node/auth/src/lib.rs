@@ -4,6 +4,9 @@
 //! decides what that caller may do. [`keystone`] and [`key_manager`] are the clients of Keystone and Barbican.
 //! [`quotas`] looks up a project's limits in Keystone, and [`signatures`] fetches signing certificates from Barbican.
 //! [`reload`] replaces the policy together with the configuration.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod context;
 mod encoding;

@@ -1,5 +1,8 @@
 //! The `glimpse` commands that only call an API or read files. The commands that open a data directory are in the
 //! `glimpse-node` crate, which also has the command tree.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod admin;
 pub mod arguments;

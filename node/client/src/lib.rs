@@ -1,5 +1,8 @@
 //! A client for any Image API, whether it is this node's or another service's. It is used by commands that call the API
 //! and by replication to other sites. Clouds and logins are configured in the same way as for openstacksdk.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod api;
 mod login;

@@ -7,6 +7,9 @@
 //! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` saves a copy of the member
 //! list, with which this node finds its peers at startup. The leader's membership controller (`membership_controller`)
 //! changes the Raft group to match the registry.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod admin;
 mod connection;

@@ -6,6 +6,9 @@
 //!
 //! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
 //! certificates ([`peer_tls`]). [`LiveConfig`] holds the configuration of a running node across reloads.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod cloud;
 mod config;

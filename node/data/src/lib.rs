@@ -15,6 +15,9 @@
 //! - `snapshots` names, writes and verifies the scheduled snapshots of the registry.
 //! - `cached` tracks cached images, pins and the prefetch queue.
 //! - `holds`, `imports`, `key_deletion` and `worker_state` contain what the API shares with the workers.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod base_indexes;
 pub mod cached;

@@ -21,6 +21,9 @@
 //! | `upstream` | The upstream's addresses, their health, and the link to them. |
 //! | `caller` | Client identities. |
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod account;
 mod admin;

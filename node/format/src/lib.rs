@@ -8,6 +8,9 @@
 //! The safety checks run on every detected format, regardless of the declared one, because this service cannot control
 //! how a later reader interprets the data. There are two deliberate differences from Glance: data is rejected as soon
 //! as the result is certain, and a file that ends within a format's header is rejected instead of being treated as raw.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod capture;
 mod gpt;

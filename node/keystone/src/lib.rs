@@ -2,6 +2,9 @@
 //!
 //! The node's service account, the Image API client and the Swift driver all log in to Keystone. This crate does no
 //! I/O, so each of them keeps its own transport and errors.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod catalog;
 pub mod login;

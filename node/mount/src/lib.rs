@@ -10,6 +10,9 @@
 //! | `nova` | the source for Nova: backing files that the edge fills on request |
 //! | `api` | the source for `glimpse mount DIR`: range requests to any Image API |
 //! | `layout`, `chunk_map`, `wire` | the paths, the file and the protocol that the edge shares with `nova` |
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod api;
 pub mod chunk_map;

@@ -2,6 +2,9 @@
 //!
 //! A [`Destination`] sends a list of events in order and reports how many have arrived. It neither stores nor retries
 //! events: the registry holds the queue, and the `notifier` worker decides what to send and when.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod amqp;
 mod message;

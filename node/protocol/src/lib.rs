@@ -1,5 +1,8 @@
 //! What nodes, edges and clients must agree on: image attributes and properties, list queries, hashes, entity tags,
 //! invalidation tickets, rendezvous hashing, and the formats of chunk batches, deltas and boot sets.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod attribute;
 pub mod batch;

@@ -1,6 +1,9 @@
 //! The stores that hold image data, behind one trait: put a stream, get a range, stat, delete and list.
 //!
 //! Each driver has its own directory, with the same file names in each. All drivers share one conformance suite.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 mod blocking_limiter;
 pub mod buffer;

@@ -2,6 +2,9 @@
 //!
 //! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
 //! text as plain UTF-8 with LF line ends. [`ini`] parses the configuration files of OpenStack services.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
 pub mod ini;
 

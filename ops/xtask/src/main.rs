@@ -20,6 +20,7 @@ mod notifications;
 mod openapi;
 mod package;
 mod pgo;
+mod public_api;
 mod released;
 mod runner;
 mod rust_tests;
@@ -91,6 +92,8 @@ enum Task {
     Package(package::Package),
     /// Build the binary with profile-guided optimization, and print its path
     Pgo(pgo::Pgo),
+    /// Rewrite the lists of each crate's public items
+    PublicApi(public_api::PublicApi),
 }
 
 #[derive(Args)]
@@ -122,7 +125,7 @@ struct Test {
     /// Run the stages that need root, Debian and real servers
     #[arg(long)]
     servers: bool,
-    /// Run every stage
+    /// Run every stage, except those that have already passed at this commit
     #[arg(long, conflicts_with = "servers")]
     all: bool,
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
@@ -167,6 +170,7 @@ fn main() -> ExitCode {
         Task::Bench(options) => bench(&options),
         Task::Package(options) => package::build(&options).map(|()| true),
         Task::Pgo(options) => pgo::build(&options).map(|()| true),
+        Task::PublicApi(options) => public_api::write(&options).map(|()| true),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -183,7 +187,7 @@ fn print_stages() {
         let option = match stage.kind {
             Kind::Core => "default",
             Kind::Required | Kind::Tools => "",
-            Kind::Servers | Kind::Stores => "--servers",
+            Kind::Servers => "--servers",
         };
         println!("{:<17} {option:<10} {}", stage.name, stage.description);
     }
@@ -199,7 +203,11 @@ fn test(options: &Test) -> Result<bool, String> {
     };
     let mut runner = Runner::new(&workspace, budget, &options.allow_gap);
     for stage in stages {
-        runner.run(stage);
+        if options.all {
+            runner.run_unless_passed(stage);
+        } else {
+            runner.run(stage);
+        }
     }
     Ok(runner.finish())
 }
@@ -212,7 +220,7 @@ fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
         ));
     }
     let is_selected = |stage: &&Stage| match options.stage.as_slice() {
-        [] if options.servers => stage.needs_servers(),
+        [] if options.servers => stage.kind == Kind::Servers,
         [] => options.all || stage.kind == Kind::Core,
         names => names.iter().any(|name| stage.is_named(name)),
     };

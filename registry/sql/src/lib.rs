@@ -14,6 +14,9 @@
 //! database and keeps the mirror (`import`). An export stores another registry's records in a database that is closed
 //! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately (`soft_deleted`).
 //!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
+//!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
 mod backend;
