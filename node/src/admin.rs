@@ -26,7 +26,10 @@ use axum::{
 };
 use glimpse_cluster::membership_controller;
 use glimpse_config::Problem;
-use glimpse_host::data_dir::{Identity, read_store_roots};
+use glimpse_host::{
+    build,
+    data_dir::{Identity, read_store_roots},
+};
 use glimpse_http::admin::{blocking, error_response, json, metrics_response};
 use glimpse_workers::WorkerControl;
 use http::StatusCode;
@@ -77,6 +80,8 @@ pub struct Status {
     pub name: String,
     /// The Glimpse version.
     pub version: &'static str,
+    /// The commit that the binary was built from, if it is known.
+    commit: Option<&'static str>,
     /// The process ID.
     pub pid: u32,
     /// Seconds since the node started.
@@ -217,7 +222,8 @@ impl Admin {
         let limits = &config.limits;
         Status {
             name: config.node.name.clone(),
-            version: env!("CARGO_PKG_VERSION"),
+            version: build::VERSION,
+            commit: build::commit(),
             pid: std::process::id(),
             uptime_seconds: self.started.elapsed().as_secs(),
             api: self.api,

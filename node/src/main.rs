@@ -19,6 +19,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static MALLOC_CONF: &[u8; 29] = b"tcache_gc_incr_bytes:1048576\0";
 
 fn main() -> ExitCode {
+    if let Some(commit) = option_env!("BUILD_COMMIT") {
+        glimpse_host::build::set_commit(commit);
+    }
     glimpse_host::tls::use_ring();
     glimpse_node::cli::run(&glimpse_node::cli::Cli::parse())
 }

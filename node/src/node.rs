@@ -22,6 +22,7 @@ use glimpse_api::ImageApi;
 use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
 use glimpse_config::{Config, Override};
 use glimpse_host::{
+    build,
     clock::{self, SystemClock},
     data_dir::DataDir,
     metrics::Metrics,
@@ -217,7 +218,8 @@ impl Node {
             data_dir = %absolute(self.data_dir.root()),
             cluster.id = identity.cluster_id,
             raft.id = identity.raft_id,
-            version = env!("CARGO_PKG_VERSION"),
+            version = build::VERSION,
+            commit = build::commit(),
             took_ms = took.as_millis() as u64,
             "serving"
         );

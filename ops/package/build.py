@@ -200,7 +200,7 @@ def main() -> None:
         sys.exit("error: building the image needs root; select other formats with --format")
     os.umask(0o022)
     options.output.mkdir(parents=True, exist_ok=True)
-    version = run(options.binary, "--version").split()[-1]
+    version = run(options.binary, "-V").split()[-1]
     build = Build(version, options.revision, options.maintainer, options.output, options.image_base, options.fast)
     with tempfile.TemporaryDirectory(dir=build.output) as directory:
         files = Path(directory, "files")

@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::future::join_all;
 use glimpse_config::{Config, peer_tls::TlsConfigs};
+use glimpse_host::build;
 use glimpse_registry::{
     Registry,
     cluster::{Cluster as Known, Node},
@@ -100,6 +101,9 @@ pub struct NodeStatus {
     pub address: String,
     /// The Glimpse version that the node runs. Empty if the node has never been seen.
     pub version: String,
+    /// The commit that the node was built from, if it is known.
+    #[doc(hidden)]
+    pub commit: Option<String>,
     /// The node's role in the cluster.
     pub role: Role,
     /// Number of committed entries missing from the node's log, or `None` if the reporting node does not know.
@@ -373,6 +377,7 @@ fn build_status(
             raft_id,
             address: node.address.clone(),
             version: node.version.clone(),
+            commit: None,
             role,
             behind: member
                 .filter(|_| status.leads)
@@ -421,6 +426,9 @@ fn add_health(
         let record = known.nodes.iter().find(|one| one.raft_id == node.raft_id);
         let record = record.filter(|one| !one.version.is_empty());
         node.feature_level = record.map(|one| one.features);
+        if let Some(record) = record {
+            (node.version, node.commit) = build::split_version(&record.version);
+        }
         node.unreachable = unreachable.contains(&node.name);
         let peer = health.peers.get(&node.name);
         node.far_behind = peer.is_some_and(|peer| peer.far_behind);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_host::metrics::Metrics;
+use glimpse_host::{build, metrics::Metrics};
 use glimpse_registry::Registry;
 use serde::{Deserialize, Serialize};
 
@@ -179,7 +179,7 @@ impl Cluster {
                 not_serving,
                 behind: lag.map(|lag| lag.entries),
                 far_behind: lag.is_some_and(|lag| lag.time > self.config.timeout),
-                version: node.version.clone(),
+                version: build::split_version(&node.version).0,
                 feature_level: if node.version.is_empty() {
                     0
                 } else {

@@ -7,6 +7,7 @@ use std::io;
 
 use glimpse_config::{Config, sections::cluster::parse};
 use glimpse_host::{
+    build,
     clock::SystemClock,
     data_dir::{DataDir, InitialIdentity, new_raft_id},
 };
@@ -263,7 +264,7 @@ async fn join_through(
     };
     let wants = ConnectionPurpose::Join {
         node: own.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: build::join_version(build::VERSION, build::commit()),
         features: FEATURES,
         replaces,
         token: token.map(|token| token.secret.clone()),

@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_host::build;
 use glimpse_registry::{
     Error, Registry,
     cluster::{Cluster as Known, FEATURES, LEVEL_STREAMED_COPIES, Node, UPGRADED_NOTE},
@@ -142,7 +143,7 @@ pub fn own_record(cluster: &Cluster) -> Option<Node> {
         name: own.name,
         address: own.address,
         disk: own.disk?,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: build::join_version(build::VERSION, build::commit()),
         removed: false,
         features: FEATURES,
     })

@@ -11,6 +11,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
+use glimpse_host::build;
 use glimpse_http::admin::{blocking, error_response, metrics_response};
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde_json::{Value, json};
@@ -146,7 +147,9 @@ impl Admin {
         });
         json!({
             "name": self.edge.config.node.name,
-            "version": env!("CARGO_PKG_VERSION"),
+            "version": build::VERSION,
+            "commit": build::commit(),
+            "feature_level": glimpse_registry::cluster::FEATURES,
             "pid": std::process::id(),
             "not_ready": self.not_ready_reason().as_slice(),
             "edge": {

@@ -10,6 +10,7 @@ use glimpse_auth::{
 use glimpse_cache::Cache;
 use glimpse_config::{AuthMode, Config, LiveConfig};
 use glimpse_host::{
+    build,
     cache_audit::CacheAudit,
     clock::SystemClock,
     data_dir::{DataDir, DataDirError},
@@ -140,7 +141,8 @@ impl RunningEdge {
             api = %api.address(),
             admin = admin.as_ref().map(|admin| tracing::field::display(admin.address)),
             upstream = config.edge.upstream,
-            version = env!("CARGO_PKG_VERSION"),
+            version = build::VERSION,
+            commit = build::commit(),
             "serving"
         );
         for warning in config.warnings() {

@@ -2,7 +2,12 @@
 //! detection. The crate also has the parsers for sizes, durations, timestamps and YAML, and small shared utilities:
 //! single flight, a priority semaphore, log throttling, a minimum transfer rate and terminal escaping.
 //! [`cache_audit`] schedules the background verification of the cache, and [`qemu_img`] converts disk images.
+//!
+//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
+//! in any release.
 
+#[doc(hidden)]
+pub mod build;
 pub mod cache_audit;
 pub mod clock;
 pub mod data_dir;

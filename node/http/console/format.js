@@ -71,3 +71,8 @@ export function clock(unixSeconds) {
 export function utc(unixSeconds) {
   return `${new Date(unixSeconds * 1000).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 }
+
+/** @param {import("./types.js").Build} build */
+export function build({ version, commit, feature_level: level }) {
+  return version ? `${version}${commit ? `+${commit}` : ""}, level ${level}` : MISSING;
+}

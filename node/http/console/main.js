@@ -2,7 +2,7 @@
 
 import { ConnectionError, TokenError, get, token } from "./api.js";
 import { byId, html, update } from "./dom.js";
-import { clock } from "./format.js";
+import { build, clock } from "./format.js";
 import { currentRoute, loadPage } from "./router.js";
 import { setUpTheme } from "./theme.js";
 import { enterToken, rejectToken, unlockForm } from "./unlock.js";
@@ -38,10 +38,10 @@ async function refresh() {
       rejectToken();
       return refresh();
     }
-    const { name, version } = summary.status;
+    const { name } = summary.status;
     [kind, seconds, lastUpdate] = [summary.kind, page.refreshSeconds ?? seconds, Date.now() / 1000];
     document.title = `${page.title} · ${name} · Glimpse`;
-    update(byId("identity"), [html("strong", {}, name), muted(`${kind} · version ${version}`)]);
+    update(byId("identity"), [html("strong", {}, name), muted(`${kind} · version ${build(summary.status)}`)]);
     update(byId("navigation"), menu);
     update(byId("access"), summary.authorized
       ? html("button", { id: "lock", type: "button" }, "Forget admin token")

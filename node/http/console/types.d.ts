@@ -27,9 +27,14 @@ interface CommonSummary {
   cache: { disk_used: number; disk_size: number; memory_used: number; memory_size: number; evictions: number };
 }
 
-interface CommonStatus {
-  name: string;
+export interface Build {
   version: string;
+  commit: string | null;
+  feature_level: number;
+}
+
+interface CommonStatus extends Build {
+  name: string;
   not_ready: string[];
   warnings: { key: string; message: string }[];
 }
@@ -51,10 +56,9 @@ export interface NodeSummary extends CommonSummary {
   stores: Store[];
 }
 
-export interface Member {
+export interface Member extends Build {
   name: string;
   address: string;
-  version: string;
   role: string;
   zone: string;
   full_stores: string[];

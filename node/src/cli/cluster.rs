@@ -12,6 +12,7 @@ use glimpse_cli::{
     progress::WaitNotice,
 };
 use glimpse_cluster::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
+use glimpse_host::build;
 use indicatif::HumanBytes;
 use serde_json::json;
 
@@ -278,7 +279,7 @@ fn table(status: &ClusterStatus) -> String {
             },
             match node.version.as_str() {
                 "" => "?".to_owned(),
-                version => version.to_owned(),
+                version => build::join_version(version, node.commit.as_deref()),
             },
             node.feature_level
                 .map_or("?".to_owned(), |level| level.to_string()),

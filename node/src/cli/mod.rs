@@ -15,7 +15,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode, sync::LazyLock};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
@@ -29,13 +29,16 @@ use serde_json::json;
 
 use self::serve::serve;
 
+/// The text of `--version`. `-V` prints only the version number.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(glimpse_host::build::description);
+
 /// Glimpse: an OpenStack Image API v2 service
 ///
 /// Without a command, runs a node with the default settings: on 127.0.0.1:9292, without
 /// authentication, and with its data in ./glimpse-data. An environment variable can override any
 /// configuration key: GLIMPSE_API__LISTEN overrides api.listen.
 #[derive(Debug, Parser)]
-#[command(name = "glimpse", version, max_term_width = 100)]
+#[command(name = "glimpse", version, long_version = LONG_VERSION.as_str(), max_term_width = 100)]
 #[command(after_help = "Examples:
   glimpse serve -c glimpse.toml
   glimpse status -c glimpse.toml

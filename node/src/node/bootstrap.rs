@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, body::Body, response::Response, routing::any};
 use glimpse_cache::Mappings;
 use glimpse_cluster::Cluster;
+use glimpse_host::build;
 use glimpse_http::{
     error::ApiError,
     serve::{Server, Service},
@@ -98,8 +99,14 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
         |_, reason| json!({"ready": false, "reasons": [reason]}),
     );
     let status = respond(StatusCode::OK, |name, reason| {
-        let version = env!("CARGO_PKG_VERSION");
-        json!({"name": name, "version": version, "pid": std::process::id(), "not_ready": [reason]})
+        json!({
+            "name": name,
+            "version": build::VERSION,
+            "commit": build::commit(),
+            "feature_level": glimpse_registry::cluster::FEATURES,
+            "pid": std::process::id(),
+            "not_ready": [reason],
+        })
     });
     let other = respond(unavailable, |_, reason| json!({"error": reason}));
     let routes = Router::new().fallback_service(other.clone());

@@ -7,6 +7,7 @@ mod admin_token;
 mod advisories;
 mod allocator;
 mod backup;
+mod build_identity;
 mod cache;
 mod cache_explain;
 mod chunks;

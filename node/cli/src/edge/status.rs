@@ -30,6 +30,13 @@ pub(crate) fn table(status: &Value) -> String {
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
     row("name", text(&status["name"]).to_owned());
     row("version", text(&status["version"]).to_owned());
+    // Release a56125f0 and earlier report neither.
+    if let Some(commit) = status["commit"].as_str() {
+        row("commit", commit.to_owned());
+    }
+    if let Some(level) = status["feature_level"].as_u64() {
+        row("feature level", level.to_string());
+    }
     row("ready", status["ready"].to_string());
     for cause in items(&status["not_ready"]) {
         row("not ready", text(cause).to_owned());

@@ -80,6 +80,14 @@ pub struct OutcomeLabel {
     pub outcome: &'static str,
 }
 
+/// The labels of the metric that identifies the build.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct BuildInfoLabels {
+    pub(super) version: &'static str,
+    pub(super) commit: &'static str,
+    pub(super) feature_level: u32,
+}
+
 /// The labels of the metric that identifies the node and its build.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct BuildLabel {

@@ -24,11 +24,11 @@ pub struct Description {
 
 /// Generates the metrics struct, its registration and its descriptions from one list of `field: type = "name", "help"`.
 macro_rules! metrics {
-    ($($(#[$attribute:meta])* $field:ident: $kind:ty = $name:literal, $help:literal;)*) => {
+    ($($(#[$attribute:meta])* $visibility:vis $field:ident: $kind:ty = $name:literal, $help:literal;)*) => {
         /// The metrics of one node. Counters and gauges are atomics, so they are cheap to update from any thread.
         #[derive(Debug)]
         pub struct Metrics {
-            $(#[doc = $help] $(#[$attribute])* pub $field: $kind,)*
+            $(#[doc = $help] $(#[$attribute])* $visibility $field: $kind,)*
             registry: Registry,
             descriptions: Vec<Description>,
         }

@@ -1,6 +1,6 @@
 // The first page of a node: readiness, quorum, traffic and the members of the cluster.
 
-import { MISSING, count, duration, plural, size } from "../format.js";
+import { build, count, duration, plural, size } from "../format.js";
 import { rangeLinks, trafficPlots } from "../traffic.js";
 import {
   badge, clipped, code, heading, muted, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
@@ -49,7 +49,7 @@ function memberTable({ status, members }) {
     ["Role", ({ role }) => (role === "leader" ? badge(role, "busy") : role)],
     ["Address", ({ address }) => code(address)],
     ["Zone", ({ zone }) => clipped(zone)],
-    ["Version", ({ version }) => version || MISSING],
+    ["Version", build],
     ["Log entries behind", ({ name }) => count(cluster?.peers[name]?.behind), "number"],
   ]));
 }

@@ -7,6 +7,7 @@ use axum::{
     response::Response,
 };
 use glimpse_data::copies::roster;
+use glimpse_host::build;
 use glimpse_http::admin::{
     blocking,
     console::{cache_summary, has_token},
@@ -95,10 +96,13 @@ fn members(app: &App) -> Vec<Value> {
             Some(_) | None => "learner",
         };
         let heartbeat = roster::read_heartbeat(&view, node.raft_id).unwrap_or_default();
+        let (version, commit) = build::split_version(&node.version);
         json!({
             "name": node.name,
             "address": node.address,
-            "version": node.version,
+            "version": version,
+            "commit": commit,
+            "feature_level": node.features,
             "role": role,
             "zone": heartbeat.zone,
             "full_stores": heartbeat.full,

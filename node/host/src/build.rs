@@ -1,0 +1,43 @@
+//! Identifies this build by its version, its commit and its feature level.
+//!
+//! The binary passes the commit in at startup. If this crate were compiled with it, each commit would rebuild most of
+//! the workspace.
+
+use std::sync::OnceLock;
+
+use glimpse_registry::cluster::FEATURES;
+
+/// The version of this build.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+static COMMIT: OnceLock<&'static str> = OnceLock::new();
+
+/// Records the commit that the binary was built from. Only the first call has an effect.
+pub fn set_commit(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
+}
+
+/// Returns the abbreviated commit, if the build knows it.
+pub fn commit() -> Option<&'static str> {
+    COMMIT.get().copied()
+}
+
+/// Returns the text that `--version` prints after the program's name.
+pub fn description() -> String {
+    let commit = commit().map_or(String::new(), |commit| format!("commit {commit}, "));
+    format!("{VERSION} ({commit}feature level {FEATURES})")
+}
+
+/// Returns `VERSION+COMMIT`, or only the version if the commit is unknown. A node's record in the registry has this
+/// form, which every release can read.
+pub fn join_version(version: &str, commit: Option<&str>) -> String {
+    commit.map_or_else(|| version.to_owned(), |it| format!("{version}+{it}"))
+}
+
+/// Splits the result of [`join_version`] into the version and the commit.
+pub fn split_version(joined: &str) -> (String, Option<String>) {
+    match joined.split_once('+') {
+        Some((version, commit)) => (version.to_owned(), Some(commit.to_owned())),
+        None => (joined.to_owned(), None),
+    }
+}
