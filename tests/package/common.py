@@ -32,6 +32,15 @@ class Packages:
         paths = ["--binary", self.binary, "--output", self.directory / output, "--image-base", self.cache / "base"]
         run(sys.executable, ROOT / "ops/package/build.py", "--fast", *paths, *options)
 
+    def build_release(self, commit: str, binary: Path) -> None:
+        """Builds the deb of a release, with that release's own scripts, units and configuration files."""
+        source, archive = self.directory / "release-source", self.directory / "release-source.tar"
+        source.mkdir()
+        run("git", "archive", "--output", archive, commit, "ops", "LICENSE", cwd=ROOT)
+        run("tar", "-xf", archive, cwd=source)
+        options = ["--fast", "--format", "deb", "--binary", binary, "--output", self.directory / "release"]
+        run(sys.executable, source / "ops/package/build.py", *options)
+
     def find(self, pattern: str, output: str = "packages") -> Path:
         (path,) = (self.directory / output).glob(pattern)
         return path

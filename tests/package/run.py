@@ -26,7 +26,7 @@ Test = Callable[[Packages], None]
 
 # The groups run in parallel, and the tests of a group in order.
 GROUPS: list[list[Test]] = [
-    [service.the_deb_installs_serves_upgrades_and_keeps_its_data],
+    [service.the_deb_installs_serves_upgrades_and_keeps_its_data, service.the_deb_upgrades_the_last_release],
     [archives.the_deb_is_complete_and_passes_lintian],
     [
         archives.the_rpm_is_complete_and_installs,
@@ -67,10 +67,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for option, meaning in (
         ("--binary", "the glimpse binary"),
+        ("--release-binary", "the glimpse binary of the last release"),
         ("--helm", "the helm binary"),
         ("--dir", "a directory on a disk, in which the Debian trees are kept"),
     ):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
+    parser.add_argument("--release", required=True, metavar="COMMIT", help="the last release")
     parser.add_argument("--only", default="", help="run only the tests whose names contain this")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -82,7 +84,9 @@ def main() -> int:
         trees = {"debian": "tests/package/root.sh", "base": "ops/package/image/base.sh"}
         list(pool.map(lambda tree: subprocess.run([ROOT / trees[tree], options.dir / tree], check=True), trees))
     with tempfile.TemporaryDirectory(dir=options.dir) as directory:
-        Packages(options.binary, options.dir, Path(directory), options.helm).build()
+        packages = Packages(options.binary, options.dir, Path(directory), options.helm)
+        packages.build()
+        packages.build_release(options.release, options.release_binary)
         command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--kill-child", "--mount-proc", "--net"]
         return subprocess.run([*command, sys.executable, "-B", *sys.argv, "--inside", directory]).returncode
 

@@ -29,6 +29,7 @@ credentials = "/etc/clouds.yaml"
 cloud = "host"
 """
 CLOUDS = json.dumps({"clouds": {"host": {"auth_type": "none", "auth": {"endpoint": "http://127.0.0.1:9292"}}}})
+READ_CACHE = "cmp /var/lib/nova/instances/_base/*[0-9a-f] disk.raw"
 CONVERSION = '[import]\nplugins = ["image_conversion"]\n'
 
 
@@ -64,9 +65,9 @@ def own_cgroups() -> Iterator[list[Path]]:
 
 
 @contextmanager
-def boot(packages: Packages) -> Iterator[Debian]:
-    root = overlay(packages.cache / "debian", packages.directory / "debian")
-    console = packages.directory / "console.log"
+def boot(packages: Packages, name: str) -> Iterator[Debian]:
+    root = overlay(packages.cache / "debian", packages.directory / name)
+    console = packages.directory / f"{name}.log"
     with own_cgroups() as groups, console.open("w") as log:
         enter = "".join(f"echo 0 > {group}/cgroup.procs; " for group in groups)
         options = "--boot --private-network --register=no --keep-unit --link-journal=no --console=pipe --bind=/dev/fuse"
@@ -143,18 +144,20 @@ def start_edge_and_mount(debian: Debian) -> None:
         systemctl restart glimpse-edge
         glimpse image upload disk.raw --name lazy --disk-format raw --visibility public
     """)
-    read_cache = "cmp /var/lib/nova/instances/_base/*[0-9a-f] disk.raw"
-    wait_until(lambda: debian.run(read_cache) == "", "Nova's image cache has the image, through the mount")
+    wait_until(lambda: debian.run(READ_CACHE) == "", "Nova's image cache has the image, through the mount")
 
 
-def upgrade(debian: Debian, packages: Packages) -> None:
-    packages.build("--format", "deb", "--revision", "2", output="newer")
+def upgrade(debian: Debian, deb: Path) -> None:
     debian.run("rm glimpse_*.deb")
-    shutil.copy(packages.find("*.deb", "newer"), debian.root / "srv")
+    shutil.copy(deb, debian.root / "srv")
     before = {unit: debian.show(unit, "MainPID") for unit in ("glimpse", "glimpse-edge", "glimpse-mount")}
     configuration = debian.run("cat /etc/glimpse/*; stat --format='%U:%G %a' /etc/glimpse/*")
     debian.run(UPGRADE.block("Upgrade a package").text)
-    expect(debian.run("dpkg-query --show glimpse").endswith("-2"), "the newer package is installed")
+    version = debian.run("dpkg-query --show glimpse").split()[-1]
+    expect(version == deb.name.split("_")[1], "the newer package is installed")
+    for config in (CONFIG, "/etc/glimpse/edge.toml"):
+        status = json.loads(debian.run(f"glimpse status --config {config} -o json"))
+        expect(version.startswith(f"{status['version']}-"), f"the process of {config} runs the new version")
     for unit, process in before.items():
         expect(debian.show(unit, "ActiveState") == "active", f"{unit} runs")
         is_restarted = debian.show(unit, "MainPID") != process
@@ -162,6 +165,9 @@ def upgrade(debian: Debian, packages: Packages) -> None:
     kept = debian.run("cat /etc/glimpse/*; stat --format='%U:%G %a' /etc/glimpse/*")
     expect(kept == configuration, "the edited configurations are kept")
     debian.expect_image("converted", "disk.raw")
+    debian.expect_image("first", "disk.qcow2", f"--endpoint {EDGE}")
+    debian.run("rm /var/lib/nova/instances/_base/*[0-9a-f]")
+    wait_until(lambda: debian.run(READ_CACHE) == "", "the mount from before the upgrade works with the new edge")
 
 
 def remove(debian: Debian) -> None:
@@ -174,14 +180,26 @@ def remove(debian: Debian) -> None:
     debian.expect_image("converted", "disk.raw")
 
 
+def install_and_use(debian: Debian, deb: Path) -> None:
+    files = debian.root / "srv"
+    shutil.copy(deb, files)
+    (files / "disk.raw").write_bytes(b"glimpse\n" * 2**18)
+    run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "disk.raw", "disk.qcow2", cwd=files)
+    install(debian)
+    convert(debian)
+    start_edge_and_mount(debian)
+
+
 def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> None:
-    with boot(packages) as debian:
-        files = debian.root / "srv"
-        shutil.copy(packages.find("*.deb"), files)
-        (files / "disk.raw").write_bytes(b"glimpse\n" * 2**18)
-        run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "disk.raw", "disk.qcow2", cwd=files)
-        install(debian)
-        convert(debian)
-        start_edge_and_mount(debian)
-        upgrade(debian, packages)
+    with boot(packages, "new-machine") as debian:
+        install_and_use(debian, packages.find("*.deb"))
+        # This runs the scripts of this package as the old one of an upgrade.
+        packages.build("--format", "deb", "--revision", "2", output="newer")
+        upgrade(debian, packages.find("*.deb", "newer"))
         remove(debian)
+
+
+def the_deb_upgrades_the_last_release(packages: Packages) -> None:
+    with boot(packages, "upgraded-machine") as debian:
+        install_and_use(debian, packages.find("*.deb", "release"))
+        upgrade(debian, packages.find("*.deb"))

@@ -44,7 +44,17 @@ pub async fn glimpse_into(
 
 /// Builds a `glimpse` command without starting it. Once spawned, the process is killed when its handle is dropped.
 pub fn command(folder: &Path, words: &[&str], environment: &[(&str, &str)]) -> Command {
-    let mut command = Command::from(clean_environment(std::process::Command::new(binary())));
+    command_of(&binary(), folder, words, environment)
+}
+
+/// Like [`command`], with another `glimpse` binary than the one under test.
+pub fn command_of(
+    binary: &Path,
+    folder: &Path,
+    words: &[&str],
+    environment: &[(&str, &str)],
+) -> Command {
+    let mut command = Command::from(clean_environment(std::process::Command::new(binary)));
     command
         .args(words)
         .envs(environment.iter().copied())

@@ -18,6 +18,13 @@ pub(crate) fn binary() -> PathBuf {
     path
 }
 
+/// Returns the binary of an earlier commit, which the `upgrade` stages build and name in `GLIMPSE_BEFORE`.
+pub fn earlier_binary() -> PathBuf {
+    let path = std::env::var_os("GLIMPSE_BEFORE");
+    path.expect("GLIMPSE_BEFORE is not set: run `cargo xtask test --stage upgrade`")
+        .into()
+}
+
 /// Removes `GLIMPSE_*` and `OS_*` variables from a command's environment. `glimpse` would reject the harness's
 /// variables as unknown configuration overrides, and would use OpenStack credentials to log in to a real cloud.
 pub(crate) fn clean_environment(mut command: Command) -> Command {

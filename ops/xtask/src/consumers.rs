@@ -66,6 +66,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         Budget::Full => &["mysql", "replicated"],
     };
     for &registry in registries {
+        let stores = stores::start(workspace)?;
         let mut script = Command::new(services.join("bin/python"));
         script
             .arg(workspace.path("tests/consumers/main.py"))
@@ -80,7 +81,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
             .arg("--work")
             .arg(workspace.folder("consumers")?)
             .args(["--registry", registry])
-            .envs(stores::variables(workspace)?);
+            .envs(stores.variables.clone());
         command::run(&mut script)?;
     }
     Ok(Outcome::Passed)

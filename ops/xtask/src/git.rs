@@ -19,6 +19,13 @@ pub(crate) fn head(root: &Path) -> Option<String> {
     line(root, &["rev-parse", "HEAD"])
 }
 
+/// The checked-out commit, or `None` if a file differs from it or is new and not ignored.
+pub(crate) fn clean_head(root: &Path) -> Option<String> {
+    let status = ["status", "--porcelain", "--untracked-files=normal"];
+    let changes = command::output(command(root).args(status)).ok()?;
+    head(root).filter(|_| changes.is_empty())
+}
+
 /// Whether the repository has this commit. A shallow clone may not.
 pub(crate) fn has_commit(root: &Path, commit: &str) -> bool {
     command::succeeds(command(root).args(["cat-file", "-e", &format!("{commit}^{{commit}}")]))

@@ -1,14 +1,15 @@
 //! Runs stages one at a time, records their results and prints the final table.
 //!
-//! Nothing is compiled or installed in the background, because most stages have tests with deadlines.
+//! Nothing is compiled or installed in the background, because most stages have tests with deadlines. Stages share only
+//! builds and installed tools: each starts its own servers, with no data, and stops them when it ends.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::{
     git,
-    history::History,
+    history::{CleanPass, History},
     leaks,
-    stage::{ALWAYS_ALLOWED, Budget, Kind, Outcome, Stage},
+    stage::{ALWAYS_ALLOWED, Budget, Outcome, Stage},
     workspace::Workspace,
 };
 
@@ -48,19 +49,39 @@ impl<'a> Runner<'a> {
             workspace,
             budget,
             allowed_gaps,
-            history: History::load(workspace.target.join("stages.json")),
+            history: History::new(workspace.target.join("stages.json")),
             rows: Vec::new(),
+        }
+    }
+
+    /// Runs the stage, unless it has passed on exactly the checked-out files.
+    pub(crate) fn run_unless_passed(&mut self, stage: &'static Stage) {
+        let commit = git::clean_head(&self.workspace.root);
+        let record = self.history.get(stage.name);
+        match commit.and_then(|commit| record.passed(&commit, self.budget)) {
+            Some(pass) => self.rows.push(Row {
+                name: stage.name,
+                time: format_time(pass.time),
+                verdict: Verdict::Passed,
+                text: "passed in an earlier run at this commit".to_owned(),
+            }),
+            None => self.run(stage),
         }
     }
 
     /// Runs the stage to completion, checks for leaked processes and records the result.
     pub(crate) fn run(&mut self, stage: &'static Stage) {
         println!("\n=== {}: {}", stage.name, stage.description);
-        if stage.kind != Kind::Stores {
-            self.workspace.servers.take();
-        }
-        let (commit, start) = (git::head(&self.workspace.root), Instant::now());
-        let outcome = (stage.run)(self.workspace, self.budget);
+        // The servers' ports and directories are fixed, so a stage of another `cargo xtask` must not run meanwhile.
+        let lock = self.workspace.lock("stage");
+        let root = &self.workspace.root;
+        let commit = git::head(root);
+        let clean_commit = git::clean_head(root);
+        let start = Instant::now();
+        let outcome = match &lock {
+            Ok(_) => (stage.run)(self.workspace, self.budget),
+            Err(error) => Err(error.clone()),
+        };
         let leaks = leaks::check("glimpse");
         let outcome = match (outcome, leaks) {
             (outcome, Ok(())) => outcome,
@@ -72,19 +93,26 @@ impl<'a> Runner<'a> {
             Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| ALWAYS_ALLOWED.contains(name)),
             Ok(Outcome::Passed) | Err(_) => true,
         };
-        let (took, (verdict, text)) = (
-            start.elapsed(),
-            evaluate_outcome(outcome, self.allowed_gaps),
-        );
-        let time = format!("{:.1} s", took.as_secs_f64());
+        let took = start.elapsed();
+        let (verdict, text) = evaluate_outcome(outcome, self.allowed_gaps);
+        let time = format_time(took);
         println!("=== {}: {text} in {time}", stage.name);
 
         let saved = if verdict == Verdict::Failed {
             self.history.record_failure(stage.name)
         } else if is_complete {
+            let is_unchanged = clean_commit == git::clean_head(root);
+            let clean_pass = clean_commit
+                .filter(|_| is_unchanged && verdict == Verdict::Passed)
+                .map(|commit| CleanPass {
+                    commit,
+                    budget: self.budget,
+                    time: took,
+                });
             // The time of a `--full` run says nothing about the next run in CI.
             let took = (self.budget == Budget::Standard).then_some(took);
-            self.history.record_pass(stage.name, commit, took)
+            self.history
+                .record_pass(stage.name, commit, took, clean_pass)
         } else {
             Ok(())
         };
@@ -111,7 +139,6 @@ impl<'a> Runner<'a> {
 
     /// Prints the table. Returns true if no stage failed.
     pub(crate) fn finish(self) -> bool {
-        self.workspace.servers.take();
         println!("\n{:<17} {:<9} result", "stage", "time");
         for row in &self.rows {
             println!("{:<17} {:<9} {}", row.name, row.time, row.text);
@@ -126,6 +153,10 @@ impl<'a> Runner<'a> {
         );
         count(Verdict::Failed) == 0
     }
+}
+
+fn format_time(time: Duration) -> String {
+    format!("{:.1} s", time.as_secs_f64())
 }
 
 /// Returns the verdict on a stage and its text for the table.
@@ -155,7 +186,70 @@ fn evaluate_outcome(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::{Verdict::*, *};
+    use crate::{command, stage::Kind};
+
+    /// A stage that counts its runs in the file `runs`, and fails while the file `fail` exists.
+    const COUNTING: Stage = Stage {
+        name: "counting",
+        description: "",
+        kind: Kind::Core,
+        seconds: 0,
+        setup_seconds: 0,
+        paths: &[],
+        run: |workspace, _| {
+            let runs = workspace.target.join("runs");
+            fs::write(&runs, fs::read_to_string(&runs).unwrap_or_default() + ".").unwrap();
+            if workspace.target.join("fail").exists() {
+                return Err("failed".to_owned());
+            }
+            Ok(Outcome::Passed)
+        },
+    };
+
+    #[test]
+    #[ignore = "needs git: cargo xtask test --stage tools"]
+    fn resuming_skips_only_a_pass_on_the_same_files() {
+        let (root, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let workspace = Workspace {
+            root: root.path().to_owned(),
+            target: target.path().to_owned(),
+            tests: Vec::new(),
+            product_crates: Vec::new(),
+        };
+        let git = |arguments: &str| {
+            let mut git = git::command(root.path());
+            git.args(["-c", "user.name=test", "-c", "user.email=test@example.org"]);
+            git.env("GIT_CONFIG_GLOBAL", "/dev/null");
+            command::output(git.args(arguments.split(' '))).unwrap();
+        };
+        let runs_with = |budget| {
+            let mut runner = Runner::new(&workspace, budget, &[]);
+            runner.run_unless_passed(&COUNTING);
+            assert_eq!(runner.rows.len(), 1, "the table lists a skipped stage too");
+            fs::remove_file(target.path().join("runs")).is_ok()
+        };
+        let runs = || runs_with(Budget::Standard);
+        git("init");
+        git("commit --allow-empty --message first");
+        assert!(runs() && !runs());
+        assert!(runs_with(Budget::Full) && !runs_with(Budget::Full) && !runs());
+
+        git("commit --allow-empty --message second");
+        assert!(runs() && !runs());
+
+        fs::write(root.path().join("uncommitted"), "").unwrap();
+        assert!(runs() && runs());
+        fs::remove_file(root.path().join("uncommitted")).unwrap();
+        assert!(runs() && !runs());
+
+        fs::write(target.path().join("fail"), "").unwrap();
+        Runner::new(&workspace, Budget::Standard, &[]).run(&COUNTING);
+        fs::remove_file(target.path().join("runs")).unwrap();
+        assert!(runs() && runs());
+    }
 
     fn verdict(outcome: Result<Outcome, String>, allowed: &[&str]) -> Verdict {
         let allowed: Vec<String> = allowed.iter().map(|gap| (*gap).to_owned()).collect();

@@ -43,6 +43,7 @@ const POWER_CUTS: &[&str] = &[
 /// tests run separately from the others, and only a few at a time.
 const CLUSTERS: &[&str] = &[
     "backup::",
+    "build_identity::",
     "cluster::",
     "cluster_health::",
     "join_tokens::",
@@ -103,8 +104,10 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     run_with_tools(black_box(workspace).args(["--test", "api", "--"]))?;
-    let git = ["--", "--ignored", "git::tests::"];
-    command::run_tests(crates(workspace).args(git), 1, &[])?;
+    let with_git = ["git::tests::", "runner::tests::resuming"];
+    let mut tests = crates(workspace);
+    tests.args(["--", "--ignored"]).args(with_git);
+    command::run_tests(&mut tests, 2, &with_git)?;
     Ok(Outcome::Passed)
 }
 

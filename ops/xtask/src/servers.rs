@@ -105,6 +105,7 @@ pub(crate) fn nova(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
     let mut tests = black_box(workspace);
     tests
         .args(["--test", "nova", "--", "--include-ignored", "--nocapture"])
+        .args(["--skip", "upgrade::"])
         .env("GLIMPSE_BOOT", qemu)
         .env("GLIMPSE_DEBIAN", disks.join("small.raw"))
         .env("GLIMPSE_NOVA_PYTHON", python);
@@ -156,21 +157,16 @@ pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 pub(crate) fn tests_with_keystone(workspace: &Workspace) -> Result<Command, String> {
     workspace.build()?;
     let python = tools::keystone(workspace)?;
-    let folder = workspace
-        .keystone
-        .get_or_init(|| prepare_keystone(workspace, &python));
+    let folder = prepare_keystone(workspace, &python)?;
     let mut tests = black_box(workspace);
     tests
         .env("GLIMPSE_KEYSTONE", python)
-        .env("GLIMPSE_KEYSTONE_FOLDER", folder.clone()?);
+        .env("GLIMPSE_KEYSTONE_FOLDER", folder);
     Ok(tests)
 }
 
 fn prepare_keystone(workspace: &Workspace, python: &Path) -> Result<PathBuf, String> {
-    let folder = workspace.target.join("keystone-folder");
-    // Remove what an earlier run has left.
-    std::fs::remove_dir_all(&folder).ok();
-    std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    let folder = workspace.empty_folder("keystone-folder")?;
     let mut prepare = Command::new(python);
     prepare
         .arg(workspace.path("tests/keystone/serve_keystone.py"))

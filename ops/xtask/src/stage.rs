@@ -1,9 +1,11 @@
 //! The types that describe a test stage and its outcome. The stages themselves are listed in `stages.rs`.
 
+use serde::{Deserialize, Serialize};
+
 use crate::workspace::Workspace;
 
 /// How much time a stage may spend on rounds, seeds and test cases.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) enum Budget {
     /// The default budget, which `--all` and CI use.
     Standard,
@@ -54,8 +56,6 @@ pub(crate) enum Kind {
     Tools,
     /// Needs root and Debian.
     Servers,
-    /// Like `Servers`, and uses Ceph and Swift, which stay up between consecutive stages of this kind.
-    Stores,
 }
 
 /// One stage. Stages named `GROUP-PART` can be selected together as `GROUP`.
@@ -76,10 +76,5 @@ impl Stage {
     /// Whether `name` is the name of this stage or of its group.
     pub(crate) fn is_named(&self, name: &str) -> bool {
         (self.name.strip_prefix(name)).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
-    }
-
-    /// Whether `--servers` selects this stage.
-    pub(crate) fn needs_servers(&self) -> bool {
-        matches!(self.kind, Kind::Servers | Kind::Stores)
     }
 }

@@ -7,6 +7,25 @@ use crate::{
     stores, tempest, upgrade,
 };
 
+/// The code with which a build talks to an older one.
+const UPGRADE_PATHS: &[&str] = &[
+    "node/api/src/transfer/",
+    "node/cluster/src/",
+    "node/config/src/peer_tls.rs",
+    "node/data/src/copies/",
+    "node/data/src/peers/",
+    "node/host/src/data_dir",
+    "node/mount/src/",
+    "node/protocol/src/rendezvous.rs",
+    "node/src/node/peers.rs",
+    "node/workers/src/replicator/draining.rs",
+    "registry/src/",
+    "replication/",
+    "ops/xtask/src/upgrade.rs",
+    "tests/tests/api/upgrade",
+    "tests/tests/nova/upgrade.rs",
+];
+
 /// Every stage, in the order of `--all`.
 pub(crate) const STAGES: &[Stage] = &[
     Stage {
@@ -47,10 +66,10 @@ pub(crate) const STAGES: &[Stage] = &[
     },
     Stage {
         name: "released",
-        description: "stored data and interfaces of each release still work",
+        description: "stored data and interfaces of each release still work; the lists of public items",
         kind: Kind::Required,
-        seconds: 90,
-        setup_seconds: 0,
+        seconds: 360,
+        setup_seconds: 120,
         paths: &[],
         run: released::run,
     },
@@ -90,6 +109,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/workers/src/jobs/",
             "node/host/src/tls",
             "ops/xtask/src/git.rs",
+            "ops/xtask/src/runner.rs",
             "tests/tests/api/plugins",
             "tests/tests/api/tls.rs",
         ],
@@ -165,25 +185,22 @@ pub(crate) const STAGES: &[Stage] = &[
         run: simulation::run,
     },
     Stage {
-        name: "upgrade-8c8fe7e",
-        description: "nodes of release 8c8fe7e and of this build in one cluster",
+        name: "upgrade-a56125f0",
+        description: "a rolling upgrade under load from release a56125f0, with its edge and its mount",
         kind: Kind::Tools,
-        seconds: 60,
+        seconds: 120,
+        setup_seconds: 500,
+        paths: UPGRADE_PATHS,
+        run: upgrade::from_a56125f0,
+    },
+    Stage {
+        name: "upgrade-8c8fe7e",
+        description: "a rolling upgrade under load from release 8c8fe7e, with its edge",
+        kind: Kind::Tools,
+        seconds: 90,
         setup_seconds: 400,
-        paths: &[
-            "node/data/src/peers/",
-            "node/config/src/peer_tls.rs",
-            "node/workers/src/replicator/draining.rs",
-            "node/src/node/peers.rs",
-            "node/protocol/src/rendezvous.rs",
-            "replication/",
-            "registry/src/",
-            "node/cluster/src/",
-            "node/host/src/data_dir",
-            "tests/tests/api/upgrade.rs",
-            "ops/xtask/src/upgrade.rs",
-        ],
-        run: upgrade::from_release,
+        paths: UPGRADE_PATHS,
+        run: upgrade::from_8c8fe7e,
     },
     Stage {
         name: "upgrade-705e9ad",
@@ -191,18 +208,7 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 60,
         setup_seconds: 360,
-        paths: &[
-            "node/data/src/peers/",
-            "node/config/src/peer_tls.rs",
-            "node/workers/src/replicator/draining.rs",
-            "node/src/node/peers.rs",
-            "node/protocol/src/rendezvous.rs",
-            "replication/",
-            "registry/src/",
-            "node/cluster/src/",
-            "tests/tests/api/upgrade.rs",
-            "ops/xtask/src/upgrade.rs",
-        ],
+        paths: UPGRADE_PATHS,
         run: upgrade::from_lower_feature_level,
     },
     Stage {
@@ -397,8 +403,8 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "package",
         description: "the deb under systemd, the rpm, the tarball, the container image and the Helm chart",
         kind: Kind::Servers,
-        seconds: 180,
-        setup_seconds: 240,
+        seconds: 240,
+        setup_seconds: 740,
         paths: &[
             "docs/containers.md",
             "docs/install.md",
@@ -549,7 +555,7 @@ pub(crate) const STAGES: &[Stage] = &[
     Stage {
         name: "stores",
         description: "the drivers, and a node with all of them, on a real Ceph and Swift",
-        kind: Kind::Stores,
+        kind: Kind::Servers,
         seconds: 360,
         setup_seconds: 240,
         paths: &[
@@ -565,7 +571,7 @@ pub(crate) const STAGES: &[Stage] = &[
     Stage {
         name: "exchange",
         description: "Glance and the node serve and delete what the other has stored",
-        kind: Kind::Stores,
+        kind: Kind::Servers,
         seconds: 120,
         setup_seconds: 300,
         paths: &[
@@ -580,7 +586,7 @@ pub(crate) const STAGES: &[Stage] = &[
     Stage {
         name: "tempest-strict",
         description: "Tempest's image tests on three replicated nodes",
-        kind: Kind::Stores,
+        kind: Kind::Servers,
         seconds: 200,
         setup_seconds: 300,
         paths: &[
@@ -601,7 +607,7 @@ pub(crate) const STAGES: &[Stage] = &[
     Stage {
         name: "tempest-lax",
         description: "Tempest without location hashing or format checks, on MariaDB",
-        kind: Kind::Stores,
+        kind: Kind::Servers,
         seconds: 180,
         setup_seconds: 300,
         paths: &[
@@ -620,7 +626,7 @@ pub(crate) const STAGES: &[Stage] = &[
     Stage {
         name: "tempest-formats",
         description: "Tempest's format and conversion tests, on SQLite",
-        kind: Kind::Stores,
+        kind: Kind::Servers,
         seconds: 70,
         setup_seconds: 300,
         paths: &[
@@ -634,7 +640,7 @@ pub(crate) const STAGES: &[Stage] = &[
     Stage {
         name: "consumers",
         description: "Nova, Cinder, Ironic, Horizon, Ansible, the image manager, OpenTofu, HAProxy, MySQL",
-        kind: Kind::Stores,
+        kind: Kind::Servers,
         seconds: 260,
         setup_seconds: 540,
         paths: &[

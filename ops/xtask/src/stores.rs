@@ -19,13 +19,15 @@ const PORTS: [(&str, &str); 2] = [("CEPH_PORT", "10300"), ("SWIFT_PORT", "10400"
 
 /// Tests the store drivers on their own, then inside a node.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    let mut drivers = tests(workspace, "servers")?;
+    workspace.build()?;
+    let servers = start(workspace)?;
+    let mut drivers = tests(workspace, &servers, "servers")?;
     if budget == Budget::Full {
         drivers.env("FULL_SIZE", "1");
     }
     command::run_tests(&mut drivers, 20, &["rbd", "s3", "swift"])?;
 
-    let mut node = tests(workspace, "stores")?;
+    let mut node = tests(workspace, &servers, "stores")?;
     node.args(["--skip", "glance_interop::"]);
     let outcome = match tools::qemu(workspace) {
         Ok(path) => {
@@ -43,7 +45,9 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 
 /// Tests that the node and Glance can each serve and delete the images that the other has stored.
 pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    let mut test = tests(workspace, "stores")?;
+    workspace.build()?;
+    let servers = start(workspace)?;
+    let mut test = tests(workspace, &servers, "stores")?;
     test.arg("glance_interop::")
         .env("GLIMPSE_REFERENCE", tools::glance_venv(workspace)?);
     command::run_tests(&mut test, 1, &[])?;
@@ -51,26 +55,20 @@ pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome
 }
 
 /// Returns a `cargo test` command for one test binary, with access to Keystone, Ceph and Swift.
-fn tests(workspace: &Workspace, program: &str) -> Result<Command, String> {
+fn tests(workspace: &Workspace, servers: &Servers, program: &str) -> Result<Command, String> {
     let mut tests = tests_with_keystone(workspace)?;
     // Use four threads, because these tests mostly wait for the servers.
     tests
         .args(["--test", program, "--", "--include-ignored"])
         .args(["--test-threads", "4"])
-        .envs(variables(workspace)?);
+        .envs(servers.variables.clone());
     Ok(tests)
 }
 
-/// Starts Ceph and Swift unless they are running, and returns the environment variables with their addresses.
-pub(crate) fn variables(workspace: &Workspace) -> Result<Vec<(String, String)>, String> {
+/// Starts an empty Ceph and an empty Swift. They run until the returned value is dropped.
+pub(crate) fn start(workspace: &Workspace) -> Result<Servers, String> {
     let scripts = ["tests/servers/ceph.sh", "tests/servers/swift.sh"];
-    let servers = match workspace.servers.take() {
-        Some(servers) => servers,
-        None => Servers::start(workspace, &scripts, &PORTS)?,
-    };
-    let variables = servers.variables.clone();
-    workspace.servers.replace(Some(servers));
-    Ok(variables)
+    Servers::start(workspace, &scripts, &PORTS)
 }
 
 /// Running scripts from `tests/servers`. Each script removes its server when its standard input closes, which also

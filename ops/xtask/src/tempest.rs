@@ -34,6 +34,7 @@ fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outco
     let keystone = tools::keystone(workspace)?;
     let run = |servers: &str, options: &[&str]| {
         let database = database::mariadb(workspace, servers)?;
+        let stores = stores::start(workspace)?;
         let mut script = Command::new(&tempest);
         script
             .arg(workspace.path("tests/tempest/run.py"))
@@ -42,10 +43,10 @@ fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outco
             .arg("--keystone")
             .arg(&keystone)
             .arg("--work")
-            .arg(workspace.folder("tempest")?)
+            .arg(workspace.empty_folder(suite)?)
             .args(["--suite", suite])
             .args(options)
-            .envs(stores::variables(workspace)?)
+            .envs(stores.variables.clone())
             .envs(database.variables.clone())
             .env("PATH", &path);
         command::run(&mut script)

@@ -12,49 +12,81 @@ use crate::{
     workspace::Workspace,
 };
 
-/// The last release.
-const RELEASE: &str = "8c8fe7e378fcf968429fe38224b36cc19ea951a2";
+const RELEASE_8C8FE7E: &str = "8c8fe7e378fcf968429fe38224b36cc19ea951a2";
+const RELEASE_A56125F0: &str = "a56125f051d064c459477d70295593ab1496a33c";
+
+/// The release from which stage `package` upgrades.
+pub(crate) const LAST_RELEASE: &str = RELEASE_A56125F0;
 
 /// A commit with a lower feature level. In a cluster with that version, this build must refuse newer commands.
 const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 
-/// The version number that earlier commits are built with, to distinguish them from this build.
-const VERSION: &str = "0.0.1";
+/// Selects the API tests that run against every release.
+const EVERY_RELEASE: &str = "upgrade::from_a_release";
 
-pub(crate) fn from_release(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    run(workspace, RELEASE, "upgrade::from_the_last_release")
+pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    with_binary(workspace, RELEASE_8C8FE7E, |before| {
+        let filters = [EVERY_RELEASE, "upgrade::from_8c8fe7e"];
+        run_tests(workspace, before, "api", &filters)?;
+        Ok(Outcome::Passed)
+    })
+}
+
+pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    with_binary(workspace, RELEASE_A56125F0, |before| {
+        let filters = [EVERY_RELEASE, "upgrade::from_a56125f0"];
+        run_tests(workspace, before, "api", &filters)?;
+        if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
+            return Ok(Outcome::gap("nova", "the mount needs root and FUSE"));
+        }
+        run_tests(workspace, before, "nova", &["upgrade::"])?;
+        Ok(Outcome::Passed)
+    })
 }
 
 pub(crate) fn from_lower_feature_level(
     workspace: &Workspace,
     _budget: Budget,
 ) -> Result<Outcome, String> {
-    run(
-        workspace,
-        LOWER_FEATURE_LEVEL,
-        "upgrade::from_a_lower_feature_level",
-    )
+    with_binary(workspace, LOWER_FEATURE_LEVEL, |before| {
+        let filters = ["upgrade::from_a_lower_feature_level"];
+        run_tests(workspace, before, "api", &filters)?;
+        Ok(Outcome::Passed)
+    })
 }
 
-/// Builds `commit` and runs `test` with both binaries.
-fn run(workspace: &Workspace, commit: &str, test: &str) -> Result<Outcome, String> {
+/// Builds `commit` and this checkout, and calls `test` with the binary of `commit`.
+pub(crate) fn with_binary(
+    workspace: &Workspace,
+    commit: &str,
+    test: impl FnOnce(&Path) -> Result<Outcome, String>,
+) -> Result<Outcome, String> {
     if !git::has_commit(&workspace.root, commit) {
         let reason = format!("this checkout does not have commit {commit}");
         return Ok(Outcome::gap("history", &reason));
     }
     let before = build(workspace, commit)?;
     workspace.build()?;
-    for (program, is_before) in [(&before, true), (&workspace.binary(), false)] {
-        let version = command::output(Command::new(program).arg("--version"))?;
-        if version.contains(VERSION) != is_before {
-            return Err(format!("{} is {}", program.display(), version.trim()));
-        }
+    let version = |program: &Path| command::output(Command::new(program).arg("-V"));
+    if version(&before)? == version(&workspace.binary())? {
+        return Err(format!("this build has the same version as {commit}"));
     }
-    let mut both = rust_tests::black_box(workspace);
-    both.args(["--test", "api", "--", test, "--ignored"])
+    test(&before)
+}
+
+/// Runs the tests of one test binary that `filters` select. Each filter must select a test.
+fn run_tests(
+    workspace: &Workspace,
+    before: &Path,
+    program: &str,
+    filters: &[&str],
+) -> Result<(), String> {
+    let mut tests = rust_tests::black_box(workspace);
+    tests
+        .args(["--test", program, "--", "--ignored", "--show-output"])
+        .args(filters)
         .env("GLIMPSE_BEFORE", before);
-    command::run_tests(&mut both, 1, &[])?;
-    Ok(Outcome::Passed)
+    command::run_tests(&mut tests, 1, filters)
 }
 
 /// Builds an earlier commit once, without optimization. Earlier commits share a target directory for their dependencies.
@@ -83,7 +115,7 @@ fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf, String> {
     Ok(binary)
 }
 
-/// Checks `commit` out into `source`, with [`VERSION`] and without its build profiles.
+/// Checks `commit` out into `source`, without its build profiles.
 fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
     // An interrupted run may have left a checkout behind.
     if source.exists() {
@@ -97,7 +129,6 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
     )?;
     let manifest = source.join("Cargo.toml");
     let changed = fs::read_to_string(&manifest).and_then(|text| {
-        let text = with_version(&text);
         let without_profiles = text.split("[profile.").next().unwrap_or_default();
         fs::write(
             &manifest,
@@ -105,13 +136,4 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
         )
     });
     changed.map_err(|error| format!("{}: {error}", manifest.display()))
-}
-
-/// Replaces the workspace's version, which is the first line of the manifest that begins with `version`.
-fn with_version(manifest: &str) -> String {
-    let line = manifest.lines().find(|line| line.starts_with("version ="));
-    line.map_or_else(
-        || manifest.to_owned(),
-        |line| manifest.replacen(line, &format!("version = {VERSION:?}"), 1),
-    )
 }

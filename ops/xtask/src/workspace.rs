@@ -1,13 +1,12 @@
 //! Locates the workspace, its target directory and the node's binaries, and builds those binaries.
 
 use std::{
-    cell::{OnceCell, RefCell},
     fs::File,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use crate::{command, stores::Servers};
+use crate::command;
 
 /// The checked-out workspace.
 pub(crate) struct Workspace {
@@ -17,10 +16,8 @@ pub(crate) struct Workspace {
     pub(crate) target: PathBuf,
     /// Names of the integration test binaries of all crates except those in [`BLACK_BOX`].
     pub(crate) tests: Vec<String>,
-    /// The template directory that each Keystone instance is copied from. It is prepared when a stage first needs it.
-    pub(crate) keystone: OnceCell<Result<PathBuf, String>>,
-    /// The running Ceph and Swift servers, while stages need them.
-    pub(crate) servers: RefCell<Option<Servers>>,
+    /// The packages that make up the product: all except those in [`DEVELOPMENT`].
+    pub(crate) product_crates: Vec<String>,
 }
 
 /// Cargo arguments for a debug build. They include a test target, so that cargo enables the same dependency features
@@ -29,6 +26,14 @@ const TEST_FEATURES: [&str; 3] = ["--workspace", "--test", "bounds"];
 
 /// The crates whose tests exercise a node from the outside.
 const BLACK_BOX: [&str; 2] = ["glimpse-tests", "glimpse-bench"];
+
+/// The crates that are not part of the product.
+const DEVELOPMENT: [&str; 4] = [
+    "glimpse-bench",
+    "glimpse-released",
+    "glimpse-tests",
+    "glimpse-xtask",
+];
 
 impl Workspace {
     /// Locates the workspace with `cargo metadata`.
@@ -49,8 +54,7 @@ impl Workspace {
             root: path("workspace_root")?,
             target: path("target_directory")?,
             tests: tests(&metadata),
-            keystone: OnceCell::new(),
-            servers: RefCell::new(None),
+            product_crates: product_crates(&metadata),
         })
     }
 
@@ -107,10 +111,27 @@ impl Workspace {
         Ok(folder)
     }
 
+    /// Returns an empty directory under the target directory, so that a stage finds nothing that another run has left.
+    pub(crate) fn empty_folder(&self, name: &str) -> Result<PathBuf, String> {
+        let folder = self.folder(name)?;
+        std::fs::remove_dir_all(&folder)
+            .map_err(|error| format!("{}: {error}", folder.display()))?;
+        self.folder(name)
+    }
+
     /// Waits for the exclusive file lock called `name`. The lock is held until the returned file is closed.
     pub(crate) fn lock(&self, name: &str) -> Result<File, String> {
         let path = self.folder("locks")?.join(name);
-        let locked = File::create(&path).and_then(|file| file.lock().map(|()| file));
+        let locked = File::create(&path).and_then(|file| {
+            if file.try_lock().is_err() {
+                println!(
+                    "Waiting for another `cargo xtask`, which holds {}",
+                    path.display()
+                );
+                file.lock()?;
+            }
+            Ok(file)
+        });
         locked.map_err(|error| format!("{}: {error}", path.display()))
     }
 
@@ -129,6 +150,15 @@ fn tests(metadata: &serde_json::Value) -> Vec<String> {
     targets
         .filter(|target| target["kind"][0] == "test")
         .filter_map(|target| Some(target["name"].as_str()?.to_owned()))
+        .collect()
+}
+
+fn product_crates(metadata: &serde_json::Value) -> Vec<String> {
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let names = packages.filter_map(|package| package["name"].as_str());
+    names
+        .filter(|name| !DEVELOPMENT.contains(name))
+        .map(str::to_owned)
         .collect()
 }
 

@@ -1,14 +1,14 @@
 //! Tests for rolling upgrades, in which nodes of an earlier version and of this build form one cluster.
 //!
-//! `GLIMPSE_BEFORE` is the path of the earlier binary, which `cargo xtask test --stage upgrade` builds.
+//! The `upgrade` stages select these tests by the start of their names: `from_a_release` runs against every release.
 
-use std::path::PathBuf;
+mod load;
 
-use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
+use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{setup, with_long_election_timeout},
+    cluster::{setup, start_each, with_long_election_timeout},
     durable_uploads::holders,
     membership::{join, named_setup},
     replicas::{run_replicator, wait_for_copies},
@@ -64,8 +64,48 @@ async fn lead_in_turn(nodes: &[Node], known: &mut KnownImages) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_the_last_release_nodes_upgrade_and_roll_back_one_by_one() {
+async fn from_a_release_nodes_upgrade_and_roll_back_one_by_one() {
     upgrade_and_roll_back(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_a_release_no_request_fails_with_a_shared_store() {
+    let shared = tempfile::tempdir().unwrap();
+    load::upgrade_under_load(|| setup(shared.path())).await;
+}
+
+/// Release 8c8fe7e keeps one copy, which is unavailable while its node restarts.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_a56125f0_no_request_fails_with_local_disks() {
+    load::upgrade_under_load(|| with_long_election_timeout(Setup::new())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_a_release_cluster_status_shows_each_build() {
+    let before = earlier_binary();
+    let mut nodes = start_each(3, || {
+        with_long_election_timeout(Setup::new()).binary(&before)
+    })
+    .await;
+    nodes[0].stop().await;
+    nodes[0].set_binary(None);
+    nodes[0].restart().await;
+    let own = nodes[0].admin().get("/status").await.expect(200).json();
+    for leader in ["node-0", "node-1"] {
+        transfer_leadership(&nodes[0], leader).await;
+        let listed = eventually("the new version is registered", async || {
+            let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
+            let status: Value = serde_json::from_str(&output.stdout).ok()?;
+            (status["nodes"][0]["version"] == own["version"]).then(|| status["nodes"].clone())
+        })
+        .await;
+        assert_eq!(listed[0]["commit"], own["commit"]);
+        assert_ne!(listed[1]["version"], own["version"]);
+        assert_eq!(listed[1]["commit"], Value::Null);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,8 +116,8 @@ async fn from_a_lower_feature_level_newer_commands_wait_for_the_last_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_the_last_release_images_keep_one_copy_and_a_warning_names_the_setting() {
-    let before = PathBuf::from(std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE"));
+async fn from_8c8fe7e_images_keep_one_copy_and_a_warning_names_the_setting() {
+    let before = earlier_binary();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| {
         let setup = with_long_election_timeout(Setup::new()).binary(&before);
@@ -150,11 +190,10 @@ async fn from_the_last_release_images_keep_one_copy_and_a_warning_names_the_sett
     }
 }
 
-/// Upgrades a cluster node by node, with one rollback. The last release supports the command that pauses a worker, but
+/// Upgrades a cluster node by node, with one rollback. Every release supports the command that pauses a worker, but
 /// the version with the lower feature level does not.
 async fn upgrade_and_roll_back(is_release: bool) {
-    let before = std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE");
-    let before = PathBuf::from(before);
+    let before = earlier_binary();
     let shared = tempfile::tempdir().unwrap();
     // Keep the log short, so that a joining node has to receive a snapshot.
     let setup = || {
@@ -163,7 +202,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
             .unset_store_key("cache")
             .set("registry.checkpoint_interval", "1s")
             .set("registry.keep_entries", 1);
-        // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the release has
+        // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the releases have
         // this key.
         match is_release {
             true => setup.set("limits.max_lateness", "0s"),
@@ -224,8 +263,8 @@ async fn upgrade_and_roll_back(is_release: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_the_last_release_peers_serve_requests_that_carry_a_trace_context() {
-    let before = PathBuf::from(std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE"));
+async fn from_a_release_peers_serve_requests_that_carry_a_trace_context() {
+    let before = earlier_binary();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| {
         let setup = with_long_election_timeout(Setup::new()).binary(&before);

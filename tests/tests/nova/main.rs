@@ -1,6 +1,6 @@
 //! Tests that need FUSE, root, qemu-img, QEMU or Nova: the mounts, and Nova's image cache as an edge fills it.
 //!
-//! Stage `nova` runs them, and provides what `prepared` returns.
+//! Stage `nova` runs them, except for `upgrade`, and provides what `prepared` returns.
 
 mod boots;
 mod cache_manager;
@@ -11,6 +11,7 @@ mod host;
 mod kills;
 mod lazy;
 mod mount;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 

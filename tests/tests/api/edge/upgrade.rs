@@ -1,12 +1,7 @@
-//! Tests for a site in which an edge of the last release runs among edges of this build.
-//!
-//! `GLIMPSE_BEFORE` is the path of the release's binary. `cargo xtask test --stage upgrade` builds it, and selects the
-//! tests whose names contain `upgrade::from_the_last_release`.
-
-use std::path::PathBuf;
+//! Tests for a site in which an edge of a release runs among edges of this build.
 
 use futures_util::future::join_all;
-use glimpse_tests::TestAuthority;
+use glimpse_tests::{TestAuthority, earlier_binary};
 
 use super::{
     MIB, UpstreamNode,
@@ -18,8 +13,8 @@ use super::{
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_the_last_release_an_edge_shares_chunks_with_current_edges_and_all_see_a_deletion() {
-    let before = PathBuf::from(std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE"));
+async fn from_a_release_an_edge_shares_chunks_with_current_edges_and_all_see_a_deletion() {
+    let before = earlier_binary();
     let (centre, ca) = (UpstreamNode::start().await, TestAuthority::generate());
     // With six current edges, none of them has all the others as neighbours.
     let peers = addresses(7);
