@@ -1,4 +1,4 @@
-"""Provides, for each log target, an activity that makes the target's module log.
+"""Provides activities that make the core modules of a node log. `log_targets.py` assigns them to log targets.
 
 Each activity takes a sandbox and extra settings, starts a node, and returns that node.
 """
@@ -185,39 +185,3 @@ def change_certificate(sandbox, **settings):
     cert.write_text(cert.read_text() + "\n")
     node.admin("/reload", "POST")
     return node
-
-
-# None means that no cheap activity makes the target log.
-TRIGGERS = {
-    "glimpse::access": send_anonymous_request,
-    "glimpse_cache": start_with_damaged_cache_index,
-    "glimpse_node": start_node,
-    "glimpse_node::admin": run_worker,
-    "glimpse_node::api": send_anonymous_request,
-    "glimpse_node::clock": None,
-    "glimpse_node::cluster": start_without_peers,
-    "glimpse_node::config": None,
-    "glimpse_node::data": evict_image,
-    "glimpse_node::data_dir": start_node,
-    "glimpse_node::edge": start_offline_edge,
-    "glimpse_node::jobs": import_image,
-    "glimpse_node::keystone": use_unreachable_keystone,
-    "glimpse_node::moving": reopen_registry,
-    "glimpse_node::nbd": send_invalid_nbd,
-    "glimpse_node::node": start_node,
-    "glimpse_node::outbound": import_without_ca_certificates,
-    "glimpse_node::overload": exceed_max_lateness,
-    "glimpse_node::policy": use_unreachable_policy_server,
-    "glimpse_node::reload": reload_config,
-    "glimpse_node::serve": send_invalid_http,
-    "glimpse_node::stores": use_unreachable_store,
-    "glimpse_node::telemetry": None,
-    "glimpse_node::tls": change_certificate,
-    "glimpse_node::workers": pin_image,
-    "glimpse_registry": None,
-    "glimpse_replication": start_node,
-    "glimpse_sql": start_with_damaged_sql_mirror,
-    "glimpse_store": use_unreachable_store,
-    "hyper_util": use_unreachable_keystone,
-    "raft": start_node,
-}

@@ -3,8 +3,10 @@
 import json
 import re
 
+from inventory import output_facts
 from nodes import Node
 from results import StepError
+from surface_http import WEBHOOK_SECRET
 
 KEYSTONE = '[auth.keystone]\nauth_url = "URL/v3"\npassword = "p"\n'
 KEYSTONE_MODE = '[auth]\nmode = "keystone"\n' + KEYSTONE
@@ -15,6 +17,19 @@ INTERFACES = ["public", "internal", "admin"]
 HASHES = (
     "md5 sha1 sha224 sha256 sha384 sha512 sha512_224 sha512_256 sha3_224 sha3_256 sha3_384 sha3_512 blake2b blake2s"
 ).split()
+VISIBILITIES = ["public", "community", "shared", "private"]
+NOVA_RULE = '[edge]\nupstream = "URL"\n[edge.nova]\ninstances_path = "/no/instances"\n[[edge.nova.images]]\n'
+EVENT_GROUPS = {
+    "image": "create update delete prepare upload activate send",
+    "image.member": "create update delete",
+    "task": "create run processing success failure delete",
+    "metadef_namespace": "create update delete delete_objects delete_properties delete_tags",
+    "metadef_object": "create update delete",
+    "metadef_property": "create update delete",
+    "metadef_tag": "create update delete",
+    "metadef_resource_type": "create delete",
+}
+EVENTS = [*EVENT_GROUPS, *(f"{group}.{event}" for group, events in EVENT_GROUPS.items() for event in events.split())]
 # Each entry is a key, its values, and a file in which VALUE stands for the value.
 # URL and ADDRESS stand for a local port that refuses connections.
 VALUES = [
@@ -58,19 +73,27 @@ VALUES = [
         "[import]\nplugins = [VALUE]",
     ),
     ("import.conversion.output_format", ["raw", "qcow2", "vmdk"], "[import.conversion]\noutput_format = VALUE"),
-    (
-        "placement.visibility",
-        ["public", "community", "shared", "private"],
-        '[[placement]]\nstore = "local"\nvisibility = VALUE',
-    ),
+    ("placement.visibility", VISIBILITIES, '[[placement]]\nstore = "local"\nvisibility = VALUE'),
     ("log.level", ["off", "error", "warn", "info", "debug", "trace"], "[log]\nlevel = VALUE"),
     ("log.format", ["auto", "human", "json"], "[log]\nformat = VALUE"),
+    ("api.name_match", ["exact", "mysql"], "[api]\nname_match = VALUE"),
+    ("admin.auth", ["auto", "token", "none"], "[admin]\nauth = VALUE"),
+    ("edge.nova.images.mode", ["lazy", "seed", "skip"], NOVA_RULE + "mode = VALUE"),
+    ("edge.nova.images.visibility", VISIBILITIES, NOVA_RULE + "visibility = [VALUE]"),
+    ("notifications.amqp.driver", ["messagingv2", "messaging"], "[notifications.amqp]\ndriver = VALUE"),
+    ("notifications.disabled", EVENTS, "[notifications]\ndisabled = [VALUE]"),
+    (
+        "image_format.vmdk_allowed_types",
+        ["streamOptimized", "monolithicSparse"],
+        "[image_format]\nvmdk_allowed_types = [VALUE]",
+    ),
+    ("image_format.gpt_safety_checks_nonfatal", ["mbr"], "[image_format]\ngpt_safety_checks_nonfatal = [VALUE]"),
 ]
 
 
-def check_config(node, text):
+def check_config(node, text, *options):
     (node.folder / "tried.toml").write_text(text, encoding="utf-8")
-    return node.run("check", "--config", "tried.toml", check=False)
+    return node.run("check", "--config", "tried.toml", *options, check=False)
 
 
 def add_accepted(inventory, node, cases):
@@ -105,12 +128,20 @@ def example_files(sandbox):
     def uncomment(table, **values):
         text = re.sub(r"(?m)^# ", "", re.search(rf"(?ms)^# \[\[{re.escape(table)}\]\]$.*?\n\n", example)[0])
         for key, value in values.items():
-            text = text.replace(f'{key} = ""', f'{key} = "{value}"', 1)
+            text = re.sub(rf'(?m)^{key} = "[^"]*"', f'{key} = "{value}"', text)
         return text
 
     yield "example", example
     yield "placement and sites", uncomment("placement") + uncomment("sites", endpoint=url)
     yield "edge.nbd", f'[edge]\nupstream = "{url}"\n' + uncomment("edge.nbd", socket="nbd.socket")
+    if "[[edge.nova.images]]" in example:
+        edge = f'[edge]\nupstream = "{url}"\n[edge.nova]\ninstances_path = "{sandbox.root}"\n'
+        yield "edge.nova.images", edge + uncomment("edge.nova.images")
+    if "[[notifications.webhooks]]" in example:
+        port = url.rpartition(":")[2]
+        allowed = f'[notifications.uri_filter]\nallowed_hosts = ["127.0.0.1"]\nallowed_ports = [{port}]\n'
+        webhook = uncomment("notifications.webhooks", url=url, secret=WEBHOOK_SECRET, secret_file="")
+        yield "notifications.webhooks", allowed + webhook
 
 
 def list_keys(text):
@@ -125,6 +156,16 @@ def list_keys(text):
 def collect_keys(sandbox, inventory):
     cases = [(f"config {name}", list_keys(text), text) for name, text in example_files(sandbox)]
     add_accepted(inventory, strict_checker(sandbox), cases)
+
+
+def collect_list_output(sandbox, inventory):
+    """Adds the JSON fields of the lists of tables, which are empty in the other configurations."""
+    node = strict_checker(sandbox)
+    for name, text in example_files(sandbox):
+        if name != "example":
+            facts = output_facts(check_config(node, text, "-o", "json"))
+            tables = tuple(f".config.{table}[]" for table in re.findall(r"(?m)^\[\[(.*)\]\]$", text))
+            inventory.add(f"json glimpse check with {name}", (fact for fact in facts if fact.startswith(tables)))
 
 
 def collect_values(sandbox, inventory):

@@ -3,12 +3,20 @@
 import re
 from functools import partial
 
-from dataset import simulate_boot
+from dataset import add_image, simulate_boot
 from inventory import json_paths
-from nodes import Node, s3_store
+from nodes import Node, s3_store, send
 from ports import UPSTREAM_PORT
 
 METHODS = ("get", "put", "post", "patch", "delete", "head", "options")
+WEBHOOK_SECRET = "whsec_" + "A" * 32
+NOTIFICATION_METRICS = (
+    "notifications_backlog",
+    "notifications_backlog_age_seconds",
+    "notifications_dropped_total",
+    "notifications_sent_total",
+    "notifications_failures_total",
+)
 NODE_ADMIN_REQUESTS = (
     "GET /live",
     "GET /ready",
@@ -36,6 +44,8 @@ EDGE_ADMIN_REQUESTS = (
     "GET /status",
     "POST /boot-sets/learn",
     "GET /boot-sets",
+    "POST /reload",
+    "GET /doctor",
 )
 
 
@@ -80,6 +90,33 @@ def add_metrics(inventory, role, node):
         inventory.add_eventually(f"metric of {role} {name}", lambda name=name: read_metrics(node).get(name, ()))
 
 
+def add_labelled_metrics(inventory, role, node, names):
+    """Adds metrics that a node lists only when it has a sample for them."""
+    node.wait_for(f"the metrics {', '.join(names)} appear", lambda: read_metrics(node).keys() >= set(names))
+    for name in names:
+        inventory.add_eventually(f"metric of {role} {name}", lambda name=name: read_metrics(node).get(name, ()))
+
+
+def add_worker_names(inventory, node):
+    inventory.add("names of workers", (worker["name"] for worker in node.admin("/workers").body))
+
+
+def unreachable_webhook(sandbox):
+    """Returns the settings for one webhook whose receiver refuses connections."""
+    url = sandbox.unreachable_url()
+    return {
+        "NOTIFICATIONS__WEBHOOKS": f'[{{name = "hook", url = "{url}", secret = "{WEBHOOK_SECRET}"}}]',
+        "NOTIFICATIONS__URI_FILTER__ALLOWED_HOSTS": '["127.0.0.1"]',
+        "NOTIFICATIONS__URI_FILTER__ALLOWED_PORTS": f"[{url.rpartition(':')[2]}]",
+    }
+
+
+def collect_notification_metrics(sandbox, inventory):
+    node = Node(sandbox, "node", **unreachable_webhook(sandbox)).start()
+    add_image(node, "shared", upload=False)
+    add_labelled_metrics(inventory, "a node", node, NOTIFICATION_METRICS)
+
+
 def collect_store_metric(sandbox, inventory):
     """Adds store_up, which only a remote store has."""
     node = Node(sandbox, "s3", STORES=s3_store(sandbox.unreachable_url())).spawn()
@@ -92,11 +129,15 @@ def wait_for_cleaner_pass(node):
     node.wait_for("the cleaner has finished a pass", lambda: node.admin("/workers/cleaner").body[0]["report"]["passes"])
 
 
-def admin_facts(node, request):
-    method, path = request.split()
-    status, headers, body = node.admin(path, method)
+def response_facts(response):
+    status, headers, body = response
     facts = {f"status {status}", f"type {headers.get('Content-Type', '').partition(';')[0]}"}
     return facts if isinstance(body, bytes) else facts | set(json_paths(body))
+
+
+def admin_facts(node, request):
+    method, path = request.split()
+    return response_facts(node.admin(path, method))
 
 
 def collect_admin_routes(sandbox, inventory):
@@ -109,5 +150,15 @@ def collect_admin_routes(sandbox, inventory):
         inventory.add_eventually(f"admin route of a node {request}", partial(admin_facts, node, request))
     edge = Node(sandbox, "edge", "edge.toml", AUTH__MODE="none").start()
     simulate_boot(edge, "admin")
-    for request in EDGE_ADMIN_REQUESTS:
+    doctor_requests = [f"POST /doctor/{check}" for check in edge.admin("/doctor").body]
+    for request in (*EDGE_ADMIN_REQUESTS, *doctor_requests):
         inventory.add_eventually(f"admin route of an edge {request}", partial(admin_facts, edge, request))
+
+
+def collect_token_errors(sandbox, inventory):
+    """Adds the response to a command without the admin token, which a new data directory requires."""
+    node = Node(sandbox, "node", port=UPSTREAM_PORT).start()
+    edge = Node(sandbox, "edge", "edge.toml").start()
+    for role, process in (("a node", node), ("an edge", edge)):
+        response = send(process.admin_port, "POST", "/reload", headers={"Glimpse-Challenge": "0" * 64})
+        inventory.add(f"admin route of {role} POST /reload without the token", response_facts(response))

@@ -6,7 +6,8 @@ module, as long as the old target still selects its lines.
 
 import json
 
-from log_triggers import TRIGGERS, send_anonymous_request
+from log_targets import NODE_CRATES, TRIGGERS
+from log_triggers import send_anonymous_request
 from nodes import Node, poll
 from results import StepError
 
@@ -43,20 +44,43 @@ def verify_controls(sandbox, _):
         raise StepError(f"log.level = {only(UNKNOWN_TARGET)!r} did not suppress {sorted(targets)}")
 
 
-def collect_target(target, sandbox, inventory):
-    name, trigger = f"log target {target}", TRIGGERS[target]
-    inventory.add(name, ["known to glimpse check"] if is_known(sandbox, target) else [])
-    if trigger is None:
-        return
+def collect_known_targets(sandbox, inventory):
+    for target in TRIGGERS:
+        inventory.add(f"log target {target}", ["known to glimpse check"] if is_known(sandbox, target) else [])
+
+
+def targets_by_trigger():
+    groups = {}
+    for target, trigger in TRIGGERS.items():
+        if trigger is not None:
+            groups.setdefault(trigger, []).append(target)
+    return groups
+
+
+def select_lines(trigger, sandbox, target):
+    """Runs an activity with only `target` enabled, and returns the `target` fields of the first lines."""
+    sandbox.reset()
     node = trigger(sandbox, LOG__LEVEL=only(target))
     selected = poll(lambda: logged_targets(node))
     if not selected:
         raise StepError(f"{trigger.__name__} logged nothing with log.level = {only(target)!r}")
-    inventory.add(name, ["selects lines"])
-    if target.startswith("glimpse_node::"):
-        # The crate's target must keep selecting the lines of a module that has moved to another crate.
-        sandbox.reset()
-        node = trigger(sandbox, LOG__LEVEL=only("glimpse_node"))
-        if not poll(lambda: logged_targets(node) & selected):
+    return selected
+
+
+def collect_selected_targets(trigger, sandbox, inventory):
+    """Probes each target that logs during one activity."""
+    modules = {}
+    for target in targets_by_trigger()[trigger]:
+        selected = select_lines(trigger, sandbox, target)
+        inventory.add(f"log target {target}", ["selects lines"])
+        if target != "glimpse_node" and target.partition("::")[0] in NODE_CRATES:
+            modules[target] = selected
+    if not modules:
+        return
+    # The target glimpse_node must select the lines of all of the node's crates, wherever a module has moved.
+    sandbox.reset()
+    node = trigger(sandbox, LOG__LEVEL=only("glimpse_node"))
+    for target, selected in modules.items():
+        if not poll(lambda selected=selected: logged_targets(node) & selected):
             raise StepError(f"log.level = {only('glimpse_node')!r} does not select the lines of {target}")
-        inventory.add(name, ["included in glimpse_node"])
+        inventory.add(f"log target {target}", ["included in glimpse_node"])

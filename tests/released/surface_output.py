@@ -8,7 +8,7 @@ from dataset import ID
 from inventory import json_paths, output_facts
 from nodes import Node, start_cluster, wait_until
 from ports import UPSTREAM_PORT
-from surface_http import add_api_routes, add_metrics, wait_for_cleaner_pass
+from surface_http import add_api_routes, add_metrics, add_worker_names, unreachable_webhook, wait_for_cleaner_pass
 
 # The order matters: later commands use what earlier ones created.
 CLIENT_COMMANDS = (
@@ -67,22 +67,36 @@ EDGE_COMMANDS = (
     "edge prefetch {pinned} --endpoint {api}",
     "edge bootset pin {plain} --endpoint {api}",
 )
+# These run on a new node that has one image.
+OTHER_COMMANDS = (
+    "store get file://{file} copy.raw --config {config}",
+    "task cancel {plain} --endpoint {api}",
+    "cache clear --endpoint {api}",
+    "config from-glance glance-api.conf",
+    "man pages",
+    "check --config invalid.toml",
+)
+# These report the error in their JSON document if the node is down.
+STOPPED_COMMANDS = ("status", "reload", "edge status")
 # The output of these commands depends on background work, and they are safe to repeat.
 POLLED_COMMANDS = ("status", "doctor", "worker", "cache list", "cache explain", "edge status", "cluster status")
 
 
 def add_output(inventory, node, command, variant="", **values):
+    """Runs a command with `-o json` and adds its fields. Returns its output, unless it is a polled command."""
     values = {"api": node.url, "config": node.config, **ID, **values}
     arguments = [word.format(**values) for word in command.split()]
     name = f"json {variant}glimpse {command}"
 
-    def probe():
-        return output_facts(node.run(*arguments, "-o", "json", check=False))
+    def run():
+        return node.run(*arguments, "-o", "json", check=False)
 
     if command.startswith(POLLED_COMMANDS):
-        inventory.add_eventually(name, probe)
-    else:
-        inventory.add(name, probe())
+        inventory.add_eventually(name, lambda: output_facts(run()))
+        return None
+    done = run()
+    inventory.add(name, output_facts(done))
+    return done.stdout
 
 
 def add_client_output(sandbox, inventory, node):
@@ -103,7 +117,7 @@ def add_operator_output(inventory, node):
         if command == "worker pause cleaner":
             wait_for_cleaner_pass(node)
         add_output(inventory, node, command + " --config {config}", file=node.folder / "second" / ID["pinned"])
-    inventory.add("names of workers", (worker["name"] for worker in node.admin("/workers").body))
+    add_worker_names(inventory, node)
     rules = node.run("policy", "list", "--config", node.config, "-o", "json").stdout
     inventory.add("names of policy rules", re.findall(r'"name": ?"([^"]+)"', rules))
     for path in ("/status", "/ready", "/workers", "/doctor"):
@@ -123,6 +137,8 @@ def collect_node_and_edge(sandbox, inventory):
     dataset.simulate_boot(edge, "admin")
     for command in EDGE_COMMANDS:
         add_output(inventory, edge, command)
+    for command in ("reload", "doctor"):
+        add_output(inventory, edge, command + " --config {config}", "of an edge ")
     inventory.add_eventually("json of an edge GET /status", lambda: json_paths(edge.admin("/status").body))
     add_metrics(inventory, "an edge", edge)
 
@@ -144,3 +160,33 @@ def collect_sqlite(sandbox, inventory):
     node.start()
     for command in ("registry stats", "registry check"):
         add_output(inventory, node, command + " --config {config}", "with SQLite ")
+
+
+def collect_other_commands(sandbox, inventory):
+    node = Node(sandbox, "node", AUTH__MODE="none").start()
+    dataset.add_image(node, "shared", headers={"X-Image-Meta-Store": "second"})
+    (node.folder / "pages").mkdir()
+    (node.folder / "invalid.toml").write_text("[cache]\nno_such_key = 1\n")
+    (node.folder / "glance-api.conf").write_text("[DEFAULT]\nbind_host = 127.0.0.1\nworkers = 4\nno_such_option = 1\n")
+    for command in OTHER_COMMANDS:
+        add_output(inventory, node, command, file=node.folder / "second" / ID["shared"])
+    node.stop()
+    for command in STOPPED_COMMANDS:
+        add_output(inventory, node, command + " --config {config}", "of a stopped node ")
+
+
+def collect_optional_workers(sandbox, inventory):
+    """Adds the workers that run only with notifications, another site or a multi-tenant store."""
+    url = sandbox.unreachable_url()
+    swift = f'{{auth_url = "{url}/v3", user = "service:glimpse", key = "k", multi_tenant = true}}'
+    settings = {
+        "AUTH__MODE": "keystone",
+        "AUTH__KEYSTONE__AUTH_URL": url + "/v3",
+        "AUTH__KEYSTONE__PASSWORD": "p",
+        "SITES": f'[{{name = "other", endpoint = "{url}"}}]',
+        "STORES": f'[{{name = "swift", type = "swift", swift = {swift}}}]',
+    }
+    node = Node(sandbox, "node", **settings, **unreachable_webhook(sandbox)).start()
+    add_worker_names(inventory, node)
+    for worker in ("notifier", "site-replicator", "sharer"):
+        add_output(inventory, node, f"worker show {worker} --config {{config}}")
