@@ -8,7 +8,6 @@ from functools import partial
 import surface_cli
 import surface_cluster
 import surface_config
-import surface_console
 import surface_edge
 import surface_http
 import surface_logs
@@ -43,7 +42,6 @@ SHARED_COLLECTORS = {
     "hidden-flags.json": [surface_cli.collect_hidden_flags],
     "config-values.json": [surface_config.collect_values, surface_renamed.collect_renamed_keys],
     "admin-routes.json": [surface_http.collect_admin_routes, surface_http.collect_token_errors],
-    "console-routes.json": [surface_console.collect_routes],
     "log-targets.json": [
         surface_logs.verify_controls,
         surface_logs.collect_known_targets,
@@ -52,7 +50,6 @@ SHARED_COLLECTORS = {
 }
 # These functions read a release's own files, so they run once for each release.
 RELEASE_COLLECTORS = {"surface.json": [surface_config.collect_keys, surface_config.collect_list_output]}
-NOT_IN_FIRST_RELEASE = {"console-routes.json"}
 
 
 def in_first_release(collect, sandbox, inventory):
@@ -91,8 +88,6 @@ def run_collectors(results, binary, release, collectors, inventory):
 
 def check_file(results, binary, file):
     releases = all_releases()
-    if file in NOT_IN_FIRST_RELEASE:
-        releases = [release for release in releases if release.name != FIRST_RELEASE.name]
     inventories = {release: Inventory(release.load(file)) for release in releases}
     shared = Inventory.expecting_all(inventories.values())
     run_collectors(results, binary, FIRST_RELEASE, SHARED_COLLECTORS[file], shared)
