@@ -26,7 +26,7 @@ use crate::{
     founders,
     handler::PeerHandler,
     health::{CopyCounts, Quorum},
-    wire::{ConnectionPurpose, DrainBacklog, Reply, UNEXPECTED_REPLY},
+    wire::{ConnectionPurpose, DrainBacklog, Reply, SoleData, UNEXPECTED_REPLY},
 };
 
 /// An administrative request to a cluster member.
@@ -68,6 +68,8 @@ const SLOW_FSYNC_MS: u64 = 100;
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// Timeout for a request that another node can answer immediately.
 const QUICK_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time allowed for checking that each of a node's images has another copy.
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The status of the cluster as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -461,6 +463,16 @@ pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainB
     Ok(left)
 }
 
+/// Asks the local node (at `cluster.listen`) which images only `node` has.
+#[doc(hidden)]
+pub async fn request_sole_data(config: &Config, node: &str) -> Result<Option<SoleData>, String> {
+    let question = AdminRequest::SoleData(node.to_owned());
+    let Reply::SoleData(images) = request_local(config, question).await? else {
+        return Err(UNEXPECTED_REPLY.to_owned());
+    };
+    Ok(images)
+}
+
 async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply, String> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
@@ -489,7 +501,14 @@ pub(crate) async fn request_node(
     let tls = Credentials::open(config).map_err(|error| error.to_string())?;
     let tls = tls.map(|tls| tls.configs());
     // The contacted node may have to wait for the Raft leader, so allow for registry timeouts too.
-    let limit = config.cluster.timeout + config.registry.timeout * 2;
+    let mut limit = config.cluster.timeout + config.registry.timeout * 2;
+    if let ConnectionPurpose::Ask {
+        question: AdminRequest::Remove(_) | AdminRequest::SoleData(_),
+        ..
+    } = wants
+    {
+        limit += COPY_CHECK_TIMEOUT;
+    }
     exchange(name, address, tls, limit, wants).await
 }
 

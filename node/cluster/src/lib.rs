@@ -58,6 +58,8 @@ use self::{
     wire::Greeting,
 };
 
+#[doc(hidden)]
+pub use admin::request_sole_data;
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
 pub use init::{JoinTokens, create_ca, create_tokens};
 pub use joining::{join, join_with_token};

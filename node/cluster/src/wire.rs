@@ -184,8 +184,7 @@ impl fmt::Display for SoleData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count {
             1 => write!(f, "image {}", self.example),
-            // An upper bound: images are grouped by where they are stored, and only two per group are checked.
-            count => write!(f, "up to {count} images, such as {}", self.example),
+            count => write!(f, "{count} images, such as {}", self.example),
         }
     }
 }

@@ -11,7 +11,9 @@ use glimpse_cli::{
     output::{CommandResult, Output, columns_with_header, print, print_message},
     progress::WaitNotice,
 };
-use glimpse_cluster::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
+use glimpse_cluster::{
+    AdminRequest, ClusterStatus, request_drain_backlog, request_local_status, request_sole_data,
+};
 use glimpse_host::build;
 use indicatif::HumanBytes;
 use serde_json::json;
@@ -137,13 +139,7 @@ pub(super) fn run(command: &ClusterCommand) -> CommandResult {
             node,
             lose_data,
             common,
-        } => {
-            let request = match *lose_data {
-                true => AdminRequest::Abandon(node.clone()),
-                false => AdminRequest::Remove(node.clone()),
-            };
-            block_on(change(common, request, Some(node.as_str()), "removed"))
-        }
+        } => block_on(remove(common, node, *lose_data)),
         ClusterCommand::Promote { node, common } => {
             let request = AdminRequest::Promote(node.clone());
             block_on(change(common, request, Some(node.as_str()), "promoted"))
@@ -185,6 +181,30 @@ async fn change(
     request_local_status(&config, request).await?;
     let report = json!({"node": node, "result": result});
     Ok(common.output().print(&report, 0, String::new))
+}
+
+/// Removes a node. With `lose_data`, first says which images are lost with it.
+async fn remove(common: &ConfigAndOutput, node: &str, lose_data: bool) -> CommandResult {
+    if !lose_data {
+        let request = AdminRequest::Remove(node.to_owned());
+        return change(common, request, Some(node), "removed").await;
+    }
+    let config = common.config.load_node()?;
+    let notice = WaitNotice::start(format!("the check of which images only {node} has"));
+    let warning = match request_sole_data(&config, node).await {
+        Ok(None) => None,
+        Ok(Some(images)) => Some(format!(
+            "only {node} had the data of {images}; this node's log has every ID"
+        )),
+        Err(cause) => Some(format!("images may have been lost: {cause}")),
+    };
+    drop(notice);
+    let request = AdminRequest::Abandon(node.to_owned());
+    let code = change(common, request, Some(node), "removed").await?;
+    if let Some(warning) = warning {
+        eprintln!("glimpse: warning: {warning}");
+    }
+    Ok(code)
 }
 
 /// Starts or cancels the drain of a node, and prints how much data the node still holds. If `waits` is set, polls until

@@ -35,6 +35,7 @@ mod cached;
 mod collector;
 pub(crate) mod decide;
 mod deletes;
+mod last_copy;
 mod manifests;
 mod quarantined;
 mod store_scan;

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_data::{
+    copies::proof::{self, Unproven},
     manifests::external,
     stores::{objects, references},
 };
@@ -60,6 +61,28 @@ pub enum BadLocation {
     /// The hashes in `validation_data` are invalid or conflict with the image's.
     #[error("{0}")]
     Validation(String),
+    /// Every other copy of the image is missing or damaged.
+    #[doc(hidden)]
+    #[error("The image data cannot be deleted from this store, because no other copy is whole.")]
+    NoOtherCopy,
+    /// The stores of the other copies do not respond.
+    #[doc(hidden)]
+    #[error(
+        "The image data cannot be deleted from this store now, because no other copy can be checked."
+    )]
+    OtherCopiesUnknown,
+}
+
+impl From<Unproven> for BadLocation {
+    fn from(unproven: Unproven) -> Self {
+        match unproven {
+            Unproven::NoCopy => Self::NoOtherCopy,
+            Unproven::Unknown(cause) => {
+                tracing::info!(cause, "rejected the removal of a location");
+                Self::OtherCopiesUnknown
+            }
+        }
+    }
 }
 
 /// A location as submitted by a client.
@@ -227,6 +250,8 @@ impl LocationPatcher {
                 objects::refuse_cloned(app, &removed)
                     .await
                     .map_err(|_| BadLocation::InUse)?;
+                proof::prove_before_removal(&app.stores, data.size, &data.locations, &removed[0])
+                    .await?;
             }
             LocationChange::Add(at, wanted) => {
                 apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
@@ -390,9 +415,11 @@ impl From<BadLocation> for ApiError {
             | BadLocation::Duplicate
             | BadLocation::UrlsDiffer => StatusCode::BAD_REQUEST,
             BadLocation::Hidden | BadLocation::Empty | BadLocation::Last => StatusCode::FORBIDDEN,
-            BadLocation::InUse | BadLocation::Status { .. } | BadLocation::Validation(_) => {
-                StatusCode::CONFLICT
-            }
+            BadLocation::InUse
+            | BadLocation::Status { .. }
+            | BadLocation::Validation(_)
+            | BadLocation::NoOtherCopy
+            | BadLocation::OtherCopiesUnknown => StatusCode::CONFLICT,
         };
         Self::new(status, bad.to_string())
     }

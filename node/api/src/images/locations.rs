@@ -3,6 +3,7 @@
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::Context;
 use glimpse_data::{
+    copies::proof,
     manifests::external,
     stores::{objects, references},
 };
@@ -155,7 +156,7 @@ fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<Expected
     Ok(Some((algorithm.clone(), value.to_ascii_lowercase())))
 }
 
-/// `DELETE /v2/stores/{store}/{id}`: removes the copy in that store, unless it is the last one.
+/// `DELETE /v2/stores/{store}/{id}`: removes the copy in that store, unless it is the last whole one.
 pub(crate) async fn remove_from_store(
     app: &ApiState,
     context: &Context,
@@ -189,7 +190,11 @@ pub(crate) async fn remove_from_store(
             )));
         };
         let mut data = ImageData::of(&image);
-        objects::refuse_cloned(app, &[data.locations.remove(position)]).await?;
+        let removed = [data.locations.remove(position)];
+        objects::refuse_cloned(app, &removed).await?;
+        proof::prove_before_removal(&app.stores, data.size, &data.locations, &removed[0])
+            .await
+            .map_err(BadLocation::from)?;
         let attributes = image.attributes.clone();
         let set = app
             .registry

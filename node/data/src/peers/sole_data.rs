@@ -1,141 +1,134 @@
-//! Finds the images that would be lost with a node, because their only copy is in a file store on that node's own disk.
+//! Finds the images that would be lost with a node, because their only whole copy is on that node's own disk.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
+use futures_util::{StreamExt as _, stream};
 use glimpse_cluster::wire::SoleData;
 use glimpse_registry::{
-    Result, View,
-    image::{Image, Location},
+    Registry, View,
+    image::{Image, ImageId, Location},
 };
 
-use crate::plane::DataPlane;
+use crate::{
+    copies::proof::{Loss, Unproven, check_size, prove_whole_copy},
+    plane::DataPlane,
+    stores::named::Stores,
+};
 
 /// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-/// A group of images whose copies are in the same stores and were written by the same nodes.
-struct ImageGroup {
-    count: u64,
-    first: Arc<Image>,
-    last: Arc<Image>,
+/// Number of images whose copies are checked at the same time.
+const CONCURRENT_CHECKS: usize = 16;
+
+/// How often the images that have changed during the check are checked again.
+const MAX_RECHECKS: usize = 3;
+
+/// The reason why it is unknown which images would be lost.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    /// The registry cannot be read.
+    #[error(transparent)]
+    Registry(#[from] glimpse_registry::Error),
+    /// Another copy of the image may or may not be whole.
+    #[error("cannot tell whether image {0} has another copy: {1}")]
+    Unknown(ImageId, String),
+    /// The check may have counted copies on a node that has left meanwhile.
+    #[error("the members of the cluster changed while the copies were checked: try again")]
+    MembersChanged,
 }
 
-/// Decides from a location's metadata alone whether its data may be on the node being checked, or is surely elsewhere.
-struct HolderClassifier {
-    node: String,
-    /// The other nodes that can be assumed to still have the data that they wrote.
-    others: HashSet<String>,
-    /// The file stores for which each node may have a directory of its own.
-    per_node_stores: HashSet<String>,
+/// Finds the images whose only data is on the node named `node`, and logs them. Returns `None` if there are none.
+pub async fn find(plane: &DataPlane, node: &str) -> Result<Option<SoleData>, String> {
+    let images = images_only_on(&plane.registry, &plane.stores, node).await;
+    let images = images.map_err(|error| error.to_string())?;
+    for page in Vec::from_iter(&images).chunks(PAGE) {
+        let ids = Vec::from_iter(page.iter().map(ToString::to_string)).join(" ");
+        tracing::warn!(peer.name = node, ids, "only one node has these images");
+    }
+    Ok(images.first().map(|first| SoleData {
+        count: images.len() as u64,
+        example: first.to_string(),
+    }))
 }
 
-impl HolderClassifier {
-    fn new(plane: &DataPlane, known: &glimpse_registry::cluster::Cluster, node: &str) -> Self {
-        // Data on a removed node is lost, even if another node has taken its name since.
-        let removed = known.nodes.iter().filter(|one| one.removed);
-        let removed: HashSet<_> = removed.map(|one| &one.name).collect();
-        let others = known.live().map(|one| &one.name);
-        let others = others.filter(|name| *name != node && !removed.contains(name));
-        let stores = plane.stores.by_name.iter();
-        let parts = stores.filter(|(_, store)| store.elsewhere.is_some());
-        Self {
-            node: node.to_owned(),
-            others: others.cloned().collect(),
-            per_node_stores: parts.map(|(name, _)| name.clone()).collect(),
-        }
-    }
-
-    /// Returns true if the node being checked may hold this location's data. A location that a standalone node wrote
-    /// does not record its writer, so its data may be on any node's disk.
-    fn may_be_here(&self, location: &Location) -> bool {
-        match location.holder() {
-            Some(holder) => holder == self.node,
-            None => self.per_node_stores.contains(&location.store),
-        }
-    }
-
-    /// Returns true if the location's metadata alone proves that its data survives the loss of the node being checked.
-    /// If no location of an image proves that, `find` asks the other nodes whether they have the object.
-    fn is_elsewhere(&self, location: &Location) -> bool {
-        match location.holder() {
-            // Do not count a defective copy. Do not trust the record of a copy on one node's disk (`is_exact`) either,
-            // because that node may have lost its disk too.
-            _ if location.defect().is_some() || location.is_exact() => false,
-            Some(holder) => self.others.contains(holder),
-            None => !self.per_node_stores.contains(&location.store),
-        }
-    }
-}
-
-/// Finds the images whose only data is on the node named `node`. Returns `None` if there are none.
-pub async fn find(plane: &DataPlane, node: &str) -> std::result::Result<Option<SoleData>, String> {
-    let view = plane.registry.read().await;
-    let view = view.map_err(|error| error.to_string())?;
-    let known = view.cluster().map_err(|error| error.to_string())?;
-    let holders = HolderClassifier::new(plane, &known, node);
-    let held = tokio::task::spawn_blocking(move || group_images(&view, &holders)).await;
-    let held = held.map_err(|error| error.to_string())?;
-    let mut found: Option<SoleData> = None;
-    for held in held.map_err(|error| error.to_string())? {
-        // Check the group's first and last image, because a node that took over another node's name has only the data
-        // written since then.
-        for image in [&held.first, &held.last] {
-            if !is_available_without(plane, node, image).await? {
-                found = Some(SoleData {
-                    count: held.count + found.map_or(0, |found| found.count),
-                    example: image.id.to_string(),
-                });
-                break;
-            }
-        }
-    }
-    Ok(found)
-}
-
-/// Returns the images that may exist only on the node being checked, grouped by store and by the node that wrote them.
-fn group_images(view: &View, holders: &HolderClassifier) -> Result<Vec<ImageGroup>> {
-    let mut all: BTreeMap<_, ImageGroup> = BTreeMap::new();
-    for images in view.pages(PAGE) {
-        for image in images? {
-            let locations = Vec::from_iter(image.copies());
-            let may_be_here = locations.iter().any(|one| holders.may_be_here(one));
-            let is_elsewhere = locations.iter().any(|one| holders.is_elsewhere(one));
-            if !may_be_here || is_elsewhere {
-                continue;
-            }
-            let copy_of = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));
-            let copies: Vec<_> = locations.iter().map(copy_of).collect();
-            let held = all.entry(copies).or_insert_with(|| ImageGroup {
-                count: 0,
-                first: Arc::clone(&image),
-                last: Arc::clone(&image),
-            });
-            held.count += 1;
-            held.last = image;
-        }
-    }
-    Ok(all.into_values().collect())
-}
-
-/// Returns true if a healthy copy of the image is available without `node`, because another node has a copy or mounts
-/// the same directory.
-async fn is_available_without(
-    plane: &DataPlane,
+/// Returns the images that have a copy on `node`, and no copy of the right size elsewhere.
+#[doc(hidden)]
+pub async fn images_only_on(
+    registry: &Registry,
+    stores: &Stores,
     node: &str,
-    image: &Image,
-) -> std::result::Result<bool, String> {
-    let healthy = Vec::from_iter(image.copies().filter(|copy| copy.defect().is_none()));
-    for location in &healthy {
-        let store = plane.stores.get(&location.store);
-        if let Some(parts) = store.and_then(|store| store.elsewhere.as_ref()) {
-            let found = parts.is_available_without(node, &location.url).await;
-            if found.map_err(|error| format!("store {}: {error}", location.store))? {
-                return Ok(true);
+) -> Result<BTreeSet<ImageId>, CheckError> {
+    let mut check = Check {
+        stores,
+        node,
+        found: BTreeSet::new(),
+    };
+    let view = registry.read().await?;
+    let (members, mut checked_until) = (member_ids(&view)?, view.time());
+    for page in view.pages(PAGE) {
+        check.add(page?).await?;
+        tokio::task::yield_now().await;
+    }
+    drop(view);
+    for _ in 0..MAX_RECHECKS {
+        let view = registry.read().await?;
+        if member_ids(&view)? != members {
+            return Err(CheckError::MembersChanged);
+        }
+        let changed = view.changed_after(checked_until, usize::MAX)?;
+        if changed.is_empty() {
+            break;
+        }
+        checked_until = view.time();
+        check.add(changed).await?;
+    }
+    Ok(check.found)
+}
+
+fn member_ids(view: &View) -> glimpse_registry::Result<Vec<u64>> {
+    Ok(view.cluster()?.live().map(|node| node.raft_id).collect())
+}
+
+struct Check<'a> {
+    stores: &'a Stores,
+    node: &'a str,
+    found: BTreeSet<ImageId>,
+}
+
+impl Check<'_> {
+    /// Checks `images`, and replaces any earlier result for them.
+    async fn add(&mut self, images: Vec<Arc<Image>>) -> Result<(), CheckError> {
+        let mut proofs = Vec::new();
+        for image in images {
+            self.found.remove(&image.id);
+            if image.copies().any(|copy| self.may_be_on_node(&copy)) {
+                proofs.push(prove(self.stores, self.node, image));
             }
         }
+        let mut proofs = stream::iter(proofs).buffer_unordered(CONCURRENT_CHECKS);
+        while let Some((id, proof)) = proofs.next().await {
+            match proof {
+                Ok(()) => {}
+                Err(Unproven::NoCopy) => drop(self.found.insert(id)),
+                Err(Unproven::Unknown(cause)) => return Err(CheckError::Unknown(id, cause)),
+            }
+        }
+        Ok(())
     }
-    Ok(false)
+
+    /// A location that a standalone node wrote does not record its writer, so its data may be on any node's disk.
+    fn may_be_on_node(&self, copy: &Location) -> bool {
+        match copy.holder() {
+            Some(holder) => holder == self.node,
+            None => (self.stores.get(&copy.store)).is_some_and(|named| named.elsewhere.is_some()),
+        }
+    }
+}
+
+async fn prove(stores: &Stores, node: &str, image: Arc<Image>) -> (ImageId, Result<(), Unproven>) {
+    let check = |copy, store| check_size(image.size, copy, store);
+    let proof = prove_whole_copy(stores, image.copies().collect(), Loss::Node(node), check);
+    (image.id, proof.await)
 }

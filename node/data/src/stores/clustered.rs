@@ -163,13 +163,17 @@ impl ClusteredFileStore {
         })
     }
 
-    /// Returns whether the object at `url` would still be available without `node`.
-    pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
-        let others = Self {
+    /// Returns a view that skips `node`'s directory.
+    pub(crate) fn without(&self, node: &str) -> Self {
+        Self {
             skipped_node: Some(node.to_owned()),
             ..self.clone()
-        };
-        match others.stat(url).await {
+        }
+    }
+
+    /// Returns whether the object at `url` would still be available without `node`.
+    pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
+        match self.without(node).stat(url).await {
             Ok(_) => Ok(true),
             Err(StoreError::NotFound | StoreError::BadLocation) => Ok(false),
             Err(error) => Err(error),

@@ -51,6 +51,17 @@ pub(crate) enum VerifyOutcome {
     Defect(Defect, String),
 }
 
+impl VerifyOutcome {
+    /// Converts the outcome into the form that [`glimpse_data::copies::proof::prove_whole_copy`] needs.
+    pub(crate) fn into_result(self) -> Result<(), StoreError> {
+        match self {
+            Self::Healthy => Ok(()),
+            Self::Defect(Defect::Unreadable, cause) => Err(StoreError::Unavailable(cause)),
+            Self::Defect(_, cause) => Err(StoreError::Damaged(cause)),
+        }
+    }
+}
+
 /// A verification of one copy in progress.
 pub(crate) struct CopyVerifier {
     pub(crate) image: Arc<Image>,

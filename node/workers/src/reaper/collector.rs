@@ -18,7 +18,7 @@ use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Reaper, store_scan::StoreScan};
+use super::{Reaper, deletes::ReferenceScans, store_scan::StoreScan};
 use crate::{
     Progress, Report, RetryTable, StepError, Work, Worker as _,
     copies::storage_context::StorageContext,
@@ -48,6 +48,7 @@ pub(crate) struct Collector {
     pub(super) warned: Option<Instant>,
     /// The result of the last scan for orphans, by store.
     pub(super) scans: BTreeMap<String, StoreScan>,
+    pub(super) references: ReferenceScans,
     /// When each store is next scanned. A store without an entry is due now.
     pub(super) next_sweep: BTreeMap<String, Instant>,
     /// Running totals of scans, orphans and removals.
@@ -94,6 +95,7 @@ impl Collector {
             resume: 0,
             warned: None,
             scans: BTreeMap::new(),
+            references: BTreeMap::new(),
             next_sweep: BTreeMap::new(),
             totals: Report::default(),
         }

@@ -1,6 +1,9 @@
 //! The part of the reaper that processes the registry's queue of pending data deletions.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    sync::Arc,
+};
 
 use glimpse_data::{
     holds, stored_boots,
@@ -16,8 +19,11 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use tokio::time::Instant;
 
-use super::{Collector, Reaper};
+use super::{Collector, Reaper, last_copy};
 use crate::{Finding, Report, StepError, Worker as _, copies::storage_context::StorageContext};
+
+/// For each store, which images use which of its objects, and when the records were scanned for that.
+pub(super) type ReferenceScans = BTreeMap<String, (Instant, References)>;
 
 /// The action to take for an entry of the deletion queue.
 enum DeleteAction<'a> {
@@ -55,22 +61,24 @@ impl<'a> DeleteAction<'a> {
         Ok(named.map_or(Self::Wait, Self::Remove))
     }
 
-    /// Cancels the removal of an object on a remote server if another image also refers to it; the object is deleted
-    /// with the last such image. `references` caches which images use which objects, for the rest of the batch.
+    /// Cancels the removal of an object if another image also refers to it; the object is deleted with the last such
+    /// image. `scans` caches which images use which objects.
     async fn unless_shared(
         self,
         storage: &StorageContext,
         pending: &PendingDelete,
-        references: &mut Option<References>,
+        scans: &mut ReferenceScans,
     ) -> Result<Self, Error> {
         let named = match self {
-            Self::Remove(named) if named.store.capabilities().one_server => named,
+            Self::Remove(named) if named.store.capabilities().writable => named,
             Self::Remove(_) | Self::Forget | Self::Wait | Self::Shared => return Ok(self),
         };
         let view = storage.registry.read_local();
-        let references = match references {
-            Some(references) => references,
-            None => references.insert(References::scan(&view, named).await?),
+        let (_, references) = match scans.entry(named.name.clone()) {
+            Entry::Occupied(scan) => scan.into_mut(),
+            Entry::Vacant(scan) => {
+                scan.insert((Instant::now(), References::scan(&view, named).await?))
+            }
         };
         let (id, url) = (pending.image_id, &pending.location.url);
         let Some(other) = references.other_image(&view, named, url, id)? else {
@@ -119,9 +127,13 @@ impl Collector {
                 return self.acknowledge_removals().await;
             };
             after = last.sequence;
-            // Which images use which objects. This is needed only for a store on a server, and such a store's collector
-            // handles no other store, so one scan of the records serves the whole batch.
-            let mut references = None;
+            // Clients can add a location on a server at any time. Only an import from Glance brings a shared file, so
+            // the scan of all records for a file store stays valid for longer.
+            self.references.retain(|store, (scanned_at, _)| {
+                let is_file = |named: &NamedStore| !named.store.capabilities().is_remote();
+                storage.store_or_staging(store).is_some_and(is_file)
+                    && scanned_at.elapsed() < self.config.sweep_interval
+            });
             for pending in &removable {
                 let entry = (pending.sequence, pending.image_id);
                 let waiting = !self.failed.is_due(&entry);
@@ -147,7 +159,7 @@ impl Collector {
                     return self.acknowledge_removals().await;
                 }
                 let action = action
-                    .unless_shared(&storage, pending, &mut references)
+                    .unless_shared(&storage, pending, &mut self.references)
                     .await?;
                 // If the store has an account per project, a failure in one account says nothing about the others, so
                 // it must not mark the whole store as down.
@@ -224,6 +236,9 @@ impl Collector {
             }
         };
         named.health.check()?;
+        if !last_copy::may_delete(storage, named, pending).await? {
+            return Ok(());
+        }
         match objects::remove(named.of(location).as_ref(), &location.url).await {
             Ok(removed) => {
                 storage.counters.objects_reaped.add(u64::from(removed));

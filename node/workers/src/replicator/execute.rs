@@ -6,7 +6,10 @@
 
 use std::sync::Arc;
 
-use glimpse_data::{copies::roster::Roster, stores::named::NamedStore};
+use glimpse_data::{
+    copies::{proof::Unproven, roster::Roster},
+    stores::named::NamedStore,
+};
 use glimpse_registry::{
     Error,
     image::{Image, Location},
@@ -51,6 +54,8 @@ pub(super) enum ReplicationError {
     Unhealthy(String, String),
     #[error("the copy {0} cannot be read now: {1}")]
     Unreadable(String, String),
+    #[error(transparent)]
+    Unproven(#[from] Unproven),
     #[error("an object of another service or store already exists under the image's key")]
     KeyOccupied,
     #[error("the transfer is slower than workers.replicator.min_rate")]
@@ -98,9 +103,9 @@ impl JobExecution {
             }
             ReplicationJob::MakeCopy(defective) => self.make_copy(defective.as_ref()).await,
             ReplicationJob::Drop { own, kept } => {
-                for copy in &kept {
+                for copy in kept {
                     if !is_planted("other copies are trusted unread") {
-                        self.verify_copy(copy, self.store.of(copy)).await?;
+                        self.prove_whole(vec![copy], &own).await?;
                     }
                 }
                 self.record(Some(&own), None, Some(own.clone())).await
@@ -217,6 +222,9 @@ impl JobExecution {
             return Err(StoreError::InUse.into());
         }
         self.ensure_safe_copy().await?;
+        // Without the mark, the reaper would keep the object unless a recorded copy is whole.
+        let defect = defective.defect().unwrap_or("corrupt").to_owned();
+        let defective = defective.with_defect(Some(&defect));
         self.record(None, None, Some(defective)).await?;
         Ok(ReplicationOutcome::Recheck)
     }

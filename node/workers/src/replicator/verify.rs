@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use glimpse_data::{stores::objects, worker_state::SuspectCopy};
+use glimpse_data::{
+    copies::proof::{Loss, prove_whole_copy},
+    stores::objects,
+    worker_state::SuspectCopy,
+};
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_store::{Store, StoreError};
 
@@ -55,6 +59,36 @@ impl JobExecution {
         outcome
     }
 
+    /// Reads `copies` until one of them is whole, before the image gives up `lost`.
+    pub(super) async fn prove_whole(
+        &self,
+        copies: Vec<Location>,
+        lost: &Location,
+    ) -> Result<(), ReplicationError> {
+        let read = |copy: Location, store| async move {
+            let outcome = self.check_copy(&copy, store).await;
+            self.report_defect(&copy, &outcome);
+            outcome.into_result()
+        };
+        Ok(prove_whole_copy(&self.storage.stores, copies, Loss::Copy(lost), read).await?)
+    }
+
+    /// Asks the store auditor to look at a copy that has turned out to be defective.
+    fn report_defect(&self, copy: &Location, outcome: &VerifyOutcome) {
+        if let VerifyOutcome::Healthy | VerifyOutcome::Defect(Defect::Unreadable, _) = outcome {
+            return;
+        }
+        let suspect = SuspectCopy {
+            image: self.image.id,
+            store: copy.store.clone(),
+            holder: copy.holder().map(str::to_owned),
+        };
+        let limit = self.storage.config.store_auditor.max_findings;
+        self.storage
+            .worker_state
+            .report_suspect_copy(suspect, limit);
+    }
+
     async fn check_copy(&self, copy: &Location, store: Arc<dyn Store>) -> VerifyOutcome {
         let mut verifier = CopyVerifier::new(Arc::clone(&self.image), copy.clone(), store);
         loop {
@@ -89,23 +123,14 @@ impl JobExecution {
         copy: &Location,
         store: Arc<dyn Store>,
     ) -> Result<(), ReplicationError> {
-        match self.check_copy(copy, store).await {
+        let outcome = self.check_copy(copy, store).await;
+        self.report_defect(copy, &outcome);
+        match outcome {
             VerifyOutcome::Healthy => Ok(()),
             VerifyOutcome::Defect(Defect::Unreadable, cause) => {
                 Err(ReplicationError::Unreadable(place(copy), cause))
             }
-            VerifyOutcome::Defect(_, cause) => {
-                let suspect = SuspectCopy {
-                    image: self.image.id,
-                    store: copy.store.clone(),
-                    holder: copy.holder().map(str::to_owned),
-                };
-                let limit = self.storage.config.store_auditor.max_findings;
-                self.storage
-                    .worker_state
-                    .report_suspect_copy(suspect, limit);
-                Err(ReplicationError::Unhealthy(place(copy), cause))
-            }
+            VerifyOutcome::Defect(_, cause) => Err(ReplicationError::Unhealthy(place(copy), cause)),
         }
     }
 }

@@ -3,13 +3,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_registry::Error;
 use glimpse_replication::{Beginning, testing::SimDisk};
-use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{
     host::Host,
     workers,
-    world::{Scenario, World},
+    world::{Scenario, World, pause},
 };
 
 /// A kind of injected fault.
@@ -255,6 +256,27 @@ impl World {
         self.interrupt(node.raft_id);
         let join = workers::join(Arc::clone(&self.shared), node, true);
         self.clients.spawn(join);
+    }
+
+    /// Removes node `id` from a healthy cluster of at least five, and then its machine.
+    pub(super) fn remove_node(&mut self, id: u64) {
+        let is_possible = self.hosts.len() >= 5 && self.hosts.contains_key(&id);
+        if !is_possible || !self.faults.leaving.is_empty() || !self.is_cluster_healthy() {
+            return;
+        }
+        self.lose_disks(id, false);
+        self.faults.leaving.push(id);
+        let (shared, mut rng) = (Arc::clone(&self.shared), StdRng::seed_from_u64(id));
+        self.clients.spawn(async move {
+            loop {
+                if let Some(registry) = shared.random_registry(&mut rng)
+                    && let Ok(_) | Err(Error::Rejected(_)) = registry.remove_node(id).await
+                {
+                    return;
+                }
+                pause(&mut rng, 100).await;
+            }
+        });
     }
 
     /// Sometimes schedules another power cut soon after a node starts, while it is catching up.

@@ -5,10 +5,12 @@
 //!
 //! - No healthy copy is deleted or marked as defective (`oracle`).
 //! - No image is lost if each of its chunks survived somewhere.
+//! - An operator's command loses no image that it has not named (`operator`).
 //! - Every inconsistency is repaired within the time that docs/guarantees.md states (`time_limits`).
 
 mod clients;
 mod node;
+mod operator;
 mod oracle;
 #[expect(
     clippy::wildcard_enum_match_arm,
@@ -44,6 +46,7 @@ struct RepairSummary {
     inconsistencies: BTreeMap<Inconsistency, u64>,
     /// The longest repair time, measured from the inconsistency or from the last fault, whichever is later.
     slowest: Duration,
+    operator_commands: u64,
 }
 
 /// Simulates one cluster. Panics if a guarantee is violated.
@@ -63,6 +66,10 @@ fn simulate(seed: u64) -> RepairSummary {
         }
         while world.now < RUN_MS {
             world.inject_faults();
+            let removed = estate.lock().node_to_remove.take();
+            if let Some(node) = removed {
+                world.remove_node(node);
+            }
             step(&mut world, &estate).await;
         }
         world.end_faults();
@@ -91,6 +98,7 @@ fn simulate(seed: u64) -> RepairSummary {
             summary,
             inconsistencies: state.inconsistencies.clone(),
             slowest: state.slowest,
+            operator_commands: state.operator_commands,
         }
     })
 }
@@ -122,19 +130,21 @@ fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
     let (seeds, began) = (seeds(2), Instant::now());
     let runs = parallel_map(&seeds, |seed| (*seed, try_simulate(*seed)));
     let (mut all, mut slowest, mut failed) = (BTreeMap::new(), Duration::ZERO, Vec::new());
+    let mut commands = 0;
     for (seed, run) in runs {
         let Some(run) = run else {
             failed.push(seed);
             continue;
         };
         slowest = slowest.max(run.slowest);
+        commands += run.operator_commands;
         for (kind, count) in run.inconsistencies {
             *all.entry(kind).or_insert(0) += count;
         }
     }
     let count: u64 = all.values().sum();
     println!(
-        "{} clusters in {:.0?}: {count} divergences, the slowest healed in {slowest:?} of {:?}\n{all:?}",
+        "{} clusters in {:.0?}: {commands} operator commands, {count} divergences, the slowest healed in {slowest:?} of {:?}\n{all:?}",
         seeds.len(),
         began.elapsed(),
         time_limits::max_total_time(),
@@ -143,6 +153,7 @@ fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
         failed.is_empty(),
         "these seeds fail, and GLIMPSE_SEED repeats one: {failed:?}"
     );
+    assert!(commands > 0, "the operator did nothing");
     let least = env_number("GLIMPSE_DIVERGENCES");
     assert!(count >= least.unwrap_or(0), "too few divergences");
     assert!(
@@ -178,6 +189,8 @@ const BUGS: &[&str] = &[
     "the spool is listed only once",
     "the spool is not kept",
     "parts are discarded whatever their upload",
+    "a recorded copy counts as proof",
+    "the copy that is given up counts as proof",
 ];
 
 /// Seeds that are known to expose the rarest of the injected bugs.

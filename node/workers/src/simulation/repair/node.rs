@@ -115,6 +115,7 @@ pub(crate) fn start(
         storage: holdings,
     };
     tasks.spawn(clients.clone().import());
+    tasks.spawn(clients.clone().operate());
     tasks.spawn(clients.run());
 }
 

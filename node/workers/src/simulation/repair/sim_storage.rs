@@ -90,6 +90,10 @@ pub(super) struct StorageState {
     /// Pairs of nodes whose network link is cut.
     pub(super) cut_links: BTreeSet<(u64, u64)>,
     pub(super) was_replaced: bool,
+    /// The node that the operator has decided to remove.
+    pub(super) node_to_remove: Option<u64>,
+    /// The number of the operator's commands that got as far as checking the copies.
+    pub(super) operator_commands: u64,
     /// Objects that look orphaned but belong to another cloud. They must stay until the operator confirms removal.
     pub(super) foreign_objects: BTreeSet<ImageId>,
     /// Images with an unrepaired inconsistency, and when it was introduced.
@@ -126,6 +130,8 @@ impl SimStorage {
             lied_about: BTreeSet::new(),
             cut_links: BTreeSet::new(),
             was_replaced: false,
+            node_to_remove: None,
+            operator_commands: 0,
             foreign_objects: BTreeSet::new(),
             unrepaired: BTreeMap::new(),
             miscounted: None,

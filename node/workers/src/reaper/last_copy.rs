@@ -1,0 +1,93 @@
+//! Keeps the reaper from deleting the last whole copy of an image that still exists.
+//!
+//! A copy can wait in the deletion queue for long, and the copies that were to replace it can be lost meanwhile.
+
+use std::sync::Arc;
+
+use glimpse_data::{
+    copies::proof::{Loss, Unproven, check_size, prove_whole_copy},
+    stores::named::NamedStore,
+};
+use glimpse_registry::{
+    image::{Image, Location, PendingDelete},
+    status::Status,
+};
+use glimpse_store::{Store, StoreError};
+
+use crate::copies::{copy_verifier::CopyVerifier, storage_context::StorageContext};
+
+/// Returns true if the queued object may be deleted. If it is the last copy, this puts it back into the image's record
+/// and returns false. It fails while the other copies cannot be checked.
+pub(super) async fn may_delete(
+    storage: &StorageContext,
+    named: &NamedStore,
+    pending: &PendingDelete,
+) -> Result<bool, StoreError> {
+    let queued = &pending.location;
+    let image = storage.registry.image_local(pending.image_id);
+    let Some(image) = image.map_err(StoreError::unavailable)? else {
+        return Ok(true);
+    };
+    let has_data = matches!(image.status, Status::Active | Status::Deactivated);
+    // The replicator saves the image's chunks before it queues a defective object.
+    let is_defective =
+        queued.defect().is_some() || image.copies().any(|copy| copy.is_same_copy(queued));
+    if !has_data || is_defective || !named.store.capabilities().writable {
+        return Ok(true);
+    }
+    // The replicator has read the other copies in the same store. A client that deletes from a store has read none.
+    let is_verified = image.is_in(&queued.store);
+    let check = |copy, store| check_copy(storage, &image, copy, store, is_verified);
+    let copies = image.copies().collect();
+    let Err(unproven) = prove_whole_copy(&storage.stores, copies, Loss::Copy(queued), check).await
+    else {
+        return Ok(true);
+    };
+    match check_size(image.size, queued.clone(), named.of(queued)).await {
+        Ok(()) => {}
+        Err(StoreError::NotFound | StoreError::BadLocation | StoreError::Damaged(_)) => {
+            return Ok(true);
+        }
+        Err(error) => return Err(error),
+    }
+    // An image has one copy in each store, or on each node.
+    let has_own_place = |copy: Location| {
+        copy.store != queued.store
+            || queued
+                .holder()
+                .is_some_and(|node| copy.holder() != Some(node))
+    };
+    if matches!(unproven, Unproven::Unknown(_)) || !image.copies().all(has_own_place) {
+        return Err(StoreError::unavailable(format!(
+            "it may be the last copy: {unproven}"
+        )));
+    }
+    let locations = image.locations_with(None, Some(queued.clone()));
+    let restored = storage.registry.set_copies(&image, locations, None).await;
+    restored.map_err(StoreError::unavailable)?;
+    tracing::warn!(
+        image.id = %image.id,
+        store = queued.store,
+        "restored a removed copy, because no other copy of the image is whole"
+    );
+    Ok(false)
+}
+
+async fn check_copy(
+    storage: &StorageContext,
+    image: &Arc<Image>,
+    copy: Location,
+    store: Arc<dyn Store>,
+    is_verified: bool,
+) -> Result<(), StoreError> {
+    if is_verified {
+        return check_size(image.size, copy, store).await;
+    }
+    let mut verifier = CopyVerifier::new(Arc::clone(image), copy, store);
+    loop {
+        let slice = storage.config.replicator.slice;
+        if let Some(outcome) = verifier.advance(storage, slice).await {
+            return outcome.into_result();
+        }
+    }
+}
