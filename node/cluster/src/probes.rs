@@ -179,6 +179,13 @@ impl Cluster {
         join_all(peers.iter().map(|peer| probe(self, peer.raft_id))).await;
     }
 
+    /// Probes a peer now, and returns true if it answers within `cluster.timeout`.
+    #[doc(hidden)]
+    pub async fn answers_probe(self: &Arc<Self>, peer: &Peer) -> bool {
+        probe(self, peer.raft_id).await;
+        !self.has_failed_probe(peer)
+    }
+
     /// Returns true if the last probe of a peer failed.
     pub fn has_failed_probe(&self, peer: &Peer) -> bool {
         let last = self.probes.last(peer.raft_id);

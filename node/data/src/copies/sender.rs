@@ -18,7 +18,10 @@ use glimpse_cluster::Peer;
 use glimpse_registry::{command::UploadedData, copies::HOLDER, image::Location};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{StoreError, Stored, Write};
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
 
 use super::{
     plan::CopyPlan,
@@ -31,6 +34,9 @@ const MAX_REPLY_BYTES: usize = 64 << 10;
 
 /// How long to wait for the reply of a peer that did not take all of the data.
 const FAILED_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The pause between probes of a peer whose reply is outstanding.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The copies of one upload on peers, from the first byte until they are durable.
 pub struct PeerCopies {
@@ -170,7 +176,12 @@ impl PeerCopies {
             false => FAILED_REPLY_TIMEOUT,
         };
         let reply = to_bytes(reply.body.into_inner(), MAX_REPLY_BYTES);
-        let Ok(Ok(reply)) = timeout(limit, reply).await else {
+        let reply = tokio::select! {
+            biased;
+            reply = timeout(limit, reply) => reply,
+            () = self.until_frozen(peer) => return Err(CopyFailure::Unreachable),
+        };
+        let Ok(Ok(reply)) = reply else {
             return Err(CopyFailure::Unreachable);
         };
         let reply: CopyReply = serde_json::from_slice(&reply).map_err(|_| CopyFailure::Failed)?;
@@ -183,6 +194,17 @@ impl PeerCopies {
         copy.url = stored.url;
         copy.metadata.insert(HOLDER.to_owned(), peer.name.clone());
         Ok(copy)
+    }
+
+    /// Resolves once the peer no longer answers probes. A peer that only waits for its disk still does, and has the
+    /// store's longer timeout for its reply.
+    async fn until_frozen(&self, peer: &Peer) {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if !self.store.cluster.answers_probe(peer).await {
+                return;
+            }
+        }
     }
 
     fn record_failure(&mut self, peer: &Peer, failure: CopyFailure) {

@@ -209,3 +209,54 @@ async fn write_copy(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::TryStreamExt as _;
+    use glimpse_store::{
+        Store as _,
+        file::{Config, FileStore},
+        testing::SimDisk,
+    };
+
+    use super::*;
+    use crate::testing::{Fixture, named_store};
+
+    fn store_on(disk: &SimDisk) -> FileStore {
+        FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()))
+    }
+
+    /// The sender counts the copy as soon as it has the reply, so the power may fail right then.
+    #[tokio::test]
+    async fn a_peer_keeps_its_copy_through_a_power_cut() {
+        let fixture = Fixture::open();
+        let plane = Arc::clone(&fixture.services.plane);
+        let disk = SimDisk::new();
+        let store = named_store("local", Arc::new(store_on(&disk)));
+        let data = glimpse_tests::random_bytes(3 << 19, 1);
+        let size = data.len() as u64;
+        let key = fixture.image().await.to_string();
+        let writer = store.store.put(&key, Some(size)).await.unwrap();
+        let body = Body::from(data.clone());
+        let written = write_copy(
+            plane,
+            store,
+            body,
+            Some(size),
+            writer,
+            CancellationToken::new(),
+        );
+        let copy = written.await.ok().unwrap();
+
+        let manifest = fixture
+            .services
+            .manifests
+            .get(glimpse_cache::ManifestName(copy.manifest));
+        assert_eq!(manifest.unwrap().unwrap().length(), size);
+        for seed in 0..20 {
+            let pieces = store_on(&disk.restart(seed)).get(&copy.url, 0..size).await;
+            let pieces: Vec<_> = pieces.unwrap().try_collect().await.unwrap();
+            assert!(pieces.concat() == data, "seed {seed}");
+        }
+    }
+}

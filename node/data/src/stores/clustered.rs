@@ -38,6 +38,11 @@ pub trait Peers: Send + Sync {
     fn is_reachable(&self, peer: &Peer) -> bool;
     /// Records that a peer did not respond, so that it is believed to be unreachable for a while.
     fn record_unreachable(&self, _peer: &Peer, _error: &io::Error) {}
+    /// Returns whether a peer's process answers a probe now, however busy its disks are.
+    #[doc(hidden)]
+    async fn answers_probe(&self, _peer: &Peer) -> bool {
+        true
+    }
     /// Sends a request to a peer, where `peer_server` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
 }
@@ -58,6 +63,10 @@ impl Peers for Arc<Cluster> {
 
     fn record_unreachable(&self, peer: &Peer, error: &io::Error) {
         Cluster::record_response(self, peer, Some(error));
+    }
+
+    async fn answers_probe(&self, peer: &Peer) -> bool {
+        Cluster::answers_probe(self, peer).await
     }
 
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
