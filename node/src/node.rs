@@ -76,6 +76,9 @@ impl Node {
         // Take the lock first, so that a second instance reports which process holds the directory rather than a port
         // in use.
         let founder = backend.founder(&config)?;
+        if founder.is_none() {
+            bootstrap::refuse_former_member(&config).await?;
+        }
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
         backend.check_data_dir(&data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);

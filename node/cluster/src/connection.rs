@@ -93,6 +93,13 @@ fn keepalive(timeout: Duration) -> TcpKeepalive {
         .with_retries(3)
 }
 
+/// Returns true if the caller's first byte is that of a TLS handshake. The byte stays in the stream.
+pub(crate) async fn begins_with_tls(stream: &TcpStream) -> bool {
+    const HANDSHAKE_RECORD: u8 = 22;
+    let mut first = [0];
+    stream.peek(&mut first).await.is_ok() && first == [HANDSHAKE_RECORD]
+}
+
 /// Sets up an incoming connection, including the TLS handshake if TLS is configured, and returns it with the peer's
 /// identity.
 pub(crate) async fn accept(

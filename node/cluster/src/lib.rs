@@ -14,6 +14,7 @@
 mod admin;
 mod connection;
 mod credentials;
+mod former_member;
 mod founders;
 pub mod handler;
 pub mod health;
@@ -61,6 +62,8 @@ use self::{
 #[doc(hidden)]
 pub use admin::request_sole_data;
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
+#[doc(hidden)]
+pub use former_member::is_called_by_members;
 pub use init::{JoinTokens, create_ca, create_tokens};
 pub use joining::{join, join_with_token};
 pub use listener::Listener;

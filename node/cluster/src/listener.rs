@@ -124,6 +124,13 @@ async fn receive(
     let limit = cluster.config.timeout;
     let tls = cluster.tls_configs();
     let greeted = async {
+        // Members that have a CA which this node lacks belong to another cluster.
+        if tls.is_none() && connection::begins_with_tls(&stream).await {
+            cluster.record_foreign_probe(registry);
+            return Err(io::Error::other(
+                "the caller uses TLS, but this node does not",
+            ));
+        }
         let (stream, identity) = connection::accept(stream, tls, limit).await?;
         let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let hello: Hello = wire::read_json_line(&mut stream).await?;

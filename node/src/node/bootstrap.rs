@@ -1,4 +1,4 @@
-//! The first start of a node that is listed in `cluster.bootstrap`.
+//! The first start of a node that founds a cluster, alone or with the others in `cluster.bootstrap`.
 //!
 //! Two clusters may have the same `cluster.bootstrap` list, so the cluster ID cannot be derived from it. Instead, the
 //! members agree on a random ID through the registry (`cluster::founders`). Until then, the node opens no store and
@@ -9,7 +9,8 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, body::Body, response::Response, routing::any};
 use glimpse_cache::Mappings;
 use glimpse_cluster::Cluster;
-use glimpse_host::build;
+use glimpse_config::Config;
+use glimpse_host::{build, data_dir::DataDir};
 use glimpse_http::{
     error::ApiError,
     serve::{Server, Service},
@@ -24,6 +25,20 @@ use crate::systemd;
 
 /// How often the node checks whether the founding members have agreed on a cluster ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Fails if the node is about to found a cluster alone, while the members of another cluster call its address.
+pub(super) async fn refuse_former_member(config: &Config) -> Result<(), StartError> {
+    let (root, listen) = (&config.node.data_dir, &config.cluster.listen);
+    let is_new = matches!(DataDir::look(root), Ok(None));
+    if is_new && !listen.is_empty() && glimpse_cluster::is_called_by_members(config).await {
+        return Err(StartError::Home(format!(
+            "{} has no registry, but the members of a cluster call {listen}: if this node has lost its disk, rejoin with \
+             `glimpse cluster join --replace`; otherwise choose another cluster.listen",
+            root.display()
+        )));
+    }
+    Ok(())
+}
 
 /// Waits until a quorum of the founding members has agreed on the cluster ID, and returns it.
 pub(super) async fn cluster_id(

@@ -338,7 +338,7 @@ async fn an_older_state_of_a_disk_is_not_let_in() {
 async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     let shared = tempfile::tempdir().unwrap();
     let (first, member) = named_setup(setup(shared.path()), "one");
-    let first = first.start().await;
+    let mut first = first.start().await;
     first.client().create_queued(json!({})).await;
     let (second, _) = named_setup(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
@@ -355,12 +355,18 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     let removed = first.command(&["cluster", "remove", "two"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     not_ready(&second, "was removed").await;
-    // After its data is wiped, the node starts afresh, because nothing tells it that it belonged to a cluster.
     third.stop().await;
     for lost in [third.data(), third.images()] {
         std::fs::remove_dir_all(lost).unwrap();
     }
     third.spawn();
+    assert!(!third.wait_for_exit().await.success());
+    assert!(third.log().contains("cluster join --replace") && !third.data().exists());
+    // If its peers are down at that moment, nothing tells the node that it belonged to a cluster.
+    first.stop().await;
+    drop(second);
+    third.restart().await;
+    first.spawn();
     not_ready(&third, "are trying to reach it").await;
     // It refuses requests, because any write it accepted would be lost when it rejoins.
     third.client().get("/v2/images").await.expect(503);
