@@ -25,7 +25,13 @@ impl App {
     /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log, the cluster, the
     /// images' copies and notifications. Blocks briefly.
     pub fn warnings(&self) -> Vec<Problem> {
-        let copies = Vec::from_iter(replicator::single_copy_warning(self));
+        let mut copies = Vec::from_iter(replicator::single_copy_warning(self));
+        if let count @ 1.. = self.metrics.images_unavailable.get() {
+            let message = format!(
+                "images that cannot be downloaded now: {count}; see `glimpse doctor copies`"
+            );
+            copies.push(Problem::new("stores", message));
+        }
         [
             self.advice(),
             self.outages(),

@@ -9,6 +9,7 @@ pub mod app;
 pub mod backup;
 pub mod cli;
 mod compat;
+mod dropped_stores;
 mod migration;
 pub mod node;
 pub mod readiness;

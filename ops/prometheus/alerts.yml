@@ -88,6 +88,14 @@ groups:
           summary: The node {{ $labels.instance }} reports images whose copies are all defective.
           runbook: docs/runbooks.md#glimpseimageslost
 
+      - alert: GlimpseImagesUnavailable
+        expr: images_unavailable{job="glimpse-node"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The node {{ $labels.instance }} cannot read any copy of some images.
+          runbook: docs/runbooks.md#glimpseimagesunavailable
+
       - alert: GlimpseTooFewCopies
         expr: |
           images_short_of_reachable_copies{job="glimpse-node"} > 0

@@ -107,6 +107,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: GlimpseImagesUnavailable
+    interval: 1m
+    input_series:
+      - {series: 'images_unavailable{job="glimpse-node", instance="bad"}', values: 1x120}
+      - {series: 'images_unavailable{job="glimpse-node", instance="good"}', values: 0x120}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseImagesUnavailable", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: GlimpseTooFewCopies
     interval: 1m
     input_series:

@@ -469,6 +469,12 @@ impl Salvaged {
             _store: store,
         })
     }
+
+    /// Returns the recovered records.
+    #[doc(hidden)]
+    pub fn view(&self) -> &View {
+        &self.view
+    }
 }
 
 impl Snapshot for Salvaged {

@@ -53,7 +53,7 @@ pub struct StoreOpenError {
 }
 
 /// Opens the configured stores. Also returns every directory that each store has ever used, because image locations
-/// still name the old directory after a move. If `cluster` is given, objects may also be on its other nodes. Blocks.
+/// still name the old directory after a move. A configured store on a server is listed without a directory. If `cluster` is given, objects may also be on its other nodes. Blocks.
 pub fn open(
     config: &Config,
     known: &StoreRoots,
@@ -63,6 +63,7 @@ pub fn open(
 ) -> Result<(Stores, StoreRoots), StoreOpenError> {
     let cluster_id = &data_dir.identity().cluster_id;
     let mut roots = known.clone();
+    roots.retain(|_, directories| !directories.is_empty());
     let mut by_name = BTreeMap::new();
     for store in &config.stores {
         let refused = |cause: String| StoreOpenError {
@@ -86,6 +87,7 @@ pub fn open(
                     .map_err(|error| refused(error.to_string()))?
             }
         };
+        roots.entry(store.name.clone()).or_default();
         if store.https_insecure {
             tracing::warn!(
                 store = store.name,
@@ -326,8 +328,8 @@ fn warn_of_missing(config: &Config, known: &StoreRoots) {
             tracing::warn!(
                 store = name,
                 directories = ?roots,
-                "a store from an earlier start is no longer configured: downloads of its images get 503, unless \
-                 another store uses its directory"
+                "a store from an earlier start is no longer configured: its objects can be neither read nor deleted, \
+                 unless another store uses its directory"
             );
         }
     }

@@ -278,6 +278,10 @@ metrics! {
         "Stored copies that a recheck confirmed as missing, of the wrong size, corrupt or unreadable";
     pub images_lost: Gauge = "images_lost",
         "Images whose copies are all defective";
+    #[doc(hidden)]
+    pub images_unavailable: Gauge = "images_unavailable",
+        "Images that this node cannot download now, unless they are cached: each copy is defective, on an unreachable \
+         node, or in a store that is unavailable or not configured";
     pub images_short: Gauge = "images_short_of_copies",
         "Images that have fewer healthy copies than required, excluding lost images";
     pub images_short_reachable: Gauge = "images_short_of_reachable_copies",

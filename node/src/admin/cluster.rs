@@ -11,9 +11,16 @@ use serde::Serialize;
 #[derive(Debug, Clone, Serialize)]
 pub struct ClusterReport {
     feature_level: u32,
-    images: CopyCounts,
+    images: ImageCounts,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<Membership>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct ImageCounts {
+    #[serde(flatten)]
+    copies: CopyCounts,
+    unavailable: i64,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -35,7 +42,10 @@ fn membership(services: &Services) -> Option<Membership> {
 pub(super) fn report(services: &Services) -> ClusterReport {
     ClusterReport {
         feature_level: FEATURES,
-        images: CopyCounts::from_metrics(&services.metrics),
+        images: ImageCounts {
+            copies: CopyCounts::from_metrics(&services.metrics),
+            unavailable: services.metrics.images_unavailable.get(),
+        },
         cluster: membership(services),
     }
 }

@@ -10,6 +10,7 @@ use glimpse_workers::notifier;
 use serde::Serialize;
 
 use super::host_checks;
+use crate::dropped_stores;
 
 /// The output of `-o json`.
 #[derive(Serialize)]
@@ -44,6 +45,13 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
         warnings.extend(host_checks::warnings(config));
+        match dropped_stores::check(config) {
+            Ok(found) => problems.extend(found),
+            Err(error) => warnings.push(Problem::new(
+                "stores",
+                format!("a store is no longer configured, and it is unknown whether images need it: {error}"),
+            )),
+        }
     }
     let report = CheckReport {
         ok: problems.is_empty(),

@@ -28,7 +28,7 @@ use glimpse_registry::Registry;
 use parking_lot::Mutex;
 
 use super::{backend::MetadataBackend, error::StartError};
-use crate::app::App;
+use crate::{app::App, dropped_stores};
 
 /// A startup step that takes at least this long is logged.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(1);
@@ -73,6 +73,11 @@ pub(super) fn build(
     });
     let cache = cache.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     let registry = registry?;
+    let dropped = dropped_stores::problems(&config, &known_roots, &registry.read_local());
+    let dropped = dropped.map_err(|error| StartError::Home(error.to_string()))?;
+    if let Some(problem) = dropped.first() {
+        return Err(StartError::Home(problem.to_string()));
+    }
     if roots != known_roots {
         data_dir.keep_store_roots(&roots)?;
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_data::copies::roster::Roster;
+use glimpse_data::{copies::roster::Roster, stores::named::Stores};
 use glimpse_host::metrics::Metrics;
 use glimpse_registry::image::{Image, ImageId};
 
-use super::{decide::ReplicationFacts, single_copies, survey};
+use super::{decide::ReplicationFacts, single_copies, survey, unavailable};
 
-/// The images that have no healthy copy, too few copies or only one. Each maps to the number of the replicator's latest
+/// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the replicator's latest
 /// pass over all images at the time when the image was last examined.
 #[derive(Default)]
 pub(super) struct ReplicaDeficits {
@@ -16,8 +16,11 @@ pub(super) struct ReplicaDeficits {
     under_replicated: BTreeMap<ImageId, u64>,
     short_of_reachable: BTreeMap<ImageId, u64>,
     single: BTreeMap<ImageId, u64>,
+    unavailable: BTreeMap<ImageId, u64>,
     /// The nodes whose copies do not count for `short_of_reachable`.
     unreachable: Vec<String>,
+    /// The stores whose servers do not respond.
+    failing_stores: Vec<String>,
     forgotten_before: u64,
 }
 
@@ -28,8 +31,19 @@ impl ReplicaDeficits {
         std::mem::replace(&mut self.unreachable, nodes) != self.unreachable
     }
 
+    /// Notes which stores are unavailable. Returns true if they have changed.
+    pub(super) fn set_failing_stores(&mut self, stores: &Stores) -> bool {
+        let failing = stores
+            .by_name
+            .values()
+            .filter(|it| it.health.check().is_err());
+        let names = failing.map(|named| named.name.clone()).collect();
+        std::mem::replace(&mut self.failing_stores, names) != self.failing_stores
+    }
+
     pub(super) fn record(
         &mut self,
+        stores: &Stores,
         roster: &Roster,
         image: &Image,
         facts: &[ReplicationFacts],
@@ -47,7 +61,9 @@ impl ReplicaDeficits {
             true => is_short,
             false => is_short_without(&self.unreachable),
         };
+        let is_unavailable = unavailable::cause(stores, roster, &self.unreachable, image).is_some();
         for (those, is) in [
+            (&mut self.unavailable, is_unavailable),
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),
             (&mut self.short_of_reachable, is_short_now),
@@ -70,6 +86,7 @@ impl ReplicaDeficits {
                 &mut self.under_replicated,
                 &mut self.short_of_reachable,
                 &mut self.single,
+                &mut self.unavailable,
             ] {
                 images.retain(|_, seen| *seen >= pass);
             }
@@ -87,6 +104,9 @@ impl ReplicaDeficits {
         metrics
             .images_short_reachable
             .set(self.short_of_reachable.len() as i64);
+        metrics
+            .images_unavailable
+            .set(self.unavailable.len() as i64);
         metrics.images_with_one_copy.set(self.single.len() as i64);
     }
 }

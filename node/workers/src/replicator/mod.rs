@@ -14,6 +14,7 @@ mod single_copies;
 mod spool;
 mod stepped_task;
 mod survey;
+mod unavailable;
 mod verify;
 
 use std::{
@@ -200,8 +201,13 @@ impl Replicator {
 
     fn check_image(&mut self, image: &Image) {
         let facts = survey::gather_facts(&self.storage, &self.roster, image);
-        self.deficits
-            .record(&self.roster, image, &facts, self.picker.pass().0);
+        self.deficits.record(
+            &self.storage.stores,
+            &self.roster,
+            image,
+            &facts,
+            self.picker.pass().0,
+        );
         for (item, job) in self.jobs_for(image, &facts) {
             self.found += u64::from(self.enqueue(item) && job != ReplicationJob::Unspool);
         }
@@ -377,6 +383,9 @@ impl Replicator {
             .deficits
             .set_unreachable(self.storage.machine.unreachable_nodes())
         {
+            self.picker.run_now();
+        }
+        if self.deficits.set_failing_stores(&self.storage.stores) {
             self.picker.run_now();
         }
         if roster != self.roster {

@@ -14,7 +14,7 @@ use glimpse_registry::image::{Image, Location};
 
 use super::{
     decide::{self, ReplicationFacts, ReplicationJob},
-    single_copies,
+    single_copies, unavailable,
 };
 use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
@@ -161,7 +161,7 @@ fn partly_shared_stores(roster: &Roster) -> Vec<Finding> {
 }
 
 /// Returns findings for nodes that are down or draining, nodes that a placement rule names but that are not members,
-/// partly shared stores, and images that are lost or have too few copies.
+/// partly shared stores, and images that are lost, are unavailable or have too few copies.
 pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let storage = StorageContext::from_services(services);
     if let Some(cluster) = &services.cluster {
@@ -205,6 +205,14 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                     remedy,
                 ));
                 continue;
+            }
+            if let Some(cause) = unavailable::cause(&storage.stores, &roster, &unreachable, &image)
+            {
+                lost.push(Finding::for_image(
+                    image.id,
+                    format!("cannot be downloaded now: {cause}"),
+                    "make one of its stores or nodes available again",
+                ));
             }
             for facts in gather_facts(&storage, &roster, &image) {
                 let found = shortfall(&facts, &unreachable);

@@ -1,0 +1,112 @@
+//! Refuses a configuration that leaves images without their store, at startup and in `glimpse check`.
+//!
+//! The data directory lists the stores of earlier starts. The image records are read only if one of those is no longer
+//! configured, as happens when the first `[[stores]]` table displaces the implicit store.
+
+use std::{collections::BTreeMap, path::absolute};
+
+use glimpse_config::{Config, Problem, StoreConfig};
+use glimpse_host::data_dir::{StoreRoots, read_store_roots};
+use glimpse_registry::{
+    View,
+    image::{Location, Timestamp},
+    snapshot,
+};
+
+use crate::migration::{self, ScratchDir, socket::Client};
+
+/// Number of image records that are read at a time.
+const PAGE: usize = 1000;
+
+fn is_configured(config: &Config, name: &str) -> bool {
+    config.stores.iter().any(|store| store.name == name)
+}
+
+fn has_dropped_store(config: &Config, known: &StoreRoots) -> bool {
+    known.keys().any(|name| !is_configured(config, name))
+}
+
+/// Returns true if `store` is the location's store under a new name.
+fn is_renamed(store: &StoreConfig, location: &Location, known: &StoreRoots) -> bool {
+    match location.url.strip_prefix("file://") {
+        Some(file) => {
+            let directory = std::path::Path::new(file).parent();
+            let mut paths = store
+                .places()
+                .flat_map(|(path, _)| [absolute(path), path.canonicalize()]);
+            paths.any(|path| path.ok().as_deref() == directory)
+        }
+        // Only its server can tell whether a URL is in a store, so any new store of the right type counts.
+        None => !known.contains_key(&store.name) && location.url.starts_with(&store.kind),
+    }
+}
+
+/// Returns a problem for each store in `known` that `config` lacks, and that has the only data of some images. Blocks.
+pub(crate) fn problems(
+    config: &Config,
+    known: &StoreRoots,
+    view: &View,
+) -> glimpse_registry::Result<Vec<Problem>> {
+    if !has_dropped_store(config, known) {
+        return Ok(Vec::new());
+    }
+    let has_store = |location: &Location| {
+        let mut stores = config.stores.iter();
+        stores.any(|store| store.name == location.store || is_renamed(store, location, known))
+    };
+    let mut counts = BTreeMap::<String, u64>::new();
+    for page in view.pages(PAGE) {
+        for image in page? {
+            let dropped = image
+                .locations
+                .iter()
+                .find(|it| known.contains_key(&it.store));
+            if let Some(location) = dropped
+                && !image.is_deleted()
+                && !image.locations.iter().any(has_store)
+            {
+                *counts.entry(location.store.clone()).or_default() += 1;
+            }
+        }
+    }
+    let problem = |(name, count): (String, u64)| {
+        let images = if count == 1 { "image" } else { "images" };
+        let settings = match known.get(&name).and_then(|roots| roots.last()) {
+            Some(path) => format!(
+                "type = \"file\" and path = {:?}",
+                path.display().to_string()
+            ),
+            None => "its earlier settings".to_owned(),
+        };
+        let message = format!(
+            "store {name:?} is no longer configured, but has the only data of {count} {images}. Add a [[stores]] table \
+             with name = {name:?}, {settings}. To remove the store, first copy its images to another store or delete \
+             them (docs/stores.md)"
+        );
+        Problem::new("stores", message)
+    };
+    Ok(counts.into_iter().map(problem).collect())
+}
+
+/// Returns [`problems`] for a node that may be running or stopped. It reads a temporary copy of the registry. Blocks.
+pub(crate) fn check(config: &Config) -> migration::Result<Vec<Problem>> {
+    let root = &config.node.data_dir;
+    // `glimpse check` reports an unreadable data directory by itself.
+    let known = read_store_roots(root).unwrap_or_default();
+    if config.edge.is_on() || !has_dropped_store(config, &known) {
+        return Ok(Vec::new());
+    }
+    let scratch = ScratchDir::new(config)?;
+    if let Ok(mut node) = Client::connect(root, config.registry.timeout) {
+        let (_, copy) = node.snapshot(&scratch)?;
+        return Ok(problems(config, &known, &copy.view())?);
+    }
+    if let Ok(Some(database)) = config.registry.database() {
+        let mut copy = scratch.mirror()?;
+        let read = glimpse_sql::read(&database, &mut copy, Timestamp::default());
+        glimpse_cli::client::runtime()?.block_on(read)?;
+        return Ok(problems(config, &known, &copy.view())?);
+    }
+    let copy = snapshot::salvage(&root.join("registry"), &scratch.allocate_path().0)?;
+    Ok(problems(config, &known, copy.view())?)
+}
