@@ -8,6 +8,7 @@
 mod cluster;
 mod console;
 pub(crate) mod doctor;
+pub(crate) mod holds;
 mod scrape;
 mod workers;
 
@@ -267,6 +268,8 @@ impl Admin {
             .route("/snapshot", post(snapshot))
             .route("/doctor", get(doctor::list))
             .route("/doctor/{check}", post(doctor::run_check))
+            .route("/holds", get(holds::list))
+            .route("/holds/{image}/end", post(holds::end))
             .route("/workers", get(workers::list))
             .route("/workers/{name}", get(workers::show))
             .route("/workers/{name}/{order}", post(workers::run_command));

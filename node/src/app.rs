@@ -38,6 +38,7 @@ impl App {
             self.torn_write_warnings(),
             self.cluster_warnings(),
             copies,
+            Vec::from_iter(crate::admin::holds::warning(self)),
             notifier::backlog_warnings(self),
         ]
         .concat()

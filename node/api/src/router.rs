@@ -133,7 +133,7 @@ async fn dispatch_request(
         (R::Hold(id), POST) => Box::pin(chunks::holds::grant(app, &api.edges, caller, id)).await,
         (R::HeldChunks(id), GET) => {
             let (request, _) = request.into_parts();
-            Box::pin(chunks::holds::chunks(app, &api.edges, caller, id, &request)).await
+            Box::pin(chunks::holds::chunks(app, &api.edges, id, &request)).await
         }
         (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request)).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,

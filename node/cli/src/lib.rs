@@ -11,6 +11,8 @@ pub mod client;
 pub mod doctor;
 pub mod edge;
 pub mod from_glance;
+#[doc(hidden)]
+pub mod hold;
 pub mod image;
 pub mod json;
 pub mod metadefs;

@@ -4,7 +4,11 @@
 //! another hold, so nodes that create holds at the same time cannot invalidate each other's tokens. A deletion removes
 //! the image's record as usual, but the reaper leaves its data and manifest in place until the last hold has expired.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use glimpse_protocol::attribute;
 use glimpse_registry::{
@@ -24,6 +28,9 @@ const MAX_REMOVALS_PER_STEP: usize = 64;
 #[derive(Serialize, Deserialize)]
 pub struct Hold {
     image: ImageId,
+    /// The project that took the hold. Release a56125f0 recorded none.
+    #[serde(default)]
+    project: Option<String>,
     /// The secret that gives access to the data.
     pub token: String,
     /// When the hold expires.
@@ -33,8 +40,20 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Stores a new hold on `manifest`, the data of `image`.
+    /// Stores a new hold on `manifest`, the data of `image`, that belongs to no project.
     pub async fn create(
+        registry: &Registry,
+        image: ImageId,
+        manifest: ManifestRef,
+        ttl: Duration,
+    ) -> Result<Self> {
+        Self::create_for(None, registry, image, manifest, ttl).await
+    }
+
+    /// Stores a new hold of `project` on `manifest`, the data of `image`.
+    #[doc(hidden)]
+    pub async fn create_for(
+        project: Option<String>,
         registry: &Registry,
         image: ImageId,
         manifest: ManifestRef,
@@ -42,6 +61,7 @@ impl Hold {
     ) -> Result<Self> {
         let hold = Self {
             image,
+            project,
             token: hex::encode(rand::random::<[u8; 32]>()),
             until: registry.clock().plus(ttl),
             manifest,
@@ -49,6 +69,12 @@ impl Hold {
         let note = serde_json::to_string(&hold).ok();
         registry.put_note(&hold.key(), note).await?;
         Ok(hold)
+    }
+
+    /// Returns the project that took the hold, and that its reads count against.
+    #[doc(hidden)]
+    pub fn project(&self) -> Option<&str> {
+        self.project.as_deref()
     }
 
     fn key(&self) -> String {
@@ -111,6 +137,52 @@ pub fn valid_at(view: &View, image: ImageId, time: Timestamp) -> Result<Vec<Hold
 /// Returns true if the image is deleted, but its data must still be kept at the time `now`.
 pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result<bool> {
     Ok(!valid_at(view, image, now)?.is_empty() && view.image(image)?.is_none())
+}
+
+/// The valid holds on one image. It has no tokens, so an operator may see it.
+#[doc(hidden)]
+pub struct HeldImage {
+    /// The image's ID.
+    pub id: ImageId,
+    /// The image's status, which is `Deleted` if only the holds keep its data.
+    pub status: Status,
+    /// The size of the held data in bytes.
+    pub size: u64,
+    /// The projects that have a hold.
+    pub projects: BTreeSet<String>,
+    /// When the last hold expires.
+    pub until: Timestamp,
+}
+
+/// Returns the images that are held at the time `now`, ordered by ID.
+#[doc(hidden)]
+pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
+    let mut images = BTreeMap::new();
+    for hold in all(view)?.into_iter().filter(|hold| hold.until > now) {
+        let status = view
+            .image(hold.image)?
+            .map_or(Status::Deleted, |it| it.status);
+        let held = images.entry(hold.image).or_insert(HeldImage {
+            id: hold.image,
+            status,
+            size: hold.manifest.length,
+            projects: BTreeSet::new(),
+            until: hold.until,
+        });
+        held.until = held.until.max(hold.until);
+        held.projects.extend(hold.project);
+    }
+    Ok(images.into_values().collect())
+}
+
+/// Ends all holds on an image, and returns their number.
+#[doc(hidden)]
+pub async fn end(registry: &Registry, image: ImageId) -> Result<usize> {
+    let holds = valid_at(&registry.read().await?, image, registry.clock())?;
+    for hold in &holds {
+        registry.put_note(&hold.key(), None).await?;
+    }
+    Ok(holds.len())
 }
 
 /// Removes expired holds from the registry. If `ttl` is zero, holds are disabled and all count as expired.

@@ -114,10 +114,15 @@ fn problems_to_findings(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
 }
 
 fn check_configuration(admin: &Admin) -> Vec<Finding> {
-    problems_to_findings(
+    let mut found = problems_to_findings(
         admin.app.advice(),
         "change the setting, unless it is intentional",
-    )
+    );
+    found.extend(problems_to_findings(
+        Vec::from_iter(super::holds::warning(&admin.app)),
+        "wait until the holds expire, or run `glimpse hold end IMAGE`",
+    ));
+    found
 }
 
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.

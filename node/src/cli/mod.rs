@@ -21,7 +21,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
     admin::AdminOptions,
     arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
-    cache, doctor, from_glance, image, metadefs,
+    cache, doctor, from_glance, hold, image, metadefs,
     output::{CommandResult, fail, print},
     policy, reload, replicate, status, task, worker,
 };
@@ -114,6 +114,9 @@ enum Command {
     /// Show and control the background workers of a running node
     #[command(after_help = "Example:\n  glimpse worker list -c glimpse.toml")]
     Worker(worker::WorkerCommand),
+    /// List and end the holds with which edges keep reading deleted images
+    #[command(after_help = "Example:\n  glimpse hold list -c glimpse.toml")]
+    Hold(hold::HoldCommand),
     /// Run health checks on a running node or edge; exit code 1 if there are problems
     ///
     /// Reports each problem with its remedy, and changes nothing. Run it on the node's own machine.
@@ -189,6 +192,7 @@ fn dispatch(command: &Command) -> CommandResult {
         Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run(command),
         Command::Worker(command) => worker::run(command),
+        Command::Hold(command) => hold::run(command),
         Command::Doctor(command) => doctor::run(command),
         Command::Replicate(command) => replicate::run(command),
         Command::Task(command) => task::run(command),

@@ -17,8 +17,8 @@ use serde_json::json;
 use super::{batch, edges::EdgeApiState, find_downloadable};
 use crate::{ApiResult, authorize, concurrency, responses, state::ApiState};
 
-/// Returns a hold that is valid for at least half of `api.hold_ttl`. All edges share it, so a boot on many hosts costs
-/// one write for each node at most.
+/// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
+/// many hosts costs one write for each node at most.
 pub(crate) async fn grant(
     app: &Arc<ApiState>,
     edges: &EdgeApiState,
@@ -40,9 +40,11 @@ pub(crate) async fn grant(
     let guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
     let needed_until = registry.clock().plus(ttl / 2);
     let existing = holds::valid_at(&registry.read_local(), image.id, needed_until)?;
-    let hold = match existing.into_iter().find(|hold| hold.manifest == manifest) {
+    let project = &context.project_id;
+    let is_usable = |hold: &Hold| hold.manifest == manifest && hold.project() == project.as_deref();
+    let hold = match existing.into_iter().find(is_usable) {
         Some(hold) => hold,
-        None => Hold::create(registry, image.id, manifest, ttl).await?,
+        None => Hold::create_for(project.clone(), registry, image.id, manifest, ttl).await?,
     };
     drop(guard);
     // If the image was deleted before the hold was stored, the reaper may have removed its data.
@@ -55,26 +57,38 @@ pub(crate) async fn grant(
 }
 
 /// Serves chunks like `GET .../chunks`. The token from `POST .../hold` replaces authentication and the policy check.
+/// The read counts against the project that took the hold.
 pub(crate) async fn chunks(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
-    context: &Context,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    let image = find_held(app, id, request).await?;
-    let image = image.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))?;
-    batch::send_chunks(app, edges, context, &image, request, None).await
+    let held = find_held(app, id, request).await?;
+    let (hold, image) =
+        held.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))?;
+    let context = Context {
+        project_id: hold.project().map(str::to_owned),
+        ..Context::default()
+    };
+    batch::send_chunks(app, edges, &context, &image, request, None).await
 }
 
-async fn find_held(app: &ApiState, id: &str, request: &Parts) -> ApiResult<Option<Arc<Image>>> {
+async fn find_held(
+    app: &ApiState,
+    id: &str,
+    request: &Parts,
+) -> ApiResult<Option<(Hold, Arc<Image>)>> {
     let (Ok(id), Some(token)) = (id.parse(), request.headers.get(HEADER)) else {
         return Ok(None);
     };
     let view = app.registry.read().await?;
     let holds = holds::valid_at(&view, id, app.registry.clock())?;
-    match holds.iter().find(|hold| hold.has_token(token.as_bytes())) {
-        Some(hold) => Ok(hold.record(&view)?),
+    match holds
+        .into_iter()
+        .find(|hold| hold.has_token(token.as_bytes()))
+    {
+        Some(hold) => Ok(hold.record(&view)?.map(|image| (hold, image))),
         None => Ok(None),
     }
 }

@@ -1,0 +1,96 @@
+//! Admin endpoints for holds: `GET /holds` and `POST /holds/{image}/end`. They accept only requests from the local
+//! machine, because they name tenants' projects.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Path, Request, State},
+    response::Response,
+};
+use glimpse_config::Problem;
+use glimpse_data::{
+    holds::{self, HeldImage},
+    plane::DataPlane,
+};
+use glimpse_host::timestamp;
+use glimpse_http::admin::{error_response, json};
+use glimpse_registry::status::Status;
+use http::StatusCode;
+use indicatif::HumanBytes;
+use serde_json::json;
+
+use super::{Admin, unavailable, workers::is_operator};
+
+/// How many images a warning names.
+const MAX_NAMED_IMAGES: usize = 3;
+
+fn forbidden() -> Response {
+    let message = "holds can be managed only from the node's own machine";
+    error_response(StatusCode::FORBIDDEN, message)
+}
+
+pub(super) async fn list(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    if !is_operator(&admin, &request) {
+        return forbidden();
+    }
+    let registry = &admin.app.registry;
+    let view = registry.read().await;
+    let describe = |held: &HeldImage| {
+        json!({
+            "image": held.id.to_string(),
+            "status": held.status.as_str(),
+            "size": held.size,
+            "projects": held.projects,
+            "expires_at": timestamp::text(held.until),
+        })
+    };
+    match view.and_then(|view| holds::held_images(&view, registry.clock())) {
+        Ok(images) => json(StatusCode::OK, &Vec::from_iter(images.iter().map(describe))),
+        Err(error) => unavailable(error),
+    }
+}
+
+pub(super) async fn end(
+    State(admin): State<Arc<Admin>>,
+    Path(image): Path<String>,
+    request: Request,
+) -> Response {
+    if !is_operator(&admin, &request) {
+        return forbidden();
+    }
+    let Ok(id) = image.parse() else {
+        return error_response(StatusCode::BAD_REQUEST, "the image must be given by its ID");
+    };
+    match holds::end(&admin.app.registry, id).await {
+        Ok(0) => error_response(StatusCode::NOT_FOUND, "the image has no hold"),
+        Ok(count) => {
+            tracing::info!(image.id = %id, count, "an operator ended the holds on an image");
+            admin.app.data.reaper_wake.send_replace(());
+            json(StatusCode::OK, &json!({"image": image, "ended": count}))
+        }
+        Err(error) => unavailable(error),
+    }
+}
+
+/// Returns a warning if holds still serve images that were deleted or deactivated.
+pub(crate) fn warning(plane: &DataPlane) -> Option<Problem> {
+    let registry = &plane.registry;
+    // The readiness checks report a registry that cannot be read.
+    let mut images = holds::held_images(&registry.read_local(), registry.clock()).ok()?;
+    images.retain(|held| held.status != Status::Active);
+    let bytes = HumanBytes(images.iter().map(|held| held.size).sum());
+    let mut ids = Vec::from_iter(
+        images
+            .iter()
+            .take(MAX_NAMED_IMAGES)
+            .map(|it| it.id.to_string()),
+    );
+    if images.len() > ids.len() {
+        ids.push(format!("{} more", images.len() - ids.len()));
+    }
+    let message = format!(
+        "holds still keep and serve {bytes} of deleted or deactivated images: {}; see `glimpse hold list`",
+        ids.join(", ")
+    );
+    (!images.is_empty()).then(|| Problem::new("api.hold_ttl", message))
+}
