@@ -4,15 +4,27 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::NotificationsConfig;
 use glimpse_data::services::Services;
-use glimpse_registry::{View, cluster::Duty, events::EventSettings};
+use glimpse_registry::{
+    View,
+    cluster::Duty,
+    events::{EVENT_TYPES, EventSettings},
+};
 use tokio::time::{Instant, sleep};
 
 use super::{NAME, standby_interval};
 
 pub(super) fn from_config(config: &NotificationsConfig) -> EventSettings {
+    // An event that no destination wants would only push wanted ones out of the backlog.
+    let is_unwanted = |event_type: &&str| {
+        !config.amqp.is_on() && !config.webhooks.iter().any(|it| it.wants(event_type))
+    };
+    let unwanted = EVENT_TYPES
+        .into_iter()
+        .filter(is_unwanted)
+        .map(str::to_owned);
     EventSettings {
         destinations: config.destinations().into_iter().collect(),
-        disabled: config.disabled.iter().cloned().collect(),
+        disabled: config.disabled.iter().cloned().chain(unwanted).collect(),
         max_events: config.max_backlog,
         max_bytes: config.max_backlog_size,
     }
