@@ -1,7 +1,7 @@
 //! Expands compressed data and archives on a blocking thread, piece by piece.
 //!
-//! This module limits the expansion ratio and the number of layers. The caller limits time and size, and stops the
-//! thread by dropping the receiver.
+//! This module limits the expansion ratio, the number of layers and their memory. The caller limits time and size, and
+//! stops the thread by dropping the receiver.
 
 mod archive;
 mod codec;
@@ -27,7 +27,10 @@ use futures_util::{
 use tokio::sync::mpsc;
 
 pub(super) use self::{codec::Codec, content::Content};
-use self::{codec::Decoder, content::MAGIC_BYTES};
+use self::{
+    codec::{Decoder, Memory},
+    content::MAGIC_BYTES,
+};
 
 const PIECE_BYTES: u64 = 1 << 20;
 const MAX_QUEUED_PIECES: usize = 2;
@@ -55,9 +58,10 @@ pub(super) fn expand(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
         let mut file = File::open(path)?;
         let head = read_at_most(&mut file, MAGIC_BYTES)?;
         if Content::from_magic(&head) == Content::Zip {
-            return archive::read_zip(&file, &mut |disk| worker.unpack(disk, 1));
+            // The archive's own decoder may have a window of 128 MiB.
+            return archive::read_zip(&file, &mut |disk| worker.unpack(disk, 1, Memory::Small));
         }
-        worker.unpack(&mut Cursor::new(head).chain(file), 0)
+        worker.unpack(&mut Cursor::new(head).chain(file), 0, Memory::Large)
     })
 }
 
@@ -70,8 +74,12 @@ pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Bo
             counter.fetch_add(piece.len() as u64, Ordering::Relaxed);
         })
         .boxed();
+    let memory = match codecs.iter().filter(|it| it.has_large_window()).count() {
+        0 | 1 => Memory::Large,
+        _ => Memory::Small,
+    };
     for codec in codecs {
-        body = decode_one(body, *codec, Arc::clone(&received), max_ratio);
+        body = decode_one(body, *codec, memory, Arc::clone(&received), max_ratio);
     }
     body
 }
@@ -79,6 +87,7 @@ pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Bo
 fn decode_one(
     mut body: Body<'_>,
     codec: Codec,
+    memory: Memory,
     received: Arc<AtomicU64>,
     max_ratio: u64,
 ) -> Body<'_> {
@@ -88,7 +97,7 @@ fn decode_one(
             receiver,
             piece: Bytes::new(),
         };
-        worker.send_all(&mut Decoder::new(codec, input)?)
+        worker.send_all(&mut Decoder::new(codec, memory, input)?)
     });
     // Feeds the body to the decoder thread. Resolves to the body's error, if there is one.
     let feed = async move {
@@ -137,8 +146,8 @@ struct DecompressThread {
 
 impl DecompressThread {
     /// Decompresses or unarchives `input` and sends the disk inside it to the receiver. `layers` counts the layers of
-    /// compression and archiving that were already removed to get `input`.
-    fn unpack(&self, input: &mut dyn Read, layers: usize) -> io::Result<()> {
+    /// compression and archiving that were already removed to get `input`, and `memory` is what they have left.
+    fn unpack(&self, input: &mut dyn Read, layers: usize, memory: Memory) -> io::Result<()> {
         let mut input = self.limit(input);
         let head = read_at_most(&mut input, MAGIC_BYTES)?;
         let content = Content::from_magic(&head);
@@ -154,10 +163,17 @@ impl DecompressThread {
             Content::Compressed(_) | Content::Tar if layers >= MAX_LAYERS => Err(user_error(
                 format!("The data has more than {MAX_LAYERS} layers of compression and archives."),
             )),
-            Content::Compressed(codec) => self.unpack(&mut Decoder::new(codec, input)?, layers + 1),
-            Content::Tar => {
-                archive::read_tar(&mut input, &mut |disk| self.unpack(disk, layers + 1))
+            Content::Compressed(codec) => {
+                let left = if codec.has_large_window() {
+                    Memory::Small
+                } else {
+                    memory
+                };
+                self.unpack(&mut Decoder::new(codec, memory, input)?, layers + 1, left)
             }
+            Content::Tar => archive::read_tar(&mut input, &mut |disk| {
+                self.unpack(disk, layers + 1, memory)
+            }),
         }
     }
 

@@ -11,14 +11,35 @@ use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowT
 
 use super::{read_at_most, user_error};
 
-/// Memory limit of an xz or lzma decoder. `xz -9` needs 65 MiB.
-pub(super) const MAX_XZ_MEMORY_KIB: u32 = 256 << 10;
-/// The largest zstd window, as a power of two: 256 MiB.
-const MAX_ZSTD_WINDOW_LOG: u32 = 28;
 /// Maximum number of content codings in a response. Each one needs its own thread.
 const MAX_CONTENT_CODINGS: usize = 2;
 const LONGEST_MAGIC_BYTES: u64 = 6;
 const BUFFER_BYTES: usize = 64 << 10;
+
+/// The memory that one xz, lzma or zstd decoder may use. An import has at most one large decoder and two small ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Memory {
+    Large,
+    /// Enough for `xz -9`, which needs 65 MiB.
+    Small,
+}
+
+impl Memory {
+    pub(super) fn xz_kib(self) -> u32 {
+        match self {
+            Self::Large => 256 << 10,
+            Self::Small => 66 << 10,
+        }
+    }
+
+    /// The largest zstd window, as a power of two: 256 MiB or 64 MiB.
+    fn zstd_window_log(self) -> u32 {
+        match self {
+            Self::Large => 28,
+            Self::Small => 26,
+        }
+    }
+}
 
 /// A compression format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +92,11 @@ impl Codec {
         }
     }
 
+    /// Returns true if the data chooses how much memory its decoder needs.
+    pub(super) fn has_large_window(self) -> bool {
+        matches!(self, Self::Xz | Self::Zstd)
+    }
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Gzip => "gzip",
@@ -110,17 +136,17 @@ enum Member<R: Read> {
 }
 
 impl<R: Read> Member<R> {
-    fn new(codec: Codec, input: Input<R>) -> io::Result<Self> {
+    fn new(codec: Codec, memory: Memory, input: Input<R>) -> io::Result<Self> {
         Ok(match codec {
             Codec::Gzip => Self::Gzip(Box::new(GzDecoder::new(input))),
             Codec::Xz => Self::Xz(Box::new(XzReader::new_mem_limit(
                 input,
                 false,
-                MAX_XZ_MEMORY_KIB,
+                memory.xz_kib(),
             ))),
             Codec::Zstd => {
                 let mut decoder = zstd::stream::read::Decoder::with_buffer(input)?;
-                decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
+                decoder.window_log_max(memory.zstd_window_log())?;
                 Self::Zstd(Box::new(decoder.single_frame()))
             }
             Codec::Bzip2 => Self::Bzip2(Box::new(BzDecoder::new(input))),
@@ -135,7 +161,7 @@ impl<R: Read> Member<R> {
         match self {
             Self::Gzip(decoder) => decoder.read(into),
             Self::Xz(decoder) => decoder.read(into),
-            Self::Zstd(decoder) => decoder.read(into).map_err(explain_zstd_error),
+            Self::Zstd(decoder) => decoder.read(into),
             Self::Bzip2(decoder) => decoder.read(into),
             Self::Zlib(decoder) => decoder.read(into),
             Self::RawDeflate(decoder) => decoder.read(into),
@@ -162,7 +188,7 @@ fn has_zlib_header(head: &[u8]) -> bool {
 
 /// Replaces zstd's "window too large" error with advice for the user, who would otherwise be told that the data is
 /// damaged. Other errors are returned unchanged.
-fn explain_zstd_error(error: io::Error) -> io::Error {
+fn explain_zstd_error(error: io::Error, memory: Memory) -> io::Error {
     let cause = error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<zstd::Error>());
@@ -170,24 +196,30 @@ fn explain_zstd_error(error: io::Error) -> io::Error {
         return error;
     }
     user_error(format!(
-        "The zstd window of the data is too large. Compress it with at most --long={MAX_ZSTD_WINDOW_LOG}."
+        "The zstd window of the data is too large. Compress it with at most --long={}.",
+        memory.zstd_window_log()
     ))
 }
 
 /// Decompresses a whole stream, which may consist of several concatenated members.
 pub(super) struct Decoder<R: Read> {
     codec: Codec,
+    memory: Memory,
     /// The decoder of the stream's current member, or `None` after the last member.
     member: Option<Member<R>>,
 }
 
 impl<R: Read> Decoder<R> {
-    pub(super) fn new(codec: Codec, input: R) -> io::Result<Self> {
+    pub(super) fn new(codec: Codec, memory: Memory, input: R) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
         let head = read_at_most(&mut input, LONGEST_MAGIC_BYTES)?;
         let input = Cursor::new(head).chain(input);
-        let member = Some(Member::new(codec, input)?);
-        Ok(Self { codec, member })
+        let member = Some(Member::new(codec, memory, input)?);
+        Ok(Self {
+            codec,
+            memory,
+            member,
+        })
     }
 
     fn next_member(&self, mut input: Input<R>) -> io::Result<Option<Member<R>>> {
@@ -207,7 +239,7 @@ impl<R: Read> Decoder<R> {
         }
         let (mut read_ahead, rest) = input.into_inner();
         read_ahead.read_to_end(&mut next)?;
-        Member::new(self.codec, Cursor::new(next).chain(rest)).map(Some)
+        Member::new(self.codec, self.memory, Cursor::new(next).chain(rest)).map(Some)
     }
 }
 
@@ -220,7 +252,7 @@ impl<R: Read> Read for Decoder<R> {
             let outcome = member.read(into);
             if !matches!(outcome, Ok(0)) {
                 self.member = Some(member);
-                return outcome;
+                return outcome.map_err(|error| explain_zstd_error(error, self.memory));
             }
             self.member = self.next_member(member.into_input())?;
         }

@@ -8,7 +8,7 @@ use lzma_rust2::LzmaReader;
 
 use super::{
     Body,
-    codec::{Codec, Decoder, MAX_XZ_MEMORY_KIB},
+    codec::{Codec, Decoder, Memory},
     read_at_most, user_message,
 };
 
@@ -142,9 +142,13 @@ impl Content {
     fn from_head(head: &[u8]) -> Self {
         let outer = Self::from_magic(head);
         let inner = if let Self::Compressed(codec) = outer {
-            first_bytes(Decoder::new(codec, head))
+            first_bytes(Decoder::new(codec, Memory::Large, head))
         } else if is_lzma(head) {
-            first_bytes(LzmaReader::new_mem_limit(head, MAX_XZ_MEMORY_KIB, None))
+            first_bytes(LzmaReader::new_mem_limit(
+                head,
+                Memory::Large.xz_kib(),
+                None,
+            ))
         } else {
             first_lz4_literals(head).unwrap_or_default().to_vec()
         };
