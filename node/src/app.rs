@@ -37,11 +37,22 @@ impl App {
             self.outages(),
             self.torn_write_warnings(),
             self.cluster_warnings(),
+            Vec::from_iter(self.full_registry_warning()),
             copies,
             Vec::from_iter(crate::admin::holds::warning(self)),
             notifier::backlog_warnings(self),
         ]
         .concat()
+    }
+
+    /// Returns a warning while the registry refuses writes for lack of disk space.
+    pub(crate) fn full_registry_warning(&self) -> Option<Problem> {
+        let message = "the registry's disk is nearly full on this node or another, so only writes that free space are \
+            accepted: delete images, or free disk space";
+        self.registry
+            .status()
+            .tight
+            .then(|| Problem::new("node.data_dir", message))
     }
 
     /// Returns a warning for each problem with a peer or the quorum, and one if images lack copies.

@@ -16,15 +16,16 @@ const WRITING: &str = "writing the tables";
 
 type Table<'t> = redb::Table<'t, &'static [u8], &'static [u8]>;
 
-/// Writes `changes` to the tables. They are durable when this returns.
-pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault> {
+/// Writes `changes` to the tables. They are durable when this returns. Returns by how many bytes the values grew.
+pub(crate) fn write(database: &Database, changes: &Changes) -> Result<i64, Fault> {
     let transaction = begin(database)?;
+    let mut growth = 0;
     for table in tables::ALL {
         let mut rows = changes.rows(table, ALL).peekable();
         if rows.peek().is_some() {
             let mut stored = open(&transaction, table, OPENING)?;
             for (key, value) in rows {
-                put(&mut stored, key, value.as_deref())?;
+                growth += put(&mut stored, key, value.as_deref())?;
             }
         }
     }
@@ -37,11 +38,11 @@ pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault>
         moves.apply(&mut rows);
         if rows != before {
             let rows = (!rows.is_empty()).then(|| encode_rows(rows)).transpose()?;
-            put(&mut stored, key, rows.as_deref())?;
+            growth += put(&mut stored, key, rows.as_deref())?;
         }
     }
     drop(stored);
-    commit(transaction)
+    commit(transaction).map(|()| growth)
 }
 
 /// Opens a table for writing. `what` describes the operation in a fault.
@@ -54,12 +55,16 @@ pub(crate) fn open<'t>(
     stored.map_err(fault(what))
 }
 
-fn put(stored: &mut Table<'_>, key: &[u8], value: Option<&[u8]>) -> Result<(), Fault> {
+/// Writes or removes a row, and returns by how many bytes its value grew.
+fn put(stored: &mut Table<'_>, key: &[u8], value: Option<&[u8]>) -> Result<i64, Fault> {
     let before = match value {
         Some(value) => stored.insert(key, value),
         None => stored.remove(key),
     };
-    before.map(drop).map_err(fault(WRITING))
+    let before = before
+        .map_err(fault(WRITING))?
+        .map_or(0, |it| it.value().len());
+    Ok(value.map_or(0, <[u8]>::len) as i64 - before as i64)
 }
 
 /// Begins a write transaction.

@@ -6,12 +6,25 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use glimpse_replication::{Handle, LogIndex, Status, Unavailable};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
-use crate::{Result, command::Envelope, encoding::encode_envelope, home::Home, outcome::Outcome};
+use crate::{
+    Result,
+    command::{Command, Envelope},
+    encoding::encode_envelope,
+    home::Home,
+    outcome::Outcome,
+    store::Reader,
+};
 
 /// Delay before retrying a proposal that was not accepted.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The size in bytes from which a command, together with the record that it rewrites, counts as a large write.
+const LARGE_WRITE_BYTES: usize = 16 << 10;
+
+/// How many large writes a node has under way at a time. The registry keeps disk space free for those.
+pub(crate) const MAX_LARGE_WRITES: usize = 4;
 
 /// A Raft group whose state machine is a [`crate::store::Store`].
 pub(crate) struct RaftBackend {
@@ -19,9 +32,25 @@ pub(crate) struct RaftBackend {
     pub(crate) timeout: Duration,
     /// How long a leader may be silent before a new election starts.
     pub(crate) election_timeout: Duration,
+    pub(crate) reader: Reader,
+    pub(crate) large_writes: Semaphore,
 }
 
 impl RaftBackend {
+    /// Returns the size of the record that a client's command writes again in full, however little it changes.
+    fn rewritten_bytes(&self, command: &Command) -> usize {
+        let (Command::AddTag { id, .. }
+        | Command::RemoveTag { id, .. }
+        | Command::SetStatus { id, .. }
+        | Command::RestoreImage { id, .. }
+        | Command::BeginUpload { id, .. }) = command
+        else {
+            return 0;
+        };
+        let image = self.reader.image(*id).ok().flatten();
+        image.map_or(0, |image| image.weight())
+    }
+
     /// Proposes a command, with retries. An attempt that timed out or lost its leader may still be applied. All
     /// attempts carry the same id, so the command is applied only once, whichever attempt gets the response.
     async fn propose_with_retries(&self, command: Bytes) -> Result<Outcome, Unavailable> {
@@ -69,12 +98,19 @@ impl RaftBackend {
 #[async_trait]
 impl Home for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
-        if envelope.command.grows() && self.group.status().tight {
+        let encoded = encode_envelope(&envelope)?;
+        let rewritten = self.rewritten_bytes(&envelope.command);
+        let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
+        let _permit = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
+            let permit = tokio::time::timeout(self.timeout, self.large_writes.acquire()).await;
+            Some(permit.map_err(|_| Unavailable::Overloaded)?)
+        } else {
+            None
+        };
+        if grows && self.group.status().tight {
             return Err(Unavailable::Full.into());
         }
-        Ok(self
-            .propose_with_retries(encode_envelope(&envelope)?.into())
-            .await?)
+        Ok(self.propose_with_retries(encoded.into()).await?)
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {

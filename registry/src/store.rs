@@ -7,7 +7,7 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
     thread::JoinHandle,
     time::Duration,
 };
@@ -28,6 +28,7 @@ use crate::{
     changes::{ALL, Changes},
     checkpoint,
     dedup::DedupIndex,
+    disk_budget::DiskBudget,
     encoding::{decode_envelope, encode, fault},
     events::{
         signals::EventSignals,
@@ -70,9 +71,6 @@ pub struct Store {
 /// still sends its heartbeats in time.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
-/// Worst-case disk space for one change, in bytes: one table page.
-const PAGE_BYTES: u64 = 4 << 10;
-
 /// A handle for reading the current state of the tables. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader(Arc<Shared>);
@@ -85,13 +83,18 @@ struct Shared {
     event_signals: EventSignals,
     cache: Arc<ReadCache>,
     damage: Damage,
+    /// Set if a log makes the changes durable, so that a checkpoint may wait for disk space.
+    disk_budget: OnceLock<DiskBudget>,
     database: Database,
 }
 
 impl Shared {
     /// Writes a checkpoint of `changes` and switches readers over to it.
     fn write_checkpoint(&self, changes: &Changes) -> Result<(), Fault> {
-        checkpoint::write(&self.database, changes)?;
+        let growth = checkpoint::write(&self.database, changes)?;
+        if let Some(budget) = self.disk_budget.get() {
+            budget.record_checkpoint(growth);
+        }
         let base = Arc::new(Base::open(&self.database, &self.cache)?);
         let rows = changes.rows(RECORDS, ALL);
         let rows = rows.filter_map(|(key, _)| tables::decode_row(key).ok());
@@ -312,6 +315,7 @@ impl Store {
                 event_signals,
                 cache,
                 damage,
+                disk_budget: OnceLock::new(),
                 database,
             }),
             checkpoint_thread: Ok(None),
@@ -325,6 +329,14 @@ impl Store {
     /// Returns a handle for reading these tables.
     pub fn reader(&self) -> Reader {
         Reader(Arc::clone(&self.shared))
+    }
+
+    /// Makes checkpoints wait while they may not fit on the disk. `segment_bytes` is the size of the log's segments.
+    pub(crate) fn watch_disk(&self, segment_bytes: u64) {
+        if let Some(path) = self.path.clone() {
+            let budget = DiskBudget::new(path, segment_bytes, &self.shared.database);
+            self.shared.disk_budget.get_or_init(|| budget);
+        }
     }
 
     /// Lets checkpoints write as fast as the disk allows.
@@ -482,10 +494,16 @@ impl StateMachine for Store {
     }
 
     fn room(&self) -> u64 {
-        // At worst, each change rewrites one page, up to the whole file. The old pages stay allocated until the commit.
-        let file = self.path.as_ref().and_then(|path| fs::metadata(path).ok());
-        let changes = self.shared.current.read().count_unwritten() as u64;
-        file.map_or(0, |file| file.len()).min(changes * PAGE_BYTES)
+        let Some(budget) = self.shared.disk_budget.get() else {
+            return 0;
+        };
+        let state = self.shared.current.read();
+        let (frozen, changed) = state.unwritten_bytes();
+        budget.checkpoint_bytes(frozen + changed, state.count_unwritten())
+    }
+
+    fn margin(&self) -> u64 {
+        self.shared.disk_budget.get().map_or(0, DiskBudget::margin)
     }
 
     fn applied_index(&self) -> LogIndex {
@@ -504,6 +522,10 @@ impl StateMachine for Store {
             return Ok(());
         }
         self.wait_for_checkpoint()?;
+        let budget = self.shared.disk_budget.get();
+        if budget.is_some_and(|budget| !budget.has_room(self.room())) {
+            return Ok(());
+        }
         let mut now = self.shared.current.write();
         // Check for unwritten rows too, because a database mirror can change without advancing the applied index.
         if now.meta().applied == now.base().applied() && now.count_unwritten() == 0 {

@@ -8,6 +8,7 @@
 
 mod batching;
 mod checkpoints;
+mod disk_space;
 mod membership;
 mod snapshots;
 mod startup;
@@ -63,11 +64,7 @@ pub struct Core<M: StateMachine> {
     /// Ticks since startup.
     now: u64,
     checkpoint: Checkpoint,
-    /// Whether the disk is almost full. See [`Status::tight`].
-    is_disk_low: bool,
-    /// Whether free disk space must be checked in the next step. Each tick sets this. Starting a new log segment also
-    /// causes a check.
-    is_disk_check_due: bool,
+    disk: disk_space::DiskWatch,
     /// The snapshot that is ready to be sent: its log index, its data and the tick at which it was created.
     prepared_snapshot: Option<(LogIndex, Arc<dyn Snapshot>, u64)>,
     /// The snapshots recently sent, by peer.
@@ -214,6 +211,9 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         self.last_heard.insert(message.from, self.now);
+        if !self.admit_message(&parsed, message.body.len()) {
+            return;
+        }
         if parsed.get_msg_type() == MessageType::MsgPropose && self.is_leader() {
             self.forwarded.push(parsed);
             return;
@@ -241,7 +241,7 @@ impl<M: StateMachine> Core<M> {
     /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.now += 1;
-        self.is_disk_check_due = true;
+        self.disk.is_check_due = true;
         self.timeouts.set(&mut self.raw.raft);
         self.raw.tick();
         self.proposals.expire(self.now);
@@ -301,7 +301,7 @@ impl<M: StateMachine> Core<M> {
             applied: self.machine.applied_index(),
             durable: self.machine.durable_index(),
             first: self.raw.store().state().base.index + 1,
-            tight: self.is_disk_low,
+            tight: self.is_group_low(),
             waiting: self.waiting(),
             snapshots: sent.filter(|sent| sent.transfer.strong_count() > 0).count(),
             away: None,

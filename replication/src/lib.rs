@@ -45,6 +45,8 @@ pub use crate::{
     offline::{begin_at, salvage},
     syncs::Syncs,
 };
+#[doc(hidden)]
+pub use log::release_spare_segment;
 use transport::Snapshot;
 
 /// A position in the replicated log. The first entry is 1; 0 means "nothing yet".
@@ -103,6 +105,13 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns an upper bound on the bytes needed on the log's disk to make everything applied so far durable.
     fn room(&self) -> u64 {
+        0
+    }
+
+    /// Returns the free bytes that the log's disk must have beyond [`StateMachine::room`], for commands that are
+    /// already on their way when the disk is found to be almost full.
+    #[doc(hidden)]
+    fn margin(&self) -> u64 {
         0
     }
 
@@ -315,7 +324,7 @@ pub struct Status {
     /// The first index still in the log.
     pub first: LogIndex,
     /// Whether the disk is almost full: the log's next segment file cannot be preallocated, or the free space is less
-    /// than a segment or a checkpoint needs.
+    /// than a segment or a checkpoint needs. It is also true if the leader reports that other members cannot take more.
     ///
     /// Callers should then propose only commands that free space. Once the current segment is nearly full, every
     /// command is rejected with [`Unavailable::Full`].

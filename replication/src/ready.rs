@@ -187,7 +187,8 @@ impl<M: StateMachine> Core<M> {
             return Ok(());
         }
         let mut encoded = Vec::with_capacity(messages.len());
-        for message in messages {
+        for mut message in messages {
+            self.report_space(&mut message);
             let snapshot = match message.get_msg_type() == MessageType::MsgSnapshot {
                 true => self.attach_snapshot(&message),
                 false => None,

@@ -147,6 +147,10 @@ async fn check_node(admin: &Admin) -> CheckResult {
         "check the latest changes, and run `glimpse doctor orphans` once no image is `saving`; then remove that file",
     ));
     found.extend(problems_to_findings(
+        Vec::from_iter(admin.app.full_registry_warning()),
+        "see \"A full disk\" in docs/sizing.md",
+    ));
+    found.extend(problems_to_findings(
         admin.app.outages(),
         "make it available again; work that needs it waits until then",
     ));

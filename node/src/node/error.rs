@@ -10,6 +10,7 @@ use glimpse_host::{
     tls::TlsError,
 };
 use glimpse_http::serve::ListenError;
+use rustix::io::Errno;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -131,6 +132,13 @@ fn cache_error_advice(cause: &glimpse_cache::Error) -> &'static str {
 fn registry_error_advice(cause: &glimpse_registry::OpenError) -> String {
     use glimpse_registry::OpenError;
     use glimpse_replication::{SYNC_MARKER, StartError as Group};
+    // The registry's errors carry only the text of an I/O error.
+    let text = cause.to_string();
+    let is_cause = |errno: &Errno| text.contains(&std::io::Error::from(*errno).to_string());
+    if [Errno::NOSPC, Errno::DQUOT].iter().any(is_cause) {
+        return "; the disk is full, and nothing is lost: free a few MiB and start the node again"
+            .to_owned();
+    }
     let damaged = format!(
         "; nothing was repaired or rebuilt. Keep a copy of the directory, check the disk, {RECOVERY_ADVICE}"
     );

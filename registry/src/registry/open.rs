@@ -16,6 +16,7 @@ use glimpse_replication::{
     disk::RealDisk,
     transport::{NoPeers, Transport},
 };
+use tokio::sync::Semaphore;
 
 use super::{Proposer, Registry};
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
     command::Bounds,
     home::Home,
     outcome::Outcome,
-    replicated::RaftBackend,
+    replicated::{MAX_LARGE_WRITES, RaftBackend},
     store::{Reader, Remember, Store},
 };
 
@@ -48,7 +49,9 @@ impl Registry {
         let disk = RealDisk::new(&log).map_err(|error| OpenError::Io { path: log, error })?;
         let syncs = disk.syncs();
         let tables = config.dir.join(crate::TABLES);
+        glimpse_replication::release_spare_segment(&disk);
         let store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
+        store.watch_disk(config.replication.segment_bytes);
         let seams = Seams {
             clock,
             // The incarnation is random and differs on every start, so it can serve as the seed.
@@ -106,6 +109,8 @@ impl Registry {
             group: group.clone(),
             timeout: config.replication.timeout,
             election_timeout: config.replication.election(),
+            reader: reader.clone(),
+            large_writes: Semaphore::new(MAX_LARGE_WRITES),
         };
         Self {
             group: Some(group),

@@ -75,10 +75,7 @@ impl<M: StateMachine> Core<M> {
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;
-        let remaining = self.raw.store().remaining_bytes();
-        if let Some(room) = remaining.filter(|_| self.is_disk_low) {
-            // Reserve an eighth of a segment for Raft's own writes.
-            let room = room.saturating_sub(self.config.segment_bytes / 8);
+        if let Some(room) = self.room_for_commands() {
             let room = usize::try_from(room).unwrap_or(usize::MAX);
             if room <= self.config.max_command_bytes {
                 self.proposals.fail_queued(&Unavailable::Full);

@@ -1,7 +1,7 @@
-//! Limits the disk space that the log uses: schedules checkpoints of the state machine, compacts the log after them,
-//! and watches the free space.
+//! Limits the disk space that the log uses: schedules checkpoints of the state machine, and compacts the log after
+//! them.
 
-use super::{Core, ticks};
+use super::{Core, disk_space::Space, ticks};
 use crate::{Fault, StateMachine, planted::is_planted};
 
 impl<M: StateMachine> Core<M> {
@@ -11,16 +11,21 @@ impl<M: StateMachine> Core<M> {
         let interval = ticks(self.config.checkpoint_interval, self.config.tick);
         let has_new_entries = self.machine.applied_index() > self.checkpoint.durable;
         if has_new_entries && (is_due || age >= interval) {
-            if self.is_disk_low {
+            if self.is_disk_low() {
                 // The disk is almost full, so the log gives up its preallocated segment to make room for the
                 // checkpoint. Checkpoint synchronously, or the log would take that space back before the checkpoint is
                 // done.
                 return self.checkpoint();
             }
-            self.record_checkpoint()?;
-            self.machine.begin_checkpoint()?;
+            self.begin_checkpoint()?;
         }
         self.compact_log()
+    }
+
+    /// Starts a checkpoint in the background.
+    pub(super) fn begin_checkpoint(&mut self) -> Result<(), Fault> {
+        self.record_checkpoint()?;
+        self.machine.begin_checkpoint()
     }
 
     /// Makes the state machine durable, compacts the log and removes old segments, so that the next startup replays as
@@ -34,7 +39,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Records that a checkpoint is starting, and schedules the next one.
     fn record_checkpoint(&mut self) -> Result<(), Fault> {
-        if self.is_disk_low {
+        if self.disk.own == Space::Full {
             // Delete the log's preallocated segment to make room for the checkpoint. The log allocates it again later.
             self.raw.mut_store().release_spare()?;
         }
@@ -64,43 +69,10 @@ impl<M: StateMachine> Core<M> {
         // Keep the entries after a snapshot that is being sent, because the follower needs them next. If the disk is
         // almost full, discard them anyway; the follower then gets another snapshot.
         let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
-        let target = match needed.filter(|_| !self.is_disk_low) {
+        let target = match needed.filter(|_| !self.is_disk_low()) {
             Some(needed) => target.min(needed),
             None => target,
         };
         self.raw.mut_store().compact(target)
-    }
-
-    /// Preallocates the next segment and checks the free disk space. When space runs low, checkpoints the state machine
-    /// while that is still possible. A restart then needs no space to catch up, and old segments can be removed.
-    pub(super) fn check_disk_space(&mut self) -> Result<(), Fault> {
-        if !std::mem::take(&mut self.is_disk_check_due)
-            && (self.is_disk_low || self.raw.store().remaining_bytes().is_none())
-        {
-            return Ok(());
-        }
-        let log = self.raw.mut_store();
-        log.prepare_next_segment()?;
-        let reserve = self.config.checkpoint_bytes.min(self.config.segment_bytes);
-        let reserve = reserve.saturating_add(self.machine.room());
-        let tight = log.remaining_bytes().is_some() || log.available()? < reserve;
-        let changed = tight != self.is_disk_low;
-        self.is_disk_low = tight;
-        match (changed, tight) {
-            (true, true) => {
-                tracing::warn!(
-                    "the registry's disk is full, so only writes that free space are accepted; free disk space"
-                );
-                // Hand over leadership: a leader with free space can accept all commands, including this node's.
-                self.hand_over(None);
-            }
-            (true, false) => tracing::info!("the registry's disk has free space again"),
-            (false, _) => {}
-        }
-        let has_new_entries = self.machine.applied_index() > self.checkpoint.durable;
-        if has_new_entries && tight && changed {
-            self.checkpoint()?;
-        }
-        Ok(())
     }
 }

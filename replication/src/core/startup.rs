@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use raft::RawNode;
 
-use super::{Checkpoint, Core, MAX_APPEND_BYTES, Parts};
+use super::{Checkpoint, Core, MAX_APPEND_BYTES, Parts, disk_space::DiskWatch};
 use crate::{
     Config, LogIndex, StartError, StateMachine,
     election::ElectionTimeouts,
@@ -99,8 +99,7 @@ impl<M: StateMachine> Core<M> {
             broadcast_commit_index: 0,
             timeouts: ElectionTimeouts::new(random.next_u64()),
             now: 0,
-            is_disk_low: false,
-            is_disk_check_due: true,
+            disk: DiskWatch::default(),
             prepared_snapshot: None,
             snapshots_sent: BTreeMap::new(),
             received_snapshot: None,
@@ -110,6 +109,7 @@ impl<M: StateMachine> Core<M> {
             is_changing_members: false,
             standalone_applied: Arc::default(),
         };
+        core.disk.is_check_due = true;
         core.step()?;
         // No other node can become leader, so do not wait for the election timeout.
         if core.is_sole_voter() {

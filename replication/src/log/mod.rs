@@ -68,6 +68,12 @@ pub(crate) struct Log {
     snapshot: SnapshotSlot,
 }
 
+/// Deletes the preallocated next segment of a log that is not open, so that a start on a full disk has space to write.
+pub fn release_spare_segment(disk: &dyn Disk) {
+    // Opening the log reports any error, and preallocates the segment again.
+    drop(disk.remove(format::SPARE_SEGMENT));
+}
+
 impl Log {
     /// Returns an ID for this start of the node: the sequence number of the frame that was written when the log was
     /// opened.

@@ -1,0 +1,176 @@
+//! Watches the free space on the log's disk, so that a full disk never stops a member.
+//!
+//! Every member stores every command, so members tell each other about their disks. They use the `priority` field of
+//! appends, heartbeats and their responses, which Raft and earlier releases ignore in these messages.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::Core;
+use crate::{Fault, StateMachine};
+
+/// The fewest ticks between two checkpoints that a lack of space starts.
+const MIN_CHECKPOINT_TICKS: u64 = 2;
+
+/// How much space a member's disk has. The numbers are part of the peer protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Space {
+    #[default]
+    Enough = 0,
+    /// The member can still follow the log. The whole group accepts only commands that free space, so that it can go on.
+    Low = 1,
+    /// The member may soon stop following the log. The group carries on without it if it can.
+    Full = 2,
+}
+
+/// What a member knows about its own disk and those of the others.
+#[derive(Default)]
+pub(super) struct DiskWatch {
+    pub(super) own: Space,
+    /// Whether the next step must check the disk. Each tick sets this.
+    pub(super) is_check_due: bool,
+    /// The state machine's [`StateMachine::room`] at the last check.
+    checked_room: u64,
+    /// The last report of each peer that is short of space. A leader reports on the whole group.
+    peers: BTreeMap<u64, Space>,
+    /// Bytes of the messages that were accepted since the last step.
+    accepted_bytes: u64,
+}
+
+fn reports_space(message: &Message) -> bool {
+    matches!(
+        message.get_msg_type(),
+        MessageType::MsgAppend
+            | MessageType::MsgHeartbeat
+            | MessageType::MsgAppendResponse
+            | MessageType::MsgHeartbeatResponse
+    )
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn is_disk_low(&self) -> bool {
+        self.disk.own != Space::Enough
+    }
+
+    /// Returns true if the group should accept only commands that free space.
+    pub(super) fn is_group_low(&self) -> bool {
+        if self.is_disk_low() || !self.is_leader() {
+            return self.is_disk_low() || self.disk.peers.contains_key(&self.leader());
+        }
+        let patience = 2 * self.config.election_ticks as u64;
+        let is_heard = |id: &u64| {
+            self.last_heard
+                .get(id)
+                .is_some_and(|at| self.now - at <= patience)
+        };
+        let (mut voters, mut full_voters) = (0, 0);
+        for member in self.members.iter() {
+            let space = self
+                .disk
+                .peers
+                .get(&member.raft_id)
+                .filter(|_| is_heard(&member.raft_id));
+            if space == Some(&Space::Low) {
+                return true;
+            }
+            voters += usize::from(member.votes);
+            full_voters += usize::from(member.votes && space.is_some());
+        }
+        full_voters > 0 && voters - full_voters <= voters / 2
+    }
+
+    /// Adds this member's report to an outgoing message.
+    pub(crate) fn report_space(&self, message: &mut Message) {
+        if reports_space(message) {
+            message.priority = if self.is_leader() {
+                self.is_group_low().into()
+            } else {
+                self.disk.own as i64
+            };
+        }
+    }
+
+    /// Notes the sender's report. Returns false if the log has no room for the message, which must then be dropped.
+    pub(super) fn admit_message(&mut self, message: &Message, bytes: usize) -> bool {
+        if reports_space(message) {
+            match message.priority {
+                0 => self.disk.peers.remove(&message.from),
+                1 => self.disk.peers.insert(message.from, Space::Low),
+                _ => self.disk.peers.insert(message.from, Space::Full),
+            };
+        }
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            return self.disk.own != Space::Full;
+        }
+        let has_commands = message.entries.iter().any(|entry| !entry.data.is_empty());
+        let Some(room) = self.room_for_commands().filter(|_| has_commands) else {
+            return true;
+        };
+        let fits = self.disk.accepted_bytes + bytes as u64 <= room;
+        self.disk.accepted_bytes += if fits { bytes as u64 } else { 0 };
+        fits
+    }
+
+    /// Returns how many bytes of commands the log can still take, or `None` if it has another segment.
+    pub(super) fn room_for_commands(&self) -> Option<u64> {
+        let remaining = self
+            .raw
+            .store()
+            .remaining_bytes()
+            .filter(|_| self.is_disk_low())?;
+        // Reserve an eighth of a segment for Raft's own writes.
+        Some(remaining.saturating_sub(self.config.segment_bytes / 8))
+    }
+
+    /// Preallocates the next segment and checks the free disk space. When space runs low, checkpoints the state machine
+    /// while that is still possible. A restart then needs no space to catch up, and old segments can be removed.
+    pub(super) fn check_disk_space(&mut self) -> Result<(), Fault> {
+        self.disk.accepted_bytes = 0;
+        let reserve = self.config.checkpoint_bytes.min(self.config.segment_bytes);
+        let room = self.machine.room();
+        let is_due = std::mem::take(&mut self.disk.is_check_due)
+            || room > self.disk.checked_room.saturating_add(reserve / 4)
+            || !self.is_disk_low() && self.raw.store().remaining_bytes().is_some();
+        if !is_due {
+            return Ok(());
+        }
+        self.disk.checked_room = room;
+        let log = self.raw.mut_store();
+        log.prepare_next_segment()?;
+        let available = log.available()?;
+        let spare = available.saturating_sub(reserve.saturating_add(self.machine.margin()));
+        let before = self.disk.own;
+        self.disk.own = if self.raw.store().remaining_bytes().is_some() || available < reserve {
+            Space::Full
+        } else if spare < room {
+            Space::Low
+        } else {
+            Space::Enough
+        };
+        let has_changed = self.disk.own != before;
+        if has_changed && before == Space::Enough {
+            tracing::warn!(
+                "the registry's disk is full, so only writes that free space are accepted; free disk space"
+            );
+        } else if has_changed && !self.is_disk_low() {
+            tracing::info!("the registry's disk has free space again");
+        }
+        let is_full = self.disk.own == Space::Full;
+        if has_changed && is_full {
+            // A leader with free space can accept the commands that this node could not write.
+            self.hand_over(None);
+        }
+        if self.machine.applied_index() <= self.checkpoint.durable {
+            return Ok(());
+        }
+        // Write changes before they outgrow the free space. Deletions, too, free space only once they are written.
+        let may_begin = self.now >= self.checkpoint.tick + MIN_CHECKPOINT_TICKS;
+        if self.is_disk_low() && (has_changed || room > reserve / 4) {
+            self.checkpoint()?;
+        } else if !is_full && room > spare / 2 && may_begin {
+            self.begin_checkpoint()?;
+        }
+        Ok(())
+    }
+}
