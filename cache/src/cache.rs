@@ -364,9 +364,24 @@ impl Cache {
         self.fills.contains(name) || self.count_held(&[name]) > 0
     }
 
-    /// Drops every chunk that is currently cached and returns the number of bytes dropped.
+    /// Drops every chunk that is currently cached, frees its disk space and returns the number of bytes dropped. Blocks.
     pub fn clear(&self) -> u64 {
-        self.forget(self.names())
+        let bytes = self.forget(self.names());
+        self.pool.release_free_slots();
+        bytes
+    }
+
+    /// Gives up disk space, and evicts chunks for that, until the disk tier's file system has `bytes` free. Does nothing
+    /// if the cache is too small for that. Blocks.
+    #[doc(hidden)]
+    pub fn make_room(&self, bytes: u64) {
+        self.pool.make_room(bytes, false);
+    }
+
+    /// Gives up disk space as [`Cache::make_room`] does, also if less than `bytes` will then be free. Blocks.
+    #[doc(hidden)]
+    pub fn keep_room(&self, bytes: u64) {
+        self.pool.make_room(bytes, true);
     }
 
     /// Returns `len` zero bytes (at most [`CHUNK_SIZE`]) without allocating.

@@ -4,6 +4,7 @@
 
 mod backend;
 mod bootstrap;
+mod cache_space;
 mod components;
 mod error;
 mod peers;
@@ -180,6 +181,7 @@ impl Node {
             glimpse_http::admin::spawn(server, routes.router())
         });
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
+        tokio::spawn(cache_space::share_disk(Arc::clone(&app), stopping.clone()));
         tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
         if let Some(certificate) = app.certificate.clone() {
             let interval = app.config.api.tls.reload_interval;

@@ -113,15 +113,26 @@ impl Layout {
         let slots = self.segment_slots(segment);
         let found = found.unwrap_or(0);
         let more = chunk_offset(slots).saturating_sub(found);
-        if more == 0 {
-            return Ok(slots);
-        }
-        let disk = rustix::fs::statvfs(&self.dir)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if free >= self.keep_free.saturating_add(more) {
+        if more == 0 || self.may_grow_by(more)? {
             return Ok(slots);
         }
         Ok(chunk_index(found).min(slots))
+    }
+
+    /// Returns the number of slots in the segments before this one.
+    pub(super) fn slots_before(&self, segment: u32) -> u32 {
+        segment.saturating_mul(SEGMENT_SLOTS).min(self.slots)
+    }
+
+    /// Returns the free space of the pool's file system in bytes.
+    pub(super) fn free_bytes(&self) -> io::Result<u64> {
+        let disk = rustix::fs::statvfs(&self.dir)?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    /// Returns true if the pool can take `bytes` more without using the `keep_free` margin.
+    pub(super) fn may_grow_by(&self, bytes: u64) -> io::Result<bool> {
+        Ok(self.free_bytes()? >= self.keep_free.saturating_add(bytes))
     }
 
     /// Returns the shared state needed to open a segment.

@@ -346,6 +346,30 @@ impl SlotHandle {
         Ok(false)
     }
 
+    /// Turns the slot into a hole in its file. Returns `false` if the kernel is still sending from it.
+    pub(super) fn release_space(&self) -> io::Result<bool> {
+        if !self.prepare_overwrite()? {
+            return Ok(false);
+        }
+        self.fallocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)
+            .map(|()| true)
+    }
+
+    /// Reserves the disk space of a slot that is a hole.
+    pub(super) fn reserve_space(&self) -> io::Result<()> {
+        self.fallocate(FallocateFlags::KEEP_SIZE)
+    }
+
+    fn fallocate(&self, flags: FallocateFlags) -> io::Result<()> {
+        let (offset, len) = (self.offset() as u64, SLOT_BYTES as u64);
+        Ok(rustix::fs::fallocate(
+            &*self.segment.file,
+            flags,
+            offset,
+            len,
+        )?)
+    }
+
     /// Silently corrupts the slot's first byte.
     #[cfg(test)]
     pub(super) fn corrupt(&self) {

@@ -10,6 +10,7 @@ mod layout;
 mod map;
 mod mappings;
 mod memory;
+mod release;
 mod shrink;
 mod slot;
 mod slot_table;
@@ -96,6 +97,8 @@ struct Disk {
 struct Growth {
     next_segment: u32,
     failed_at: Option<Instant>,
+    /// The slots whose disk space was given back.
+    released: Vec<SlotHandle>,
 }
 
 impl Pool {
@@ -158,6 +161,7 @@ impl Pool {
             growth: Mutex::new(Growth {
                 next_segment,
                 failed_at: None,
+                released: Vec::new(),
             }),
             surplus: Mutex::default(),
             stops_shrinking: AtomicBool::new(false),
@@ -380,13 +384,16 @@ impl Pool {
     /// Adds a segment. Returns `false` if the size limit is reached, the disk has no space to spare, or a recent
     /// failure is still in backoff.
     fn grow(&self) -> bool {
-        let Some(Disk { layout, .. }) = &self.disk else {
+        let Some(disk @ Disk { layout, .. }) = &self.disk else {
             return false;
         };
         let mut growth = self.growth.lock();
         if self.slot_table.has_free() {
             // Another thread made room while we waited for the lock.
             return true;
+        }
+        if !growth.released.is_empty() {
+            return self.reclaim_slots(disk, &mut growth.released);
         }
         let segment = growth.next_segment;
         let in_backoff = growth

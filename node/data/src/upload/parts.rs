@@ -271,8 +271,12 @@ impl ResumableUploads {
             return Err(StoreError::Full);
         }
         let dir = self.dir.clone();
-        let disk = blocking(move || DiskSpace::of(&dir)).await?;
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
+        let disk = blocking(move || {
+            glimpse_store::file::reclaim_space(&dir, needed);
+            DiskSpace::of(&dir)
+        })
+        .await?;
         // Skip the free space check on file systems that do not report their size.
         match disk.total == 0 || disk.free >= needed {
             true => Ok(()),

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -15,6 +15,25 @@ use crate::{StoreError, errors::SpaceReserved};
 
 /// Minimum interval between repetitions of a log message.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A function that tries to get a number of bytes free on the file system of a directory.
+type Reclaimer = Arc<dyn Fn(&Path, u64) + Send + Sync>;
+
+/// Disk space is shared by the whole process, whose stores are opened before its cache.
+static RECLAIMER: Mutex<Option<Reclaimer>> = Mutex::new(None);
+
+/// Sets the function that [`reclaim_space`] calls.
+pub fn set_space_reclaimer(reclaimer: impl Fn(&Path, u64) + Send + Sync + 'static) {
+    *RECLAIMER.lock() = Some(Arc::new(reclaimer));
+}
+
+/// Asks the process to give up expendable data until the file system of `directory` has `bytes` free. Blocks.
+pub fn reclaim_space(directory: &Path, bytes: u64) {
+    let reclaimer = RECLAIMER.lock().clone();
+    if let Some(reclaim) = reclaimer {
+        reclaim(directory, bytes);
+    }
+}
 
 /// Checks the free space on the disk of one store.
 pub(super) struct FreeSpace {
@@ -44,8 +63,13 @@ impl FreeSpace {
 
     /// Fails if `more` bytes do not fit, or would use the space that must stay free.
     pub(super) fn check(&self, more: u64) -> io::Result<()> {
-        let free = self.disk.free()?;
-        if free >= self.keep_free.saturating_add(more) {
+        let needed = self.keep_free.saturating_add(more);
+        let mut free = self.disk.free()?;
+        if free < needed {
+            reclaim_space(&self.path, needed);
+            free = self.disk.free()?;
+        }
+        if free >= needed {
             return Ok(());
         }
         match free < more || !self.has_reserve() {

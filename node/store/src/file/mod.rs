@@ -42,6 +42,8 @@ use crate::{
 };
 
 pub use config::Config;
+#[doc(hidden)]
+pub use free_space::{reclaim_space, set_space_reclaimer};
 pub use owner::{MARKER, NotOurs, Owner};
 pub use spread::SpreadStore;
 
