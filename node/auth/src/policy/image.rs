@@ -5,6 +5,7 @@
 //! 1. A token that is scoped to the system or a domain gets 403.
 //! 2. An image that is hidden from the caller by its visibility and owner gives 404.
 //! 3. The rule is evaluated. If it denies, the result is 403 if `get_image` allows access, and 404 otherwise.
+//! 4. As in Glance, only the owner or an admin changes an image, whatever the rule says. Others get 403.
 //!
 //! Throughout, `is_member` means that the caller's project is a member of the image, whatever the member's status.
 
@@ -15,6 +16,30 @@ use crate::Context;
 
 /// The rule that decides whether a caller can see an image at all.
 const VISIBILITY_RULE: &str = "get_image";
+
+/// The rules of the operations that change an image.
+const CHANGE_RULES: [&str; 8] = [
+    "modify_image",
+    "delete_image",
+    "upload_image",
+    "set_image_location",
+    "delete_image_location",
+    "add_image_location",
+    "deactivate",
+    "reactivate",
+];
+
+/// The rules that Glance evaluates without a target if the request is not about an image.
+const RULES_WITHOUT_TARGET: [&str; 8] = [
+    "tasks_api_access",
+    "stores_info_detail",
+    "manage_image_cache",
+    "cache_list",
+    "cache_clean",
+    "cache_prune",
+    "cache_delete",
+    "list_cached_nodes",
+];
 
 /// Why access is denied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,13 +103,27 @@ pub fn check(
 ) -> Result<(), Denied> {
     require_project_scope(context)?;
     if is_visible(context, image, is_member) && allows(policy, rule, context, image, is_member) {
-        return Ok(());
+        return require_owner(rule, context, image);
     }
     // Reveal nothing about an image that the caller cannot see.
     match rule != VISIBILITY_RULE && is_listed(policy, context, image, is_member) {
         true => Err(Denied::by_rule(rule)),
         false => Err(Denied::NotFound),
     }
+}
+
+/// Fails with 403 if `rule` is about changing the image and the caller is neither its owner nor an admin. A service may
+/// also add a location, which it does for the owner.
+fn require_owner(rule: &str, context: &Context, image: &Image) -> Result<(), Denied> {
+    let owner = &image.attributes.owner;
+    let is_owner = owner.is_some() && *owner == context.project_id;
+    let is_service =
+        rule == "add_image_location" && context.roles.iter().any(|role| role == "service");
+    if context.is_admin || is_owner || is_service || !CHANGE_RULES.contains(&rule) {
+        return Ok(());
+    }
+    let reason = "only the owner or an admin may change an image";
+    Err(Denied::Forbidden(reason.to_owned()))
 }
 
 /// Enforces `publicize_image` or `communitize_image` when the visibility of an existing image is set. The other
@@ -118,11 +157,11 @@ pub fn check_create(
 }
 
 /// Enforces a rule that is not about a specific image, such as `get_images`, `stores_info_detail`, `tasks_api_access`
-/// or a cache rule. The target is the caller's own project.
+/// or a cache rule. The target is the caller's own project, or empty where it is so in Glance.
 pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
+    let has_target = !RULES_WITHOUT_TARGET.contains(&rule);
     let target = Target {
-        owner: context.project_id.as_deref(),
-        visibility: Some(Visibility::Private.as_str()),
+        owner: context.project_id.as_deref().filter(|_| has_target),
         ..Target::default()
     };
     enforce(policy, rule, context, &target)
@@ -139,8 +178,10 @@ pub fn check_member(
     member_id: &str,
 ) -> Result<(), Denied> {
     check(policy, VISIBILITY_RULE, context, image, is_member)?;
+    // As in Glance, `%(member_id)s` is never the owner, even if it has added itself as a member.
+    let is_owner = image.attributes.owner.as_deref() == Some(member_id);
     let target = Target {
-        member_id: Some(member_id),
+        member_id: Some(member_id).filter(|_| !is_owner),
         ..target(context, image, is_member)
     };
     if !policy.allows("get_member", context, &target) {

@@ -16,6 +16,7 @@ pub mod image;
 mod ini;
 mod language;
 pub mod metadef;
+mod open_rules;
 pub mod protection;
 mod remote;
 mod rules;

@@ -62,6 +62,8 @@ impl Rules {
     pub fn load(sources: &Sources) -> Result<Self, PolicyError> {
         let mut warnings = Vec::new();
         let mut rules = Self::from_entries(&sources.entries(&mut warnings)?, sources)?;
+        let open_rules = rules.open_rules_warning();
+        warnings.extend(open_rules.map(|(place, warning)| format!("{place}: {warning}")));
         rules.warnings.append(&mut warnings);
         Ok(rules)
     }

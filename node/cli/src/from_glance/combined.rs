@@ -199,7 +199,13 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
         dirs: folders.iter().map(PathBuf::from).collect(),
         ..Sources::none()
     };
-    note_location_rule(options, &sources, draft);
+    // Policy files that cannot be loaded are left to `glimpse check`.
+    if let Ok(rules) = Rules::load(&sources) {
+        note_location_rule(options, &rules, draft);
+        if let Some((place, warning)) = rules.open_rules_warning() {
+            draft.note(place.to_owned(), warning);
+        }
+    }
     if !folders.is_empty() {
         let source = option_label(group, "policy_dirs");
         draft.set("auth.policy_dirs", folders, &source);
@@ -214,12 +220,11 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
 }
 
 /// Warns in the conversion report if the API shows image locations and the policy files override `get_image_location`,
-/// because Glimpse applies that rule where Glance does not. Unloadable policy files are left to `glimpse check`.
-fn note_location_rule(options: &Options, sources: &Sources, draft: &mut Draft) {
+/// because Glimpse applies that rule where Glance does not.
+fn note_location_rule(options: &Options, rules: &Rules, draft: &mut Draft) {
     const RULE: &str = "get_image_location";
     let switches = ["show_image_direct_url", "show_multiple_locations"];
     if switches.iter().any(|name| options.is_true(DEFAULT, name))
-        && let Ok(rules) = Rules::load(sources)
         && let Some(rule) = rules.named(RULE).filter(|rule| !rule.is_default())
     {
         let why = format!(

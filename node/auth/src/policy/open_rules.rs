@@ -1,0 +1,63 @@
+//! Finds the rules of policy files that open an operation to everyone.
+
+use super::{Rule, Rules, Target, check::Check, defaults};
+use crate::Context;
+
+/// The operations that only read begin with one of these. Their rules may be open: visibility still applies.
+const READ_PREFIXES: [&str; 3] = ["get_", "download_", "list_metadef_"];
+
+/// Rules that no operation evaluates directly.
+const UNUSED_RULES: [&str; 2] = ["add_task", "modify_task"];
+
+impl Rules {
+    /// Returns a warning that names the rules which allow a caller without roles from an unrelated project, if a policy
+    /// file has caused that. The warning begins with the place of the first of them.
+    #[doc(hidden)]
+    pub fn open_rules_warning(&self) -> Option<(&str, String)> {
+        let open: Vec<_> = self.iter().filter(|rule| self.is_open(rule)).collect();
+        let sources = open
+            .iter()
+            .filter_map(|&rule| Some((rule, self.overridden(rule)?)));
+        let (open, sources): (Vec<_>, Vec<_>) = sources.unzip();
+        let place = &sources.first()?.place;
+        let names: Vec<_> = open.iter().map(|rule| format!("`{}`", rule.name)).collect();
+        let warning = format!(
+            "these rules allow every user, whatever the role: {}; only an image's owner or an admin can change it \
+             anyway, but nothing else limits the other operations (docs/auth.md)",
+            names.join(", ")
+        );
+        Some((place, warning))
+    }
+
+    fn is_open(&self, rule: &Rule) -> bool {
+        let name = &*rule.name;
+        let is_operation = defaults::find(name).is_some_and(|it| it.project_scoped)
+            && !READ_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            && !UNUSED_RULES.contains(&name);
+        let stranger = Context {
+            project_id: Some("unrelated project".to_owned()),
+            ..Context::default()
+        };
+        let target = Target {
+            owner: Some("owning project"),
+            visibility: Some("private"),
+            ..Target::default()
+        };
+        (is_operation || name == "context_is_admin")
+            && self.decide(name, &rule.check, &stranger, &target, None)
+    }
+
+    /// Returns the first rule from a policy file among `rule` and the rules that it refers to.
+    fn overridden<'a>(&'a self, rule: &'a Rule) -> Option<&'a Rule> {
+        if !rule.is_default() {
+            return Some(rule);
+        }
+        rule.check
+            .flatten()
+            .into_iter()
+            .find_map(|check| match check {
+                Check::Rule(index) => self.overridden(self.rule(*index)?),
+                _ => None,
+            })
+    }
+}
