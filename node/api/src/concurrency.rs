@@ -2,7 +2,7 @@
 
 use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{sync::Mutex, task::JoinHandle, time::timeout};
 
 use crate::{ApiResult, state::ApiState};
 
@@ -41,8 +41,12 @@ pub(crate) async fn acquire_with_timeout<T>(
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> ApiResult<T> {
-    let joined = tokio::task::spawn_blocking(work).await;
-    joined.map_err(|error| match error.try_into_panic() {
+    join(tokio::task::spawn_blocking(work)).await
+}
+
+/// Waits for a task. A panic in it is propagated to the request handler.
+pub(crate) async fn join<T>(task: JoinHandle<T>) -> ApiResult<T> {
+    task.await.map_err(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(_) => ApiError::unavailable("The node is stopping. Retry later."),
     })

@@ -56,6 +56,7 @@ use crate::{
     },
     responses::{budgeted_json, created_at, no_content},
     service::Api,
+    shares,
     state::ApiState,
 };
 
@@ -155,19 +156,20 @@ pub(crate) async fn list(
         return Ok(age.add_header(list_page(app, &context, &view, &listing)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
+    let share = shares::acquire(app, &api.shares.pages, &context).await?;
     let permit = acquire_with_timeout(app, Arc::clone(&api.page_limiter).acquire_owned()).await?;
     let (view, age) = staleness::read(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {
-        // The work continues if the client disconnects, so it must own the permit.
-        let _permit = permit;
+        // The work continues if the client disconnects, so it must own the permits.
+        let _permits = (share, permit);
         list_page(&app, &context, &view, &listing)
     });
     Ok(age.add_header(page.await??))
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
-fn list_page(app: &ApiState, context: &Context, view: &View, listing: &Listing) -> ApiResult {
+fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &Listing) -> ApiResult {
     let page = match view.list(&listing.query) {
         Err(Rejected(Rejection::ImageNotFound)) => {
             let marker = listing.query.marker.map(|id| id.to_string());
@@ -205,7 +207,7 @@ fn list_page(app: &ApiState, context: &Context, view: &View, listing: &Listing) 
         out.push(b'"');
     }
     out.push(b'}');
-    budgeted_json(app.memory.reservation(), out)
+    budgeted_json(app.memory.reservation_for(Some(Arc::clone(context))), out)
 }
 
 /// `GET /v2/images/{id}`

@@ -28,6 +28,7 @@ mod responses;
 mod router;
 mod schemas;
 mod service;
+mod shares;
 pub mod state;
 mod tasks;
 pub mod transfer;

@@ -2,15 +2,20 @@
 //! it, every connection with a slow client could hold a whole body or list page in memory.
 //!
 //! Small bodies are not counted, so ordinary requests still succeed when the budget is exhausted. The connection limit
-//! bounds their total size.
+//! bounds their total size. One project gets half of the budget.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, AtomicUsize, Ordering},
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
+use glimpse_auth::Context;
 use glimpse_http::error::ApiError;
+use parking_lot::Mutex;
 
 use crate::ApiResult;
 
@@ -18,27 +23,54 @@ use crate::ApiResult;
 /// `limits.connections` all uncounted bodies together are no larger than the budget.
 pub(crate) const MAX_UNCOUNTED_BYTES: usize = 64 << 10;
 
+tokio::task_local! {
+    /// The caller of the request that the task is handling.
+    static CALLER: Arc<Context>;
+}
+
+/// Runs a request's handler, so that its reservations count against the caller's project.
+pub(crate) fn on_behalf_of<F: Future>(
+    caller: Arc<Context>,
+    handler: F,
+) -> impl Future<Output = F::Output> {
+    CALLER.scope(caller, handler)
+}
+
 /// The memory budget shared by all requests on a node.
 #[derive(Debug)]
 pub struct MemoryBudget {
     limit: usize,
-    reserved: AtomicUsize,
+    /// The most that a project may reserve for several bodies together.
+    project_limit: usize,
+    reserved: Mutex<Reserved>,
     refused: AtomicU64,
+}
+
+/// The reserved bytes.
+#[derive(Debug, Default)]
+struct Reserved {
+    total: usize,
+    by_project: HashMap<Option<String>, usize>,
 }
 
 impl MemoryBudget {
     /// Creates an unused budget of `bound` bytes.
     pub fn new(bound: usize) -> Arc<Self> {
+        Self::with_project_limit(bound, bound)
+    }
+
+    pub(crate) fn with_project_limit(limit: usize, project_limit: usize) -> Arc<Self> {
         Arc::new(Self {
-            limit: bound,
-            reserved: AtomicUsize::new(0),
+            limit,
+            project_limit,
+            reserved: Mutex::default(),
             refused: AtomicU64::new(0),
         })
     }
 
     /// Returns the number of bytes currently reserved.
     pub fn held(&self) -> u64 {
-        self.reserved.load(Ordering::Relaxed) as u64
+        self.reserved.lock().total as u64
     }
 
     /// Returns the number of reservations rejected so far.
@@ -48,8 +80,17 @@ impl MemoryBudget {
 
     /// Creates an empty reservation for one request or response body.
     pub fn reservation(self: &Arc<Self>) -> MemoryReservation {
+        self.reservation_for(CALLER.try_with(Arc::clone).ok())
+    }
+
+    /// Like [`Self::reservation`], for code that runs outside the request's handler.
+    pub(crate) fn reservation_for(
+        self: &Arc<Self>,
+        caller: Option<Arc<Context>>,
+    ) -> MemoryReservation {
         MemoryReservation {
             budget: Arc::clone(self),
+            caller,
             counted: 0,
         }
     }
@@ -59,6 +100,7 @@ impl MemoryBudget {
 #[derive(Debug)]
 pub struct MemoryReservation {
     budget: Arc<MemoryBudget>,
+    caller: Option<Arc<Context>>,
     counted: usize,
 }
 
@@ -70,20 +112,29 @@ impl MemoryReservation {
         } else {
             bytes
         };
-        let MemoryBudget {
-            limit,
-            reserved,
-            refused,
-        } = &*self.budget;
-        let resized = reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |total| {
-            let others = total - self.counted;
-            let fits = wanted <= self.counted || wanted <= limit.saturating_sub(others);
-            fits.then_some(others + wanted)
-        });
-        if resized.is_err() {
-            refused.fetch_add(1, Ordering::Relaxed);
+        if wanted == self.counted {
+            return Ok(());
+        }
+        let budget = &self.budget;
+        let project = self
+            .caller
+            .as_ref()
+            .and_then(|caller| caller.project_id.clone());
+        let mut reserved = budget.reserved.lock();
+        let others = reserved.total - self.counted;
+        let own = reserved.by_project.get(&project).copied().unwrap_or(0) - self.counted;
+        // A project's only body may exceed its share, so that a small budget still admits a large page.
+        let fits = wanted <= budget.limit.saturating_sub(others)
+            && (own == 0 || wanted <= budget.project_limit.saturating_sub(own));
+        if wanted > self.counted && !fits {
+            budget.refused.fetch_add(1, Ordering::Relaxed);
             return Err(ApiError::busy("large requests and responses"));
         }
+        reserved.total = others + wanted;
+        match own + wanted {
+            0 => reserved.by_project.remove(&project),
+            bytes => reserved.by_project.insert(project, bytes),
+        };
         self.counted = wanted;
         Ok(())
     }
@@ -103,9 +154,8 @@ impl MemoryReservation {
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.budget
-            .reserved
-            .fetch_sub(self.counted, Ordering::Relaxed);
+        // Shrinking never fails.
+        drop(self.resize(0));
     }
 }
 

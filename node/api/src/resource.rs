@@ -369,6 +369,20 @@ impl<'p> Resource<'p> {
             .any(|known| known == method.as_str())
     }
 
+    /// Returns whether a POST, PUT or PATCH adds the client's text to the registry.
+    pub(crate) const fn writes_records(self) -> bool {
+        matches!(
+            self,
+            Self::Images
+                | Self::Image(_)
+                | Self::Tag(..)
+                | Self::Members(_)
+                | Self::Locations(_)
+                | Self::Import(_)
+                | Self::BootSet(_)
+        )
+    }
+
     /// Returns whether a request body is rejected for this method. All other operations read or ignore the body.
     pub(crate) fn refuses_body(self, method: &Method) -> bool {
         match self {

@@ -13,7 +13,7 @@ use crate::{
     ApiResult, cache,
     discovery::info,
     images::{self, actions, deleted, import, locations, members, tags},
-    metadefs,
+    memory, metadefs,
     request::body,
     resource::Resource,
     responses,
@@ -72,7 +72,13 @@ pub(crate) async fn route_request(
         let headers = request.headers();
         Box::pin(ensure_location_trusts(&api.app, &context, headers, id)).await;
     }
-    dispatch_request(api, context, resource, method, request).await
+    if matches!(method, Method::POST | Method::PUT | Method::PATCH) && resource.writes_records() {
+        let length = body::max_json_length(&request, &api.app.config.limits);
+        Box::pin(api.shares.count_write(&api.app, &context, length)).await?;
+    }
+    let caller = Arc::clone(&context);
+    let response = dispatch_request(api, context, resource, method, request);
+    memory::on_behalf_of(caller, response).await
 }
 
 /// Dispatches a request to its handler. Large handler futures are boxed, because they would otherwise enlarge this
@@ -137,10 +143,10 @@ async fn dispatch_request(
         }
         (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request)).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,
-        (R::Import(id), POST) => Box::pin(import::start(app, caller, id, request)).await,
+        (R::Import(id), POST) => Box::pin(import::start(api, caller, id, request)).await,
         (R::ImageTasks(id), GET) => tasks::list_for_image(app, caller, id).await,
         (R::Locations(id), GET) => locations::list(app, caller, id).await,
-        (R::Locations(id), POST) => Box::pin(locations::add(app, caller, id, request)).await,
+        (R::Locations(id), POST) => Box::pin(locations::add(api, caller, id, request)).await,
         (R::Deactivate(id) | R::Reactivate(id), POST) => {
             let active = matches!(resource, R::Reactivate(_));
             Box::pin(actions::set_active(app, caller, id, headers, active)).await
@@ -174,7 +180,7 @@ async fn dispatch_request(
         (R::Tasks, GET) => tasks::list(app, caller, query).await,
         (R::Tasks, POST) => {
             let base = api.base_url(headers);
-            Box::pin(tasks::create(app, caller, request, &base)).await
+            Box::pin(tasks::create(api, caller, request, &base)).await
         }
         (R::Task(id), GET) => tasks::show(app, caller, id).await,
         (R::TaskCancel(id), POST) => Box::pin(tasks::cancel(app, caller, id)).await,

@@ -14,6 +14,7 @@ use crate::{
     openapi,
     request::forwarded::{Forwarded, header_text},
     schemas::Schemas,
+    shares::Shares,
     state::ApiState,
     transfer::chunks::edges::EdgeApiState,
 };
@@ -27,6 +28,7 @@ pub struct Api {
     pub(crate) retry_locks: RetryLocks,
     /// Limits how many pages of expensive image list queries are built at once.
     pub(crate) page_limiter: Arc<Semaphore>,
+    pub(crate) shares: Shares,
     /// State of the endpoints that edges use.
     pub(crate) edges: Arc<EdgeApiState>,
     pub(crate) log: &'static AccessLog,
@@ -40,6 +42,7 @@ impl Api {
         Self {
             openapi: openapi::document(&app.config, &schemas),
             edges: Arc::new(EdgeApiState::new(&app.config)),
+            shares: Shares::new(&app.config),
             app,
             schemas,
             retry_locks: RetryLocks::new(),

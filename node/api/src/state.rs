@@ -19,9 +19,14 @@ pub struct ApiState {
 impl ApiState {
     /// Sets up the API's limits from the configuration in `services`.
     pub fn new(services: Arc<Services>) -> Self {
+        let memory = services.config.limits.json_memory;
+        let per_project = match services.config.auth.mode {
+            glimpse_config::AuthMode::None => memory,
+            _ => memory / 2,
+        };
         Self {
             creates: CreateRateLimiter::default(),
-            memory: MemoryBudget::new(services.config.limits.json_memory),
+            memory: MemoryBudget::with_project_limit(memory, per_project),
             services,
         }
     }

@@ -21,6 +21,7 @@ use crate::{
     },
     request::body,
     responses::{self, page_link},
+    service::Api,
     state::ApiState,
 };
 
@@ -116,11 +117,12 @@ fn parse(query: &str) -> ApiResult<TaskQuery> {
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
 /// data. `base` is the base URL for the `Location` header.
 pub(crate) async fn create(
-    app: &ApiState,
+    api: &Api,
     context: &Context,
     request: Request<Body>,
     base: &str,
 ) -> ApiResult {
+    let app = &api.app;
     check(app, context)?;
     let headers = request.headers().clone();
     let (body, _reserved) = body::json(request, app).await?;
@@ -147,7 +149,7 @@ pub(crate) async fn create(
     let Some(Value::Object(properties)) = input.get("image_properties") else {
         return bad(incomplete);
     };
-    import::check_uri(app, uri).await?;
+    import::check_uri(api, context, uri).await?;
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
         properties.entry(key).or_insert_with(|| value.into());
@@ -168,7 +170,7 @@ pub(crate) async fn create(
         stores: vec![app.stores.default.clone()],
         must_succeed: true,
     };
-    let begun = import::create_task(app, context, &image, spec, &headers).await;
+    let begun = import::create_task(api, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {

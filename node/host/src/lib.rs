@@ -12,6 +12,8 @@ pub mod cache_audit;
 pub mod clock;
 pub mod data_dir;
 pub mod disk_space;
+#[doc(hidden)]
+pub mod fair_share;
 pub mod log_throttle;
 pub mod metrics;
 pub mod min_rate;

@@ -82,6 +82,9 @@ pub(super) fn build(
         data_dir.keep_store_roots(&roots)?;
     }
     stores.attach(&registry);
+    if config.auth.mode != glimpse_config::AuthMode::None {
+        staging.space.share_among_projects(registry.clone());
+    }
     registry_slot.get_or_init(|| registry.clone());
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
     let key_manager = KeyManager::new(&config.key_manager, auth_client);

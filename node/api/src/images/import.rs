@@ -21,6 +21,8 @@ use crate::{
     ApiResult, authorize,
     images::stage_host,
     request::{body, forwarded::header_text, precondition},
+    service::Api,
+    shares,
     state::ApiState,
 };
 
@@ -43,11 +45,12 @@ pub(crate) struct ImportRequest {
 
 /// `POST .../import`
 pub(crate) async fn start(
-    app: &Arc<ApiState>,
+    api: &Api,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
+    let app = &api.app;
     let headers = request.headers().clone();
     let (body, _reserved) = body::json(request, app).await?;
     let import = parse(app, &body)?;
@@ -70,7 +73,7 @@ pub(crate) async fn start(
             .await;
     }
     if let Source::Web { uri } = &import.source {
-        check_uri(app, uri).await?;
+        check_uri(api, context, uri).await?;
     }
     if import.must_succeed {
         for store in stores.iter().filter_map(|name| app.stores.get(name)) {
@@ -89,7 +92,7 @@ pub(crate) async fn start(
         stores,
         must_succeed: import.must_succeed,
     };
-    create_task(app, context, &image, spec, &headers).await?;
+    create_task(api, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
@@ -116,9 +119,12 @@ async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
 }
 
 /// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
-pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> ApiResult<()> {
+pub(crate) async fn check_uri(api: &Api, context: &Context, uri: &str) -> ApiResult<()> {
     let invalid = || ApiError::bad_request("URI for web-download does not pass filtering");
-    let checked = app.outbound.check(uri).await;
+    let outbound = Arc::clone(&api.app.outbound);
+    let uri = uri.to_owned();
+    let check = async move { outbound.check(&uri).await };
+    let checked = shares::check_url(&api.app, &api.shares, context, check).await?;
     checked.map_err(|refused| invalid().with_cause(refused))
 }
 
@@ -138,12 +144,13 @@ pub(crate) struct ImportTaskSpec {
 
 /// Creates an import task and wakes the job runner.
 pub(crate) async fn create_task(
-    app: &ApiState,
+    api: &Api,
     context: &Context,
     image: &Image,
     spec: ImportTaskSpec,
     headers: &HeaderMap,
 ) -> ApiResult<Task> {
+    let app = &api.app;
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
     // Fetch a signed image's certificate now: that needs the caller's token, which is not stored with the task.
@@ -179,7 +186,8 @@ pub(crate) async fn create_task(
     let registry = precondition::guarded_registry(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let max_jobs = u64::try_from(config.max_jobs).unwrap_or(u64::MAX);
+    let _creating = shares::acquire(app, &api.shares.task_creations, context).await?;
+    let max_jobs = max_open_tasks(app, context)?;
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {
             token: token.clone(),
@@ -209,6 +217,20 @@ pub(crate) async fn create_task(
         )),
         result => Ok(result?),
     }
+}
+
+/// Returns the number of open tasks at which the caller may create no more. A project's own tasks count twice, so it
+/// gets half of the room that other projects leave.
+fn max_open_tasks(app: &ApiState, context: &Context) -> ApiResult<u64> {
+    let mut limit = app.config.import.max_jobs;
+    if shares::limited_project(app, context).is_some() {
+        let open = app.registry.read_local().open_tasks()?;
+        let own = open
+            .iter()
+            .filter(|task| task.made.owner == context.project_id);
+        limit = limit.saturating_sub(own.count());
+    }
+    Ok(u64::try_from(limit).unwrap_or(u64::MAX))
 }
 
 /// Parses an import request. Unknown keys are ignored and not stored.

@@ -31,6 +31,8 @@ use crate::{
     },
     request::{body, precondition},
     responses,
+    service::Api,
+    shares,
     state::ApiState,
 };
 
@@ -49,11 +51,12 @@ pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResu
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location.
 pub(crate) async fn add(
-    app: &ApiState,
+    api: &Api,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
+    let app = &api.app;
     let headers = request.headers().clone();
     let (Value::Object(members), _reserved) = body::json(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
@@ -79,7 +82,13 @@ pub(crate) async fn add(
         return Err(BadLocation::InUse.into());
     }
     attribute::check_locations(0, 1, &app.config.limits)?;
-    if let Err(refused) = external::check_outbound_filter(app, store, &url).await {
+    let check = {
+        let plane = std::sync::Arc::clone(&app.plane);
+        let store = store.clone();
+        let url = url.clone();
+        async move { external::check_outbound_filter(&plane, &store, &url).await }
+    };
+    if let Err(refused) = shares::check_url(app, &api.shares, context, check).await? {
         let message = "URI for add location does not pass filtering";
         return Err(ApiError::bad_request(message).with_cause(refused));
     }
@@ -100,7 +109,7 @@ pub(crate) async fn add(
         stores: Vec::new(),
         must_succeed: true,
     };
-    import::create_task(app, context, &image, spec, &headers).await?;
+    import::create_task(api, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use glimpse_config::AuthMode;
 use glimpse_registry::image::{Image, ImageId};
 use tokio::time::Instant;
 
@@ -48,6 +49,18 @@ impl Rebuilds {
             if table.len() >= max_queued {
                 return Err(ManifestError::Busy);
             }
+        }
+        // A first read usually goes to a user's URL, which can be as slow as the user likes.
+        let is_own_first_read = |rebuild: &&Rebuild| {
+            rebuild.failed_at.is_none()
+                && rebuild.image.manifest.is_none()
+                && rebuild.image.attributes.owner == image.attributes.owner
+        };
+        if reference.is_none()
+            && plane.config.auth.mode != AuthMode::None
+            && table.values().filter(is_own_first_read).count() >= max_queued.div_ceil(2)
+        {
+            return Err(ManifestError::Busy);
         }
         let reading = Arc::new(PassProgress::new(length));
         let rebuild = Rebuild {

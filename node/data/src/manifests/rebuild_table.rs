@@ -3,6 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use glimpse_config::CacheConfig;
+use glimpse_host::fair_share::ProjectSemaphores;
 use glimpse_registry::image::{Image, ImageId};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
@@ -18,6 +19,8 @@ pub(crate) struct Rebuilds {
     pub(crate) permits: Semaphore,
     /// Limits concurrent computations for images that never had a manifest, whose data is usually remote and slow.
     pub(crate) first_read_permits: Semaphore,
+    /// The permits that such a computation needs in addition: half as many for each owner.
+    pub(super) first_read_shares: ProjectSemaphores,
     pub(super) table: Mutex<HashMap<RebuildKey, Rebuild>>,
 }
 
@@ -36,6 +39,7 @@ impl Rebuilds {
         Self {
             permits: permits(config.manifest_rebuilds),
             first_read_permits: permits(config.manifest_learns),
+            first_read_shares: ProjectSemaphores::new(config.manifest_learns.div_ceil(2)),
             table: Mutex::default(),
         }
     }

@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_host::fair_share::RoundRobin;
 use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -186,9 +187,9 @@ impl ReadLimiter {
     #[cfg(any(test, feature = "testing"))]
     pub fn waiting(&self) -> usize {
         self.permits.with_policy(|policy, _| {
-            let projects = policy.waiting.iter().flat_map(|class| &class.0);
-            let clients = projects.flat_map(|(_, clients)| &clients.0);
-            clients.map(|(_, waiting)| waiting.len()).sum()
+            let projects = policy.waiting.iter().flat_map(RoundRobin::queues);
+            let clients = projects.flat_map(RoundRobin::queues);
+            clients.map(VecDeque::len).sum()
         })
     }
 }
@@ -197,7 +198,7 @@ impl PermitPolicy for ReadPolicy {
     type Request = Reader;
 
     fn can_skip_queue(&self, in_use: usize) -> bool {
-        in_use < self.limit.permits && self.waiting.iter().all(|class| class.0.is_empty())
+        in_use < self.limit.permits && self.waiting.iter().all(|class| class.is_empty())
     }
 
     fn enqueue(&mut self, reader: &Reader, waiter: Waiter<Self>) {
@@ -211,7 +212,7 @@ impl PermitPolicy for ReadPolicy {
         }
         self.grants = self.grants.wrapping_add(1);
         let classes = self.waiting.iter_mut();
-        let mut classes: Vec<_> = classes.filter(|class| !class.0.is_empty()).collect();
+        let mut classes: Vec<_> = classes.filter(|class| !class.is_empty()).collect();
         let at = match classes.len() {
             others @ 2.. if self.grants.is_multiple_of(LOWER_CLASS_PERIOD) => {
                 1 + self.grants / LOWER_CLASS_PERIOD % (others - 1)
@@ -220,40 +221,8 @@ impl PermitPolicy for ReadPolicy {
         };
         classes.get_mut(at)?.serve_next(|clients| {
             let next = clients.serve_next(|waiting| (waiting.pop_front(), !waiting.is_empty()));
-            (next, !clients.0.is_empty())
+            (next, !clients.is_empty())
         })
-    }
-}
-
-/// Queues of waiters, one per key, that are served round-robin.
-#[derive(Debug)]
-struct RoundRobin<K, V>(VecDeque<(K, V)>);
-
-impl<K, V> Default for RoundRobin<K, V> {
-    fn default() -> Self {
-        Self(VecDeque::new())
-    }
-}
-
-impl<K: PartialEq, V: Default> RoundRobin<K, V> {
-    /// Returns the queue for a key, creating it if necessary.
-    fn queue_for(&mut self, key: K) -> &mut V {
-        let at = self.0.iter().position(|(other, _)| *other == key);
-        let at = at.unwrap_or_else(|| {
-            self.0.push_back((key, V::default()));
-            self.0.len() - 1
-        });
-        &mut self.0[at].1
-    }
-
-    /// Serves the next queue. `take` returns one item from it, and whether the queue has more.
-    fn serve_next<T>(&mut self, take: impl FnOnce(&mut V) -> (Option<T>, bool)) -> Option<T> {
-        let (key, mut queue) = self.0.pop_front()?;
-        let (taken, has_more) = take(&mut queue);
-        if has_more {
-            self.0.push_back((key, queue));
-        }
-        taken
     }
 }
 

@@ -11,14 +11,14 @@ use std::{
     collections::HashMap,
     ops::Range,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::BoxStream};
-use glimpse_registry::{View, image::ImageId, task::STAGING};
+use glimpse_registry::{Registry, View, image::ImageId, task::STAGING};
 use glimpse_store::{
     Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write,
     file::{self, FileStore, Owner},
@@ -73,12 +73,19 @@ impl Staging {
             let length = entry.metadata().map_or(0, |found| found.len());
             // The directory's marker file, unfinished files and quarantined files do not count against the size limit.
             if image_of(&name).is_some() && Quarantined::from_key(&name).is_none() {
-                taken.insert(name, length);
+                taken.insert(
+                    name,
+                    Reserved {
+                        bytes: length,
+                        owner: None,
+                    },
+                );
             }
         }
         let space = Arc::new(StagingSpace {
             size,
             reserved: Mutex::new(taken),
+            registry: OnceLock::new(),
         });
         let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)?;
         let store = SizeLimitedStore {
@@ -201,26 +208,60 @@ fn is_needed(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_regist
 /// Tracks the staging space reserved for each file.
 pub struct StagingSpace {
     size: u64,
-    reserved: Mutex<HashMap<String, u64>>,
+    reserved: Mutex<HashMap<String, Reserved>>,
+    /// Tells who owns an image. If it is set, one project's images get three quarters of the space.
+    registry: OnceLock<Registry>,
+}
+
+struct Reserved {
+    bytes: u64,
+    owner: Option<String>,
 }
 
 impl StagingSpace {
+    /// Limits each project to its share from now on.
+    #[doc(hidden)]
+    pub fn share_among_projects(&self, registry: Registry) {
+        self.registry.get_or_init(|| registry);
+        for (key, reserved) in &mut *self.reserved.lock() {
+            reserved.owner = self.owner(key);
+        }
+    }
+
+    /// Returns the owner of the image whose ID begins the last part of `key`.
+    fn owner(&self, key: &str) -> Option<String> {
+        let id = image_of(file_name(key).trim_start_matches(WORK_DIR_PREFIX))?;
+        let image = self.registry.get()?.image_local(id).ok()??;
+        image.attributes.owner.clone()
+    }
+
     /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
     pub fn take(&self, key: &str, bytes: u64) -> bool {
+        let owner = self.owner(key);
         let mut taken = self.reserved.lock();
-        let others = taken.iter().filter(|(other, _)| *other != key);
-        let others = others.fold(0u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
-        let before = taken.get(key).copied().unwrap_or(0);
-        let fits = others.saturating_add(bytes) <= self.size || bytes <= before;
+        let mut total = bytes;
+        let mut own = bytes;
+        for (_, other) in taken.iter().filter(|(other, _)| *other != key) {
+            total = total.saturating_add(other.bytes);
+            if other.owner == owner {
+                own = own.saturating_add(other.bytes);
+            }
+        }
+        let is_within_share = owner.is_none() || own <= self.size - self.size / 4;
+        let before = taken.get(key).map_or(0, |reserved| reserved.bytes);
+        let fits = (total <= self.size && is_within_share) || bytes <= before;
         if fits {
-            taken.insert(key.to_owned(), bytes);
+            taken.insert(key.to_owned(), Reserved { bytes, owner });
         }
         fits
     }
 
     /// Records space that `key` already uses, even if that exceeds the limit.
     pub fn count(&self, key: &str, bytes: u64) {
-        self.reserved.lock().insert(key.to_owned(), bytes);
+        let owner = self.owner(key);
+        self.reserved
+            .lock()
+            .insert(key.to_owned(), Reserved { bytes, owner });
     }
 
     /// Returns whether `key` has a reservation.
@@ -236,7 +277,10 @@ impl StagingSpace {
     /// Returns the number of unreserved bytes.
     pub fn left(&self) -> u64 {
         let taken = self.reserved.lock();
-        taken.values().copied().fold(self.size, u64::saturating_sub)
+        taken
+            .values()
+            .map(|it| it.bytes)
+            .fold(self.size, u64::saturating_sub)
     }
 }
 

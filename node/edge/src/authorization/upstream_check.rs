@@ -123,6 +123,9 @@ async fn request_authorization(
         None => look_up_project(authorizer, caller, id).await,
     };
     let project = project.filter(|project| project.len() <= MAX_PROJECT_BYTES);
+    if let Some(project) = &project {
+        image.project.get_or_init(|| Arc::clone(project));
+    }
     let subscriber_key = download.headers.get(SUBSCRIBER);
     if let Some(key) =
         subscriber_key.and_then(|key| copy_secret(key, MAX_TICKET_BYTES + MAX_PROJECT_BYTES))

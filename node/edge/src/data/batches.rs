@@ -154,7 +154,14 @@ pub(super) async fn fetch_frame(
     if let Some(frame) = frame {
         return frame;
     }
-    *permit = Some(reader.plane.upstream.link.acquire(Priority::Boot).await);
+    *permit = Some(
+        reader
+            .plane
+            .upstream
+            .link
+            .acquire(Priority::Boot, reader.caller.project.get())
+            .await,
+    );
     let urgent = reader.with_priority(Priority::Boot);
     fetch_alone(&urgent, index, permit, image.delta.offer()).await
 }

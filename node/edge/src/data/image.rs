@@ -130,6 +130,8 @@ pub(crate) struct Image {
     /// The hash of the record from which `lineage` was last updated.
     record_hash: Mutex<Option<blake3::Hash>>,
     pub(crate) boot_set: Mutex<BootSet>,
+    /// The first project that has requested the image since the edge started.
+    pub(crate) project: std::sync::OnceLock<crate::caller::Project>,
     /// When the image was last requested, in Unix seconds. It is used only to sort images by most recent use.
     last_used: AtomicU64,
     unsaved: AtomicBool,
@@ -167,6 +169,7 @@ impl Image {
             lineage: Mutex::default(),
             record_hash: Mutex::default(),
             boot_set: Mutex::default(),
+            project: std::sync::OnceLock::new(),
             last_used: AtomicU64::new(clock::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),
         }

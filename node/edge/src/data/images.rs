@@ -124,16 +124,15 @@ impl ImageTable {
     }
 
     /// Adds an image to the table, or returns the existing entry if another task added it first. If the table is full,
-    /// evicts the least recently used image.
+    /// evicts the least recently used image of the project that has the most.
     fn add(&self, new: Image) -> Arc<Image> {
         let mut all = self.all.write();
         if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
             return Arc::clone(known);
         }
         if all.len() >= self.capacity
-            && let Some(oldest) = all.values().min_by_key(|image| image.last_used())
+            && let Some(id) = image_to_evict(&all)
         {
-            let id = oldest.id;
             all.remove(&id);
             self.has_leftovers.store(true, Ordering::Relaxed);
         }
@@ -141,6 +140,18 @@ impl ImageTable {
         all.insert(new.id, Arc::clone(&new));
         new
     }
+}
+
+fn image_to_evict(images: &HashMap<ImageId, Arc<Image>>) -> Option<ImageId> {
+    let mut counts = HashMap::<_, usize>::new();
+    for image in images.values() {
+        *counts.entry(image.project.get()).or_default() += 1;
+    }
+    let count = |image: &Image| counts.get(&image.project.get()).copied();
+    let evicted = images
+        .values()
+        .min_by_key(|image| (std::cmp::Reverse(count(image)), image.last_used()));
+    evicted.map(|image| image.id)
 }
 
 fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {

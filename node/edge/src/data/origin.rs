@@ -23,7 +23,12 @@ pub(super) async fn fetch(
     }
     if image.fetch_method() != FetchMethod::Whole {
         if permit.is_none() {
-            permit = Some(upstream.link.acquire(reader.priority).await);
+            permit = Some(
+                upstream
+                    .link
+                    .acquire(reader.priority, reader.caller.project.get())
+                    .await,
+            );
         }
         let began = Instant::now();
         if image.fetch_method() == FetchMethod::Chunks {

@@ -218,7 +218,13 @@ impl Reader {
         let permit = match needs_link() && is_owner() && !self.plane.upstream.is_offline() {
             true => {
                 self.prepare_delta(index).await;
-                Some(self.plane.upstream.link.acquire(self.priority).await)
+                Some(
+                    self.plane
+                        .upstream
+                        .link
+                        .acquire(self.priority, self.caller.project.get())
+                        .await,
+                )
             }
             false => None,
         };

@@ -8,7 +8,10 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use glimpse_config::LinkConfig;
-use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
+use glimpse_host::{
+    fair_share::RoundRobin,
+    priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
+};
 use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
@@ -16,11 +19,16 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::caller::Project;
+
 /// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
 const MIN_CONCURRENCY: f64 = 2.0;
 
 /// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const BOOT_RESERVED_PERMITS: usize = 2;
+
+/// One in this many permits goes to a waiting copy, so that reads of a higher priority cannot starve it.
+const BULK_PERIOD: usize = 8;
 
 /// A batch has at most one in this many of the link's permits, so that other requests keep the link busy between two
 /// batches.
@@ -72,10 +80,16 @@ pub(crate) struct LinkPolicy {
     concurrency: f64,
     max_concurrency: usize,
     fastest: Duration,
-    waiting: [VecDeque<Waiter<Self>>; Priority::ALL.len()],
+    /// The waiters of each priority. Their projects take turns.
+    waiting: [RoundRobin<Option<Project>, VecDeque<Waiter<Self>>>; Priority::ALL.len()],
+    grants: usize,
 }
 
 impl LinkPolicy {
+    fn next_waiter(&mut self, priority: Priority) -> Option<Waiter<Self>> {
+        self.waiting[priority as usize].serve_next(|queue| (queue.pop_front(), !queue.is_empty()))
+    }
+
     fn limit(&self) -> usize {
         self.max_concurrency.min(self.concurrency as usize)
     }
@@ -92,14 +106,14 @@ impl LinkPolicy {
 }
 
 impl PermitPolicy for LinkPolicy {
-    type Request = Priority;
+    type Request = (Priority, Option<Project>);
 
     fn can_skip_queue(&self, in_use: usize) -> bool {
-        in_use < self.limit() && self.waiting.iter().all(VecDeque::is_empty)
+        in_use < self.limit() && self.waiting.iter().all(RoundRobin::is_empty)
     }
 
-    fn enqueue(&mut self, priority: &Priority, waiter: Waiter<Self>) {
-        let queue = &mut self.waiting[*priority as usize];
+    fn enqueue(&mut self, (priority, project): &Self::Request, waiter: Waiter<Self>) {
+        let queue = self.waiting[*priority as usize].queue_for(project.clone());
         // Before the queue reallocates, remove cancelled waiters so that they do not pile up.
         if queue.len() == queue.capacity() {
             queue.retain(|waiter| !waiter.is_closed());
@@ -109,9 +123,14 @@ impl PermitPolicy for LinkPolicy {
 
     fn dequeue(&mut self, in_use: usize) -> Option<Waiter<Self>> {
         if in_use < self.limit() {
-            self.waiting.iter_mut().find_map(VecDeque::pop_front)
+            let bulk_first =
+                (self.grants % BULK_PERIOD == BULK_PERIOD - 1).then_some(Priority::Bulk);
+            let mut order = bulk_first.into_iter().chain(Priority::ALL);
+            let waiter = order.find_map(|priority| self.next_waiter(priority))?;
+            self.grants = self.grants.wrapping_add(1);
+            Some(waiter)
         } else if in_use < self.limit() + BOOT_RESERVED_PERMITS {
-            self.waiting[Priority::Boot as usize].pop_front()
+            self.next_waiter(Priority::Boot)
         } else {
             None
         }
@@ -141,6 +160,7 @@ impl Link {
                 max_concurrency: config.max_parallel,
                 fastest: Duration::MAX,
                 waiting: Default::default(),
+                grants: 0,
             }),
             next_allowed: Mutex::new(Instant::now()),
         })
@@ -155,9 +175,13 @@ impl Link {
         }
     }
 
-    /// Waits for a permit to fetch one chunk.
-    pub(crate) async fn acquire(&self, priority: Priority) -> LinkPermit {
-        self.permits.acquire(&priority).await
+    /// Waits for a permit to fetch one chunk for a project.
+    pub(crate) async fn acquire(
+        &self,
+        priority: Priority,
+        project: Option<&Project>,
+    ) -> LinkPermit {
+        self.permits.acquire(&(priority, project.cloned())).await
     }
 
     /// Returns how many chunks one request should ask for at most.
@@ -203,7 +227,7 @@ impl Link {
 
     pub(crate) fn status(&self) -> LinkStatus {
         self.permits.with_policy(|policy, in_flight| {
-            let waiting = policy.waiting.iter().flatten();
+            let waiting = policy.waiting.iter().flat_map(RoundRobin::queues).flatten();
             LinkStatus {
                 bytes: self.bytes.get(),
                 parallel: policy.limit(),
@@ -227,7 +251,7 @@ mod tests {
 
     /// Returns a permit request that is already waiting in the queue.
     fn waiting(link: &Arc<Link>, priority: Priority) -> BoxFuture<'_, LinkPermit> {
-        let mut permit = link.acquire(priority).boxed();
+        let mut permit = link.acquire(priority, None).boxed();
         assert!((&mut permit).now_or_never().is_none());
         permit
     }
@@ -236,18 +260,47 @@ mod tests {
     async fn a_boot_does_not_wait_for_copies_and_a_copy_goes_before_a_prefetch() {
         let link = link();
         let (one, _two) = (
-            link.acquire(Priority::Bulk).await,
-            link.acquire(Priority::Bulk).await,
+            link.acquire(Priority::Bulk, None).await,
+            link.acquire(Priority::Bulk, None).await,
         );
         let mut prefetch = waiting(&link, Priority::Prefetch);
         drop(waiting(&link, Priority::Interactive));
         let bulk = waiting(&link, Priority::Bulk);
-        assert!(link.acquire(Priority::Boot).now_or_never().is_some());
+        assert!(link.acquire(Priority::Boot, None).now_or_never().is_some());
         drop(one);
         let bulk = bulk.now_or_never().unwrap();
         assert!((&mut prefetch).now_or_never().is_none());
         drop(bulk);
         assert!(prefetch.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn projects_take_turns_and_copies_are_not_starved() {
+        let link = link();
+        let projects = ["flooding", "booting", "copying"].map(Project::from);
+        let mut held = VecDeque::new();
+        while let Some(permit) = link.acquire(Priority::Boot, None).now_or_never() {
+            held.push_back(permit);
+        }
+        held.truncate(2);
+        let mut requests = vec![(Priority::Boot, &projects[0]); 100];
+        requests.extend([
+            (Priority::Boot, &projects[1]),
+            (Priority::Bulk, &projects[2]),
+        ]);
+        let served = Mutex::new(Vec::new());
+        let fetches = requests.into_iter().map(async |(priority, project)| {
+            let _permit = link.acquire(priority, Some(project)).await;
+            served.lock().push(project);
+            tokio::task::yield_now().await;
+        });
+        tokio::join!(futures_util::future::join_all(fetches), async {
+            tokio::task::yield_now().await;
+            drop(held);
+        });
+        let position = |project| served.lock().iter().position(|it| *it == project).unwrap();
+        assert!(position(&projects[1]) < 8, "{served:?}");
+        assert!(position(&projects[2]) < 32, "{served:?}");
     }
 
     #[test]

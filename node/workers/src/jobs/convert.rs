@@ -35,8 +35,10 @@ pub(super) async fn run(
     file: &Path,
     source: &str,
 ) -> Result<Converted, String> {
+    // The staged file's name begins with the image's ID, which tells whose share of staging the output uses.
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
     let folder = tempfile::Builder::new()
-        .prefix(WORK_DIR_PREFIX)
+        .prefix(&format!("{WORK_DIR_PREFIX}{name}-"))
         .tempdir_in(&staging.root)
         .map_err(|error| {
             format!(

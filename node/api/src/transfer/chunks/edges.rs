@@ -1,11 +1,9 @@
 //! The state of the endpoints that serve edges: chunk batches, boot sets, holds and event streams.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-};
+use std::sync::{Arc, Weak};
 
 use glimpse_config::{AuthMode, Config, EventsConfig};
+use glimpse_host::fair_share::ProjectSemaphores;
 use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -21,8 +19,7 @@ pub(crate) struct EdgeApiState {
     /// The permits that a stream without a subscriber key needs in addition. There are half as many as of `streams`.
     pub(super) anonymous_streams: Arc<Semaphore>,
     /// The permits that a stream with a subscriber key needs in addition, for each project that has a stream.
-    project_streams: parking_lot::Mutex<HashMap<String, Weak<Semaphore>>>,
-    max_streams_per_project: usize,
+    project_streams: ProjectSemaphores,
     /// Lets only one stream without a subscriber key at a time wait for the shared snapshot, so that such streams
     /// cannot delay the checks of the others until they time out.
     pub(super) anonymous_check_lock: Mutex<()>,
@@ -31,6 +28,8 @@ pub(crate) struct EdgeApiState {
     snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
     pub(super) encoder: Encoder,
     pub(super) boot_set_lock: Mutex<()>,
+    /// Lets one boot report per project wait for `boot_set_lock`, so that projects take turns.
+    pub(super) boot_reports: ProjectSemaphores,
     pub(super) hold_lock: Mutex<()>,
     pub(super) ticket_key_lock: Mutex<()>,
     pub(super) continuation_keys_lock: Mutex<()>,
@@ -44,17 +43,17 @@ impl EdgeApiState {
             stopping: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(max_streams)),
             anonymous_streams: Arc::new(Semaphore::new(max_streams.div_ceil(2))),
-            project_streams: parking_lot::Mutex::default(),
             // Without authentication all callers are in one project.
-            max_streams_per_project: match config.auth.mode == AuthMode::None {
+            project_streams: ProjectSemaphores::new(match config.auth.mode == AuthMode::None {
                 true => max_streams,
                 false => max_streams.div_ceil(4),
-            },
+            }),
             anonymous_check_lock: Mutex::default(),
             continuation_keys_lock: Mutex::default(),
             snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::new(config.cache.compressed_memory),
             boot_set_lock: Mutex::default(),
+            boot_reports: ProjectSemaphores::new(1),
             hold_lock: Mutex::default(),
             ticket_key_lock: Mutex::default(),
         }
@@ -62,15 +61,10 @@ impl EdgeApiState {
 
     /// Takes one of the project's stream permits, if it has one left.
     pub(super) fn project_permit(&self, project: &str) -> Option<OwnedSemaphorePermit> {
-        let mut projects = self.project_streams.lock();
-        let known = projects.get(project).and_then(Weak::upgrade);
-        let permits = known.unwrap_or_else(|| {
-            projects.retain(|_, permits| permits.strong_count() > 0);
-            let permits = Arc::new(Semaphore::new(self.max_streams_per_project));
-            projects.insert(project.to_owned(), Arc::downgrade(&permits));
-            permits
-        });
-        permits.try_acquire_owned().ok()
+        self.project_streams
+            .of(Some(project))
+            .try_acquire_owned()
+            .ok()
     }
 
     pub(super) fn shared_snapshot(&self) -> Arc<SharedSnapshot> {

@@ -78,7 +78,10 @@ pub(super) async fn fetch(reader: Reader, token: &str, index: u32) -> Result<Byt
         }
         request
     };
-    let permit = upstream.link.acquire(reader.priority).await;
+    let permit = upstream
+        .link
+        .acquire(reader.priority, reader.caller.project.get())
+        .await;
     let frame = upstream.get(make, MAX_FRAME_BYTES).await?;
     drop(permit);
     let (len, digest) = (image.chunk_len(index), image.chunk_digest(index));
