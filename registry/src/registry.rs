@@ -4,6 +4,7 @@
 //! The constructors are in `open`, the typed write methods in `writes`, and the read methods in `reads`. The methods of
 //! the event queue are in `events` and `reports`.
 
+mod event_shares;
 mod events;
 mod open;
 mod reads;

@@ -2,6 +2,11 @@
 //!
 //! Mounting requires root, so run them with `cargo xtask test --servers --stage full-disk`.
 
+#[path = "full_disk/cache.rs"]
+mod cache;
+#[path = "full_disk/registry.rs"]
+mod registry;
+
 use glimpse_tests::{Setup, SmallDisk, random_bytes};
 use serde_json::json;
 
@@ -69,12 +74,7 @@ async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after
                 refused = true;
                 break;
             }
-            // The node could not write its log and has exited.
-            Err(_) => {
-                assert_ne!(node.wait_for_exit().await.code(), Some(0));
-                refused = true;
-                break;
-            }
+            Err(error) => panic!("the node has exited: {error}\n{}", node.log()),
         }
     }
     assert!(refused, "the disk never filled up");

@@ -369,7 +369,7 @@ impl<'p> Resource<'p> {
             .any(|known| known == method.as_str())
     }
 
-    /// Returns whether a POST, PUT or PATCH adds the client's text to the registry.
+    /// Returns whether a change of the resource rewrites an image's record or adds a record to it.
     pub(crate) const fn writes_records(self) -> bool {
         matches!(
             self,
@@ -377,9 +377,11 @@ impl<'p> Resource<'p> {
                 | Self::Image(_)
                 | Self::Tag(..)
                 | Self::Members(_)
+                | Self::Member(..)
                 | Self::Locations(_)
                 | Self::Import(_)
-                | Self::BootSet(_)
+                | Self::Deactivate(_)
+                | Self::Reactivate(_)
         )
     }
 

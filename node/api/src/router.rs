@@ -18,7 +18,7 @@ use crate::{
     resource::Resource,
     responses,
     service::Api,
-    tasks,
+    shares, tasks,
     transfer::{chunks, image_data, resumable},
 };
 
@@ -72,9 +72,15 @@ pub(crate) async fn route_request(
         let headers = request.headers();
         Box::pin(ensure_location_trusts(&api.app, &context, headers, id)).await;
     }
-    if matches!(method, Method::POST | Method::PUT | Method::PATCH) && resource.writes_records() {
+    if !method.is_safe() && resource.writes_records() {
         let length = body::max_json_length(&request, &api.app.config.limits);
-        Box::pin(api.shares.count_write(&api.app, &context, length)).await?;
+        // Deleting an image must always be possible.
+        if !matches!((resource, &method), (Resource::Image(_), &Method::DELETE)) {
+            shares::count_event(&api.app, &context, resource.image(), length)?;
+        }
+        if method != Method::DELETE {
+            Box::pin(api.shares.count_write(&api.app, &context, length)).await?;
+        }
     }
     let caller = Arc::clone(&context);
     let response = dispatch_request(api, context, resource, method, request);

@@ -9,6 +9,7 @@ use glimpse_auth::Context;
 use glimpse_config::{AuthMode, Config};
 use glimpse_host::{disk_space::DiskSpace, fair_share::ProjectSemaphores};
 use glimpse_http::error::ApiError;
+use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -69,7 +70,7 @@ impl Shares {
         // redb rounds the size of a large record up to a power of two.
         let cost = 2 * length + WRITE_OVERHEAD_BYTES;
         let used = self.add_written(project, cost);
-        if used <= UNCHECKED_WRITE_BYTES || app.config.registry.is_database() {
+        if used <= UNCHECKED_WRITE_BYTES || app.config.registry.kind != "replicated" {
             return Ok(());
         }
         let data_dir = app.config.node.data_dir.clone();
@@ -95,6 +96,37 @@ impl Shares {
         *used = used.saturating_add(bytes);
         *used
     }
+}
+
+/// Counts the event of a change to `image` against the caller's project, and fails if the project has filled its share
+/// of the notification backlog. `length` is the length of the request's body.
+pub(crate) fn count_event(
+    app: &ApiState,
+    context: &Context,
+    image: Option<ImageId>,
+    length: u64,
+) -> ApiResult<()> {
+    let Some(project) = limited_project(app, context) else {
+        return Ok(());
+    };
+    let registry = &app.registry;
+    let event_type = if image.is_some() {
+        "image.update"
+    } else {
+        "image.create"
+    };
+    if !registry.records_event(event_type) {
+        return Ok(());
+    }
+    // The event contains the whole record.
+    let image = image.and_then(|id| registry.image_local(id).ok()?);
+    let bytes = length + image.map_or(0, |image| image.weight() as u64);
+    if registry.admit_change_event(project, bytes) {
+        return Ok(());
+    }
+    Err(ApiError::unavailable(
+        "Too many notifications about this project's changes are waiting for delivery. Try again later.",
+    ))
 }
 
 /// Returns the project whose share limits the caller. Admins have none, and neither has anyone without authentication.

@@ -147,6 +147,37 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn expensive_lists_and_name_lookups_are_shared() {
+    let node = Node::with(|config| {
+        config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
+        config.limits.turn_timeout = Duration::from_millis(10);
+    });
+    let id = node.image(10).await;
+    let shares = &node.api.shares;
+    let import = r#"{"method": {"name": "web-download", "uri": "http://127.0.0.1/"}}"#;
+    let properties = r#"[{"op": "add", "path": "/disk_format", "value": "raw"},
+        {"op": "add", "path": "/container_format", "value": "bare"}]"#;
+    let path = format!("/v2/images/{id}");
+    assert_eq!(
+        node.send(Method::PATCH, &path, properties).await.status(),
+        200
+    );
+    // The filter refuses the import's address with 400.
+    for (greedy, expected) in [("p", [503, 503]), ("another", [200, 400])] {
+        let _all = [&shares.pages, &shares.lookups].map(|semaphores| {
+            let semaphore = semaphores.of(Some(greedy));
+            let permits = semaphore.available_permits() as u32;
+            semaphore.try_acquire_many_owned(permits).unwrap()
+        });
+        let listed = node.get("/v2/images?sort_key=name").await;
+        let imported = node
+            .send(Method::POST, &format!("{path}/import"), import)
+            .await;
+        assert_eq!([listed.status(), imported.status()], expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidden() {
     let node = Node::with(|_| {});
     let shown = node.image(10).await;

@@ -68,3 +68,19 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run(&mut load)?;
     Ok(Outcome::Passed)
 }
+
+/// Stage `authorization`: checks that a node never allows what Glance refuses (`tests/authorization`).
+pub(crate) fn authorization(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    workspace.build()?;
+    let mut script = Command::new("python3");
+    script
+        .arg(workspace.path("tests/authorization/run.py"))
+        .arg("--node")
+        .arg(workspace.binary())
+        .arg("--venv")
+        .arg(tools::glance_venv(workspace)?)
+        .arg("--work")
+        .arg(workspace.folder("authorization")?);
+    command::run(&mut script)?;
+    Ok(Outcome::Passed)
+}

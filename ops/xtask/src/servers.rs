@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Tests a node whose store and data directory are on a small, separate file system that fills up.
-pub(crate) fn full_disk(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap(
             "full-disk",
@@ -31,7 +31,8 @@ pub(crate) fn full_disk(workspace: &Workspace, _budget: Budget) -> Result<Outcom
         "--include-ignored",
         "--nocapture",
     ]);
-    command::run_tests(&mut full, 2, &[])?;
+    full.env("FULL_DISK_ROUNDS", budget.select(("2", "200")));
+    command::run_tests(&mut full, 10, &[])?;
     Ok(Outcome::Passed)
 }
 

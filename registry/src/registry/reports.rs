@@ -37,6 +37,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The settings and reports that this node has not written yet.
 #[derive(Default)]
 pub(super) struct Unwritten {
+    pub(super) shares: Mutex<super::event_shares::EventShares>,
     settings: Mutex<Option<EventSettings>>,
     reports: Mutex<WaitingReports>,
     /// Held while reports are written, so that they enter the queue once and in order.
@@ -86,6 +87,12 @@ impl Registry {
         let is_unwritten = self.unwritten.settings.lock().is_some();
         let queue = self.reader.outbox().queue;
         is_unwritten || queue.is_some_and(|queue| queue.settings.records(event_type))
+    }
+
+    /// Counts a report as dropped.
+    pub(super) fn count_lost_report(&self) {
+        self.unwritten.reports.lock().lost += 1;
+        self.unwritten.wake.notify_one();
     }
 
     /// Adds a report to this node's memory, from where [`Registry::write_reports`] takes it. Never waits.

@@ -284,6 +284,21 @@ async fn a_peer_that_is_killed_during_an_upload_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_freezes_early_or_late_in_an_upload_is_replaced() {
+    let nodes = start_three(|| setup().set("cluster.timeout", "2s")).await;
+    for rest in [1000, 32 * MIB] {
+        let data = random_bytes(FIRST_PART + rest, rest as u64);
+        let id = nodes[0].client().create_queued(json!({})).await;
+        let (connection, peer) = begin_upload(&nodes, &id, &data).await;
+        nodes[peer].signal(glimpse_tests::Signal::STOP);
+        let head = finish_upload(connection, &data).await;
+        assert!(head.starts_with("http/1.1 204"), "{head}");
+        assert_eq!(holders(&nodes, &id, &data), [0, 3 - peer]);
+        nodes[peer].signal(glimpse_tests::Signal::CONT);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
     let mut nodes = start_two(|_| setup()).await;
     let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));

@@ -35,13 +35,13 @@ async fn request_hold(client: &Client, id: &str) -> TestResponse {
     client.call("POST", &path).send().await
 }
 
-async fn hold(client: &Client, id: &str) -> String {
+pub(crate) async fn hold(client: &Client, id: &str) -> String {
     let grant = request_hold(client, id).await.expect(200).json();
     grant["token"].as_str().unwrap().to_owned()
 }
 
 /// Requests a chunk with a hold's token and no other credentials.
-async fn held_chunk(node: &Node, id: &str, token: &str, index: usize) -> TestResponse {
+pub(crate) async fn held_chunk(node: &Node, id: &str, token: &str, index: usize) -> TestResponse {
     let path = format!("/v2/images/{id}/glimpse/v1/hold/chunks?at={index}");
     let holder = node.client().with_header("glimpse-hold", token);
     holder.get(&path).await
@@ -133,14 +133,48 @@ async fn only_a_service_may_hold_an_image_that_is_not_public() {
 }
 
 #[tokio::test]
-async fn all_callers_share_one_hold() {
+async fn each_project_has_one_hold_on_an_image() {
     let node = Setup::trusted().start().await;
     let (id, _) = create_public(&node.client_of(&Persona::admin()), 1).await;
     let first = hold(&node.client_of(&Persona::member("alpha")), &id).await;
     let second = request_hold(&node.client_of(&Persona::member("beta")), &id).await;
     let second = second.expect(200).json();
-    assert_eq!(second["token"], first);
+    assert_ne!(second["token"], first);
+    assert_eq!(
+        hold(&node.client_of(&Persona::member("alpha")), &id).await,
+        first
+    );
     assert!(second["expires_in"].as_u64().unwrap() > 3 * 3600);
+}
+
+#[tokio::test]
+async fn an_operator_sees_held_data_and_ends_the_holds() {
+    let node = eager_reaper().start().await;
+    let admin = node.client_of(&Persona::admin());
+    let (id, _) = create_public(&admin, 1).await;
+    let token = hold(&node.client_of(&Persona::member("alpha")), &id).await;
+    hold(&node.client_of(&Persona::member("beta")), &id).await;
+    admin.remove(&id).await.expect(204);
+    for command in ["status", "doctor"] {
+        let output = node.command(&[command]).await;
+        assert!(
+            output
+                .stdout
+                .contains(&format!("3.00 MiB of deleted or deactivated images: {id}")),
+            "{output:?}"
+        );
+    }
+    let listed = node.command(&["hold", "list", "-o", "json"]).await;
+    let listed: serde_json::Value = serde_json::from_str(&listed.stdout).unwrap();
+    assert_eq!(listed[0]["image"], id);
+    assert_eq!(listed[0]["size"], 3 * MIB);
+    assert_eq!(listed[0]["projects"], json!(["alpha", "beta"]));
+    assert!(node.command(&["hold", "list"]).await.stdout.contains(&id));
+
+    assert_eq!(node.command(&["hold", "end", &id]).await.code, Some(0));
+    held_chunk(&node, &id, &token, 0).await.expect(403);
+    node.wait_for_file_count(0).await;
+    assert_eq!(node.command(&["hold", "end", &id]).await.code, Some(1));
 }
 
 #[tokio::test]

@@ -371,3 +371,27 @@ async fn an_address_beyond_loopback_needs_a_ca_which_init_and_restore_create() {
     );
     assert_eq!(tokens(&restored, "token").await.len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_starts_on_an_empty_disk_founds_no_cluster() {
+    let (mut nodes, _) = three_nodes(|name| {
+        named_setup(
+            crate::cluster::with_long_election_timeout(Setup::new()),
+            name,
+        )
+        .0
+    })
+    .await;
+    let node = &mut nodes[2];
+    node.kill();
+    for lost in [node.data(), node.images()] {
+        std::fs::remove_dir_all(lost).unwrap();
+    }
+    node.spawn();
+    assert!(!node.wait_for_exit().await.success());
+    assert!(
+        node.log().contains("cluster join --replace"),
+        "{}",
+        node.log()
+    );
+}

@@ -6,7 +6,7 @@ mod receiver;
 mod restore;
 mod transfers;
 
-use glimpse_tests::{Database, Node, Setup, eventually};
+use glimpse_tests::{Database, Node, Persona, Setup, eventually};
 use serde_json::json;
 use toml::Table;
 
@@ -333,4 +333,83 @@ async fn a_cluster_records_events_until_its_last_node_has_notifications_off() {
             .then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn unwanted_events_are_not_stored() {
+    let receiver = Receiver::start(REFUSE).await;
+    let mut webhook = receiver.webhook("billing");
+    webhook.insert("events".into(), vec!["image.create"].into());
+    let setup = with_webhooks(Setup::new(), vec![webhook]);
+    let node = setup.set("notifications.max_backlog", 3).start().await;
+    let id = create(&node, "wanted").await;
+    for number in 0..10 {
+        node.client()
+            .tag(&id, &number.to_string())
+            .await
+            .expect(204);
+    }
+    assert_eq!(node.metric("notifications_backlog").await, 1.0);
+    receiver.set_reply(ACCEPT);
+    assert_eq!(receiver.wait_for_events(1).await, ["image.create wanted"]);
+}
+
+#[tokio::test]
+async fn the_backlog_is_shared() {
+    let receiver = Receiver::start(REFUSE).await;
+    let setup = with_webhooks(Setup::trusted(), vec![receiver.webhook("billing")]);
+    let node = setup.set("notifications.max_backlog", 20).start().await;
+    let greedy = node.client_of(&Persona::member("greedy"));
+    let others = [Persona::member("modest"), Persona::admin()].map(|it| node.client_of(&it));
+    others[0].create_queued(json!({"name": "before"})).await;
+    let id = greedy.create_queued(json!({"name": "flood"})).await;
+    let mut statuses = Vec::new();
+    for number in 0..30 {
+        statuses.push(greedy.tag(&id, &number.to_string()).await.status);
+    }
+    assert_eq!(statuses, [[204; 9].as_slice(), &[503; 21]].concat());
+    for other in &others {
+        other.create_queued(json!({"name": "after"})).await;
+    }
+    greedy.remove(&id).await.expect(204);
+    assert_eq!(node.metric("notifications_dropped_total").await, 0.0);
+    receiver.set_reply(ACCEPT);
+    assert_eq!(receiver.wait_for_events(14).await[0], "image.create before");
+    wait_for_backlog(&node, 0.0).await;
+    greedy.create_queued(json!({})).await;
+}
+
+#[tokio::test]
+async fn the_backlog_of_downloads_is_shared() {
+    let receiver = Receiver::start(REFUSE).await;
+    let mut webhook = receiver.webhook("billing");
+    webhook.insert("events".into(), vec!["image.send"].into());
+    let setup = with_webhooks(Setup::trusted(), vec![webhook]);
+    let node = setup.set("notifications.max_backlog", 8).start().await;
+    let admin = node.client_of(&Persona::admin());
+    let id = admin
+        .create_active(json!({"visibility": "public"}), "data")
+        .await;
+    let projects = ["modest"]
+        .into_iter()
+        .chain(["greedy"; 10])
+        .chain(["modest"]);
+    for (number, project) in projects.enumerate() {
+        node.client_of(&Persona::member(project))
+            .download(&id)
+            .await
+            .expect(200);
+        eventually("the event is stored or dropped", async || {
+            let counted = node.metric("notifications_backlog").await
+                + node.metric("notifications_dropped_total").await;
+            (counted == number as f64 + 1.0).then_some(())
+        })
+        .await;
+    }
+    receiver.set_reply(ACCEPT);
+    wait_for_backlog(&node, 0.0).await;
+    let mut messages: Vec<_> = receiver.requests().iter().map(|it| it.message()).collect();
+    messages.dedup();
+    messages.retain(|it| it["payload"]["receiver_tenant_id"] == "modest");
+    assert_eq!(messages.len(), 2);
 }

@@ -262,3 +262,62 @@ async fn policy_explain_shows_the_decision_and_what_decided() {
     assert_eq!(told["from"], "policy.yaml:1");
     assert_eq!(told["checks"]["below"][0]["check"], "role:mine");
 }
+
+#[tokio::test]
+async fn open_rules_let_no_other_project_change_an_image_and_are_reported() {
+    let rules = [
+        "default",
+        "add_image",
+        "modify_image",
+        "delete_image",
+        "upload_image",
+        "deactivate",
+        "reactivate",
+        "publicize_image",
+        "add_image_location",
+        "set_image_location",
+        "delete_image_location",
+    ];
+    let node = node_with(&rules.map(|rule| format!("{rule}: ''\n")).concat()).await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let other = node.client_of(&Persona::member("beta"));
+    let active = owner
+        .create_active(json!({"visibility": "public", "tags": ["old"]}), "data")
+        .await;
+    let queued = owner.create_queued(json!({"visibility": "public"})).await;
+    other
+        .replace(&active, "name", json!("taken"))
+        .await
+        .expect(403);
+    other.tag(&active, "new").await.expect(403);
+    other
+        .delete(&format!("/v2/images/{active}/tags/old"))
+        .await
+        .expect(403);
+    other.post_action(&active, "deactivate").await.expect(403);
+    other.remove(&active).await.expect(403);
+    other.upload(&queued, "data").await.expect(403);
+    other.stage(&queued, "data").await.expect(403);
+    let location = json!({"url": "http://images.example.org/disk"});
+    other
+        .post(&format!("/v2/images/{queued}/locations"), location)
+        .await
+        .expect(403);
+    owner.post_action(&active, "deactivate").await.expect(204);
+    other.post_action(&active, "reactivate").await.expect(403);
+    node.client_of(&Persona::admin())
+        .remove(&active)
+        .await
+        .expect(204);
+
+    let check = node.command(&["check"]).await;
+    let output = check.stdout + &check.stderr;
+    assert!(
+        output.contains("allow every user") && output.contains("`publicize_image`"),
+        "{output}"
+    );
+    assert!(
+        !output.contains("`get_task`") && !output.contains("`add_task`"),
+        "{output}"
+    );
+}

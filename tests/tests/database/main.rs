@@ -6,6 +6,7 @@
 mod alongside_glance;
 mod faults;
 mod galera;
+mod holds;
 mod kills;
 mod migration;
 mod migration_under_load;

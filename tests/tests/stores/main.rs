@@ -11,6 +11,7 @@ mod copies;
 mod data_loss;
 mod glance_interop;
 mod helpers;
+mod holds;
 mod keystone;
 mod leftovers;
 mod lifecycle;

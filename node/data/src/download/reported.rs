@@ -69,6 +69,10 @@ impl<B> Drop for ReportedBody<B> {
         let (project, user) = (event.project.as_deref(), event.user.as_deref());
         let is_complete = self.sent == event.requested;
         let report = Report::download(&event.image, project, user, self.sent, is_complete);
-        event.plane.registry.report(report);
+        let has_projects = event.plane.config.auth.mode != glimpse_config::AuthMode::None;
+        event
+            .plane
+            .registry
+            .report_download(project.filter(|_| has_projects), report);
     }
 }

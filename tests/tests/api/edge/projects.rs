@@ -190,3 +190,28 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
         assert_eq!(download.header("glimpse-subscriber").is_some(), gets_key);
     }
 }
+
+#[tokio::test]
+async fn a_project_with_many_images_evicts_only_its_own() {
+    let mut upstream = Setup::trusted().start().await;
+    let edge = super::edge_setup(&super::url(&upstream)).set("auth.mode", "trusted-headers");
+    let edge = edge.set("edge.max_images", 6).start().await;
+    let mut downloaded = Vec::new();
+    let busy = std::iter::repeat_with(|| Persona::member("busy")).take(20);
+    for persona in [Persona::member("modest"), Persona::admin()]
+        .into_iter()
+        .chain(busy)
+    {
+        let data = random_bytes(1000, downloaded.len() as u64);
+        let id = upstream
+            .client_of(&persona)
+            .create_active(json!({}), data)
+            .await;
+        edge.client_of(&persona).download(&id).await.expect(200);
+        downloaded.push((persona, id));
+    }
+    upstream.kill();
+    for (persona, id) in &downloaded[..2] {
+        edge.client_of(persona).download(id).await.expect(200);
+    }
+}

@@ -221,6 +221,27 @@ async fn a_zstd_window_of_256_mib_is_allowed() {
 }
 
 #[tokio::test]
+async fn only_one_layer_may_have_a_large_window() {
+    let message = "at most --long=26";
+    let nested = zst(&zstd_with_window(28));
+    assert!(expanded(&nested).await.unwrap_err().contains(message));
+    assert!(
+        decoded(&nested, &[Codec::Zstd; 2])
+            .await
+            .unwrap_err()
+            .contains(message)
+    );
+    assert_eq!(
+        expanded(&zst(&zstd_with_window(26))).await.unwrap(),
+        b"disk"
+    );
+    assert_eq!(
+        expanded(&gzip(&zstd_with_window(28))).await.unwrap(),
+        b"disk"
+    );
+}
+
+#[tokio::test]
 async fn deflate_is_decoded_with_and_without_its_zlib_header() {
     let (disk, level) = (disk(), Compression::fast());
     let zlib = read_at_most(&mut ZlibEncoder::new(disk.as_slice(), level), 1 << 24);

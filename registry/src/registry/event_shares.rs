@@ -1,0 +1,76 @@
+//! Keeps one project from pushing the events of other projects out of the backlog while a destination is down.
+//!
+//! Each node counts what each project has added through it. The counts are estimates, and are not stored.
+
+use std::{collections::HashMap, time::Duration};
+
+use super::Registry;
+use crate::{
+    events::{
+        Report,
+        stored::{CHANGES, DOWNLOADS},
+    },
+    image::Timestamp,
+};
+
+/// The counts start again after this time, so that a destination that stays down locks no project out.
+const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The number and the size in bytes of the events that each project has added to each log in this period.
+#[derive(Default)]
+pub(super) struct EventShares {
+    began: Timestamp,
+    added: [HashMap<String, (u64, u64)>; 2],
+}
+
+impl Registry {
+    /// Counts the event of a change that a project is about to make, with a payload of about `bytes`. Returns false
+    /// instead if the project has filled half of the backlog.
+    #[doc(hidden)]
+    pub fn admit_change_event(&self, project: &str, bytes: u64) -> bool {
+        self.admit_event(CHANGES, project, bytes)
+    }
+
+    /// Like [`Self::report`] for a download. Counts the event as dropped if the project has filled half of the backlog.
+    #[doc(hidden)]
+    pub fn report_download(&self, project: Option<&str>, report: Report) {
+        let bytes = report.payload.len() as u64;
+        if project.is_none_or(|project| self.admit_event(DOWNLOADS, project, bytes)) {
+            self.report(report);
+        } else {
+            self.count_lost_report();
+        }
+    }
+
+    fn admit_event(&self, log: usize, project: &str, bytes: u64) -> bool {
+        let outbox = self.reader.outbox();
+        let Some(queue) = &outbox.queue else {
+            return true;
+        };
+        let span = outbox.spans[log];
+        let nodes = self.status().members.len().max(1) as u64;
+        let now = self.clock();
+        let mut shares = self.unwritten.shares.lock();
+        if Duration::from_micros(now.0.abs_diff(shares.began.0)) > PERIOD {
+            *shares = EventShares {
+                began: now,
+                ..EventShares::default()
+            };
+        }
+        let own = shares.added[log].entry(project.to_owned()).or_default();
+        // Delivered events no longer count.
+        *own = (own.0.min(span.events()), own.1.min(span.bytes));
+        let is_over = |own: u64, total: u64, limit: u64| {
+            let half = limit.div_ceil(2);
+            total >= half && own.saturating_mul(nodes) >= half
+        };
+        let limits = &queue.settings;
+        if is_over(own.0, span.events(), limits.max_events)
+            || is_over(own.1, span.bytes, limits.max_bytes)
+        {
+            return false;
+        }
+        *own = (own.0 + 1, own.1.saturating_add(bytes));
+        true
+    }
+}

@@ -1,0 +1,163 @@
+//! Tests that no ordinary mistake takes the last whole copy of an image away.
+
+use std::fs;
+
+use glimpse_tests::{Node, Setup, eventually, random_bytes};
+use serde_json::json;
+
+use crate::{
+    cluster::{start_each, with_long_election_timeout},
+    durable_uploads::holders,
+};
+
+/// Returns the ID of an image that has a copy in each store.
+async fn create_in_all_stores(node: &Node) -> String {
+    let client = node.client();
+    let id = client.create_active(json!({}), "data").await;
+    let copy = json!({"method": {"name": "copy-image"}, "all_stores": true});
+    client.import(&id, copy).await.expect(202);
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
+    id
+}
+
+#[tokio::test]
+async fn a_copy_is_not_deleted_from_a_store_if_the_other_is_missing_or_short() {
+    let node = Setup::new().add_file_store("other").start().await;
+    let id = create_in_all_stores(&node).await;
+    let other_copy = node.files_of("other").remove(0);
+    let path = format!("/v2/stores/local/{id}");
+    fs::remove_file(&other_copy).unwrap();
+    node.client().delete(&path).await.expect(409);
+    fs::write(&other_copy, "da").unwrap();
+    let refused = node.client().delete(&path).await.expect(409);
+    assert!(
+        refused.text().contains("no other copy is whole"),
+        "{refused:?}"
+    );
+    fs::write(&other_copy, "data").unwrap();
+    node.client().delete(&path).await.expect(204);
+    node.wait_for_file_count(0).await;
+    assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
+}
+
+#[tokio::test]
+async fn the_reaper_restores_a_deleted_copy_if_the_other_is_corrupt() {
+    let setup = Setup::new().set("workers.reaper.interval", "50ms");
+    let node = setup.add_file_store("other").start().await;
+    let id = create_in_all_stores(&node).await;
+    let other_copy = node.files_of("other").remove(0);
+    fs::remove_file(&other_copy).unwrap();
+    fs::write(&other_copy, "dada").unwrap();
+    let client = node.client();
+    client
+        .delete(&format!("/v2/stores/local/{id}"))
+        .await
+        .expect(204);
+    eventually("the copy is back in the record", async || {
+        client
+            .show(&id)
+            .await
+            .field("stores")
+            .contains("local")
+            .then_some(())
+    })
+    .await;
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_not_removed_while_one_image_among_many_lacks_its_other_copy() {
+    let setup = || with_long_election_timeout(Setup::new()).set("workers.replicator.poll", "1d");
+    let nodes = start_each(3, setup).await;
+    let data = random_bytes(1000, 1);
+    let mut ids = Vec::new();
+    for _ in 0..15 {
+        ids.push(
+            nodes[0]
+                .client()
+                .create_active(json!({}), data.clone())
+                .await,
+        );
+    }
+    ids.sort();
+    let sole = &ids[7];
+    let peer = holders(&nodes, sole, &data)[1];
+    fs::remove_file(nodes[peer].images().join(sole)).unwrap();
+    let refused = nodes[2].command(&["cluster", "remove", "node-0"]).await;
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(
+        refused
+            .stderr
+            .contains(&format!("the data of image {sole}")),
+        "{refused:?}"
+    );
+    let forced = nodes[2]
+        .command(&["cluster", "remove", "node-0", "--lose-data"])
+        .await;
+    assert!(
+        forced.code == Some(0) && forced.stderr.contains(sole),
+        "{forced:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_configuration_that_drops_the_store_of_an_image_is_refused() {
+    let mut node = Setup::new().start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    let archive = node.folder().join("archive");
+    let images = node.images();
+    node.configure_store("name", "archive");
+    node.configure_store("path", archive.to_str().unwrap());
+    node.write_config_file();
+    let message = "store \"local\" is no longer configured, but has the only data of 1 image";
+    for _ in ["running", "stopped"] {
+        let check = node.command(&["check"]).await;
+        assert!(check.code == Some(1) && (check.stdout + &check.stderr).contains(message));
+        if node.is_running() {
+            node.stop().await;
+        }
+    }
+    node.spawn();
+    assert!(!node.wait_for_exit().await.success());
+    assert!(node.log().contains(message), "{}", node.log());
+
+    node.configure_store("name", "local");
+    node.configure_store("path", images.to_str().unwrap());
+    node.restart().await;
+    assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
+    node.client().remove(&id).await.expect(204);
+    node.stop().await;
+    node.configure_store("name", "archive");
+    node.configure_store("path", archive.to_str().unwrap());
+    node.restart().await;
+    node.client().create_active(json!({}), "data").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn images_that_cannot_be_downloaded_are_counted() {
+    let setup =
+        || crate::repair::with_fast_workers(crate::node_local_stores::with_one_copy(Setup::new()));
+    let mut nodes = start_each(3, setup).await;
+    nodes[0]
+        .client()
+        .create_active(json!({}), "available")
+        .await;
+    nodes[2]
+        .client()
+        .create_active(json!({}), "unavailable")
+        .await;
+    let wait_for = async |node: &Node, count: f64| {
+        eventually("the number of unavailable images", async || {
+            (node.metric("images_unavailable").await == count).then_some(())
+        })
+        .await;
+    };
+    nodes[2].kill();
+    wait_for(&nodes[0], 1.0).await;
+    for command in ["status", "doctor"] {
+        let output = nodes[0].command(&[command]).await;
+        assert!(output.stdout.contains("cannot be downloaded"), "{output:?}");
+    }
+    nodes[2].restart().await;
+    wait_for(&nodes[0], 0.0).await;
+}

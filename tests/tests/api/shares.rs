@@ -1,0 +1,256 @@
+//! Tests that a project at its maximum of a shared resource leaves enough for another project and for an admin.
+
+use futures_util::future::join_all;
+use glimpse_tests::{
+    Client, Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes,
+};
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+
+/// The project that takes all it can.
+const GREEDY: &str = "greedy";
+
+fn greedy(node: &Node) -> Client {
+    node.client_of(&Persona::member(GREEDY))
+}
+
+fn others(node: &Node) -> [Client; 2] {
+    [Persona::member("modest"), Persona::admin()].map(|persona| node.client_of(&persona))
+}
+
+/// Sends the head of a request of the greedy project, and leaves the connection open.
+pub(crate) async fn begin_request(node: &Node, line: &str, headers: &str) -> RawConnection {
+    let identity = Persona::member(GREEDY).headers().into_iter();
+    let identity: String = identity
+        .map(|(name, value)| format!("{name}: {value}\r\n"))
+        .collect();
+    let mut connection = RawConnection::connect(&node.address()).await;
+    let head = format!("{line} HTTP/1.1\r\nhost: a\r\n{identity}{headers}\r\n");
+    assert!(connection.send(head).await);
+    connection
+}
+
+fn allowing_loopback() -> Setup {
+    Setup::trusted()
+        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+}
+
+async fn import_from(client: &Client, url: &str) -> (String, u16) {
+    let id = client.create_queued(json!({})).await;
+    let method = json!({"method": {"name": "web-download", "uri": url}});
+    let status = client.import(&id, method).await.status;
+    (id, status)
+}
+
+#[tokio::test]
+async fn upload_slots_are_shared() {
+    let node = Setup::trusted()
+        .set("limits.concurrent_uploads", 2)
+        .set("limits.concurrent_uploads_per_project", 1)
+        .start()
+        .await;
+    let client = greedy(&node);
+    let id = client.create_queued(json!({})).await;
+    let headers = "content-type: application/octet-stream\r\ncontent-length: 100\r\n";
+    let _stalled = begin_request(&node, &format!("PUT /v2/images/{id}/file"), headers).await;
+    client.wait_for_status(&id, "saving").await;
+    let refused = client.create_queued(json!({})).await;
+    client.upload(&refused, "data").await.expect(503);
+    for other in others(&node) {
+        other.create_active(json!({}), "data").await;
+    }
+}
+
+#[tokio::test]
+async fn download_slots_are_shared_also_by_reads_with_a_hold() {
+    let node = Setup::trusted()
+        .set("limits.concurrent_downloads", 8)
+        .set("limits.concurrent_downloads_per_project", 1)
+        .start()
+        .await;
+    let public = json!({"visibility": "public"});
+    let id = others(&node)[1]
+        .create_active(public, random_bytes(32 * MIB, 1))
+        .await;
+    let token = crate::holds::hold(&greedy(&node), &id).await;
+    let mut stalled = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
+    assert!(stalled.head().await.unwrap().starts_with("HTTP/1.1 200"));
+    greedy(&node).download(&id).await.expect(503);
+    crate::holds::held_chunk(&node, &id, &token, 0)
+        .await
+        .expect(503);
+    for other in others(&node) {
+        other.download(&id).await.expect(200);
+        let token = crate::holds::hold(&other, &id).await;
+        eventually("a read with the hold", async || {
+            let read = crate::holds::held_chunk(&node, &id, &token, 0).await;
+            (read.status == 200).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn resumable_uploads_are_shared() {
+    let node = Setup::trusted()
+        .set("limits.resumable_uploads", 8)
+        .start()
+        .await;
+    let begin = async |client: &Client| {
+        let id = client.create_queued(json!({})).await;
+        let upload = client.file(&id).header("upload-complete", "?0");
+        upload.body("part").send().await.status
+    };
+    for expected in [201, 201, 201, 201, 201, 201, 503] {
+        assert_eq!(begin(&greedy(&node)).await, expected);
+    }
+    for other in others(&node) {
+        assert_eq!(begin(&other).await, 201);
+    }
+}
+
+#[tokio::test]
+async fn staging_is_shared_also_after_a_restart() {
+    let mut node = Setup::trusted()
+        .set("import.staging_size", "4MiB")
+        .set("limits.reserve_step", "1MiB")
+        .start()
+        .await;
+    let client = greedy(&node);
+    let staged = client.create_queued(json!({})).await;
+    client
+        .stage(&staged, random_bytes(2 * MIB, 1))
+        .await
+        .expect(204);
+    let declared = client.create_queued(json!({})).await;
+    let upload = client.file(&declared).header("upload-complete", "?0");
+    upload
+        .header("upload-length", &MIB.to_string())
+        .send()
+        .await
+        .expect(201);
+    let refused = client.create_queued(json!({})).await;
+    for _ in 0..2 {
+        client.stage(&refused, "data").await.expect(413);
+        for other in others(&node) {
+            let id = other.create_queued(json!({})).await;
+            other.stage(&id, random_bytes(MIB / 8, 2)).await.expect(204);
+        }
+        node.kill();
+        node.restart().await;
+    }
+    client.remove(&staged).await.expect(204);
+    eventually("room for the project", async || {
+        (client.stage(&refused, "data").await.status == 204).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn open_tasks_and_running_imports_are_shared() {
+    let origin = Origin::start().await;
+    origin.put("image", random_bytes(MIB, 1));
+    let setup = allowing_loopback().set("import.max_jobs", 8);
+    let node = setup.set("outbound.idle_timeout", "10m").start().await;
+    let stalled = origin.faulty("stall:1", "image");
+    for expected in [202, 202, 202, 202, 503] {
+        assert_eq!(import_from(&greedy(&node), &stalled).await.1, expected);
+    }
+    for other in others(&node) {
+        let (id, status) = import_from(&other, &origin.url("image")).await;
+        assert_eq!(status, 202);
+        other.wait_for_status(&id, "active").await;
+    }
+}
+
+#[tokio::test]
+async fn json_memory_is_shared() {
+    let node = Setup::trusted()
+        .set("limits.page_size", "64KiB")
+        .set("limits.image_properties_size", "64KiB")
+        .set("limits.json_memory", "2MiB")
+        .start()
+        .await;
+    let mut stalled = begin_request(&node, "POST /v2/images", "content-length: 1000000\r\n").await;
+    stalled.send(" ".repeat(900_000)).await;
+    eventually("the body is counted", async || {
+        (node.metric("http_held_bytes").await > 900_000.0).then_some(())
+    })
+    .await;
+    let create = async |client: &Client| {
+        let padded = format!("{}{{}}", " ".repeat(600_000));
+        client
+            .call("POST", "/v2/images")
+            .body(padded)
+            .send()
+            .await
+            .status
+    };
+    assert_eq!(create(&greedy(&node)).await, 503);
+    for other in others(&node) {
+        assert_eq!(create(&other).await, 201);
+    }
+    drop(stalled);
+    eventually("room for the project", async || {
+        (create(&greedy(&node)).await == 201).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn manifest_builds_are_shared() {
+    let origin = Origin::start().await;
+    origin.put("image", random_bytes(2 * MIB, 1));
+    let node = allowing_loopback()
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+        .set("outbound.idle_timeout", "10m")
+        .set("cache.manifest_rebuild_queue", 4)
+        .start()
+        .await;
+    let add = async |client: &Client, url: String| {
+        let id = client.create_queued(json!({})).await;
+        let location: Value = json!({"url": url, "metadata": {}});
+        let patch = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+        client.patch(&id, patch).await.expect(200);
+        id
+    };
+    let mut stalled = Vec::new();
+    for number in 0..2 {
+        let id = add(
+            &greedy(&node),
+            origin.faulty(&format!("stall:{}", MIB + MIB / 2 + number), "image"),
+        )
+        .await;
+        let mut download = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
+        assert!(download.head().await.unwrap().starts_with("HTTP/1.1 200"));
+        stalled.push(download);
+    }
+    let refused = add(&greedy(&node), origin.faulty("stall:1", "image")).await;
+    greedy(&node).download(&refused).await.expect(503);
+    for (number, other) in others(&node).iter().enumerate() {
+        origin.put(&number.to_string(), "data");
+        let id = add(other, origin.url(&number.to_string())).await;
+        assert_eq!(other.download(&id).await.expect(200).text(), "data");
+    }
+}
+
+#[tokio::test]
+async fn store_space_is_shared_if_a_quota_is_set() {
+    let node = Setup::trusted()
+        .set("limits.user_storage_quota", "1MiB")
+        .start()
+        .await;
+    let client = greedy(&node);
+    client.create_active(json!({}), random_bytes(MIB, 1)).await;
+    let refused = client.create_queued(json!({})).await;
+    client.upload(&refused, "data").await.expect(413);
+    join_all(
+        others(&node)
+            .iter()
+            .map(|other| other.create_active(json!({}), "data")),
+    )
+    .await;
+}

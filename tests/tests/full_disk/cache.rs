@@ -1,0 +1,69 @@
+//! Tests that the disk cache gives up its space on a disk that it shares with a store and with staging.
+
+use glimpse_tests::{Node, Setup, SmallDisk, eventually, random_bytes};
+use serde_json::json;
+
+use crate::MIB;
+
+/// Starts a node on one disk of 96 MiB, with an image of 24 MiB in the store and in the cache.
+async fn start_with_cached_image() -> (Node, SmallDisk) {
+    let setup = Setup::new();
+    let disk = SmallDisk::mount(setup.folder().join("data"), "96m");
+    let images = setup.folder().join("data/images");
+    let node = setup
+        .store("path", images.to_str().unwrap())
+        .set("node.keep_free", "16MiB")
+        .set("cache.keep_free", "16MiB")
+        .set("cache.size", "32MiB")
+        .set("cache.memory", "0")
+        .set("registry.segment_size", "4MiB")
+        .start()
+        .await;
+    let id = node
+        .client()
+        .create_active(json!({}), random_bytes(24 * MIB, 1))
+        .await;
+    eventually("the image is cached", async || {
+        node.client().download(&id).await.expect(200);
+        (cache_bytes(&node) >= 24 * MIB).then_some(())
+    })
+    .await;
+    (node, disk)
+}
+
+fn cache_bytes(node: &Node) -> usize {
+    use std::os::unix::fs::MetadataExt as _;
+    let segments = node.data().join("cache/segments").read_dir().unwrap();
+    segments
+        .map(|file| file.unwrap().metadata().unwrap().blocks() as usize * 512)
+        .sum()
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn the_cache_makes_room_for_an_upload_and_for_staging() {
+    for route in ["file", "stage"] {
+        let (node, _disk) = start_with_cached_image().await;
+        let client = node.client();
+        let id = client.create_queued(json!({})).await;
+        let upload = client.call("PUT", &format!("/v2/images/{id}/{route}"));
+        let upload = upload.header("content-type", "application/octet-stream");
+        upload
+            .body(random_bytes(36 * MIB, 2))
+            .send()
+            .await
+            .expect(204);
+        assert!(cache_bytes(&node) < 24 * MIB);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn clearing_the_cache_frees_the_disk() {
+    let (node, _disk) = start_with_cached_image().await;
+    node.client().delete("/v2/cache").await.expect(204);
+    eventually("an empty cache", async || {
+        (cache_bytes(&node) == 0).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,170 @@
+//! Tests that a registry whose disk fills up refuses writes in time, and keeps serving reads and deletions.
+
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Node, Persona, Random, Setup, SmallDisk, eventually, free_port};
+use serde_json::{Value, json};
+
+/// How many clients write at once.
+const WRITERS: usize = 4;
+
+/// Returns a configuration in which everything is small, and the disk for its data directory.
+fn on_small_disk(setup: Setup) -> (Setup, SmallDisk) {
+    let disk = SmallDisk::mount(setup.folder().join("data"), "64m");
+    let setup = setup
+        .set("cache.size", "4MiB")
+        .set("node.keep_free", "0")
+        .set("registry.segment_size", "4MiB")
+        .set("registry.checkpoint_size", "1MiB");
+    (setup, disk)
+}
+
+/// Returns properties of any size up to the largest record.
+fn random_properties(random: &mut Random) -> Value {
+    let length = 1 << random.below(16);
+    let length = length + random.below(length).min(27_000);
+    let properties =
+        (0..=random.below(16)).map(|number| (format!("p{number}"), json!("x".repeat(length))));
+    Value::Object(properties.collect())
+}
+
+/// Creates and changes images until several writes in a row are refused. Returns the IDs of the images.
+async fn write_until_full(client: Client, mut random: Random) -> Vec<String> {
+    let mut ids: Vec<String> = Vec::new();
+    let mut refusals = 0;
+    while refusals < 5 {
+        let response = match random.below(4) {
+            0 if !ids.is_empty() => {
+                client
+                    .tag(
+                        &ids[random.below(ids.len())],
+                        &random.below(100).to_string(),
+                    )
+                    .await
+            }
+            1 if !ids.is_empty() => {
+                let value = "y".repeat(random.below(60_000));
+                let patch = json!([{"op": "add", "path": "/more", "value": value}]);
+                client.patch(&ids[random.below(ids.len())], patch).await
+            }
+            _ => client.create(random_properties(&mut random)).await,
+        };
+        match response.status {
+            201 => ids.push(response.field("id")),
+            200 | 204 => {}
+            503 => {
+                refusals += usize::from(response.text().contains("disk"));
+                continue;
+            }
+            _ => panic!("{response:?}"),
+        }
+        refusals = 0;
+    }
+    ids
+}
+
+async fn wait_for_status(
+    what: &str,
+    status: u16,
+    request: impl AsyncFn() -> glimpse_tests::TestResponse,
+) {
+    eventually(what, async || {
+        (request().await.status == status).then_some(())
+    })
+    .await;
+}
+
+/// Fills the disks of a new cluster, restarts it, deletes all images, and expects room for a new one.
+async fn fill_and_recover(count: usize, random: &mut Random) {
+    let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
+    let setups = (0..count).map(|number| match count {
+        1 => on_small_disk(Setup::new()),
+        _ => on_small_disk(Setup::new().member(&ports, number)),
+    });
+    let (setups, _disks): (Vec<_>, Vec<_>) = setups.unzip();
+    let mut nodes: Vec<Node> = join_all(setups.into_iter().map(Setup::start)).await;
+    let writers = nodes.iter().cycle().take(WRITERS);
+    let writers = writers
+        .map(|node| write_until_full(node.client(), Random::new(random.below(usize::MAX) as u64)));
+    let ids = join_all(writers).await.concat();
+    for node in &mut nodes {
+        assert!(node.is_running(), "{}", node.log());
+        node.kill();
+    }
+    join_all(nodes.iter_mut().map(Node::restart)).await;
+    for (id, node) in ids.iter().zip(nodes.iter().cycle()) {
+        let client = node.client();
+        wait_for_status("a read", 200, async || client.show(id).await).await;
+        eventually("a deletion", async || {
+            matches!(client.remove(id).await.status, 204 | 404).then_some(())
+        })
+        .await;
+    }
+    for node in &mut nodes {
+        let client = node.client();
+        wait_for_status("a write", 201, async || client.create(json!({})).await).await;
+        assert!(!node.log().contains("damage"), "{}", node.log());
+    }
+}
+
+/// Runs `FULL_DISK_ROUNDS` rounds, by default two. `FULL_DISK_SEED` replays the writes.
+async fn run_rounds(nodes: usize) {
+    let rounds = std::env::var("FULL_DISK_ROUNDS").map_or(2, |it| it.parse().unwrap());
+    let mut random = Random::from_env("FULL_DISK_SEED");
+    for round in 1..=rounds {
+        fill_and_recover(nodes, &mut random).await;
+        println!("{nodes} nodes: round {round} of {rounds} passed");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn one_node_survives_random_writes_that_fill_its_disk() {
+    run_rounds(1).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn three_nodes_survive_random_writes_that_fill_their_disks() {
+    run_rounds(3).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
+    let (setup, disk) = on_small_disk(Setup::new());
+    let mut node = setup.start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), "data").await;
+    node.kill();
+    disk.fill();
+    node.restart().await;
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+    client.create(json!({})).await.expect(503);
+    let status = node.command(&["status"]).await.stdout;
+    assert!(status.contains("disk is nearly full"), "{status}");
+    client.remove(&id).await.expect(204);
+    disk.free();
+    wait_for_status("a write", 201, async || client.create(json!({})).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn registry_space_is_shared() {
+    let (setup, _disk) = on_small_disk(Setup::trusted());
+    let node = setup.start().await;
+    let greedy = node.client_of(&Persona::member("greedy"));
+    let large = json!({"text": "x".repeat(60_000)});
+    let refused = loop {
+        let response = greedy.create(large.clone()).await;
+        if response.status != 201 {
+            break response.expect(503);
+        }
+    };
+    assert!(refused.text().contains("share"), "{refused:?}");
+    for other in [Persona::member("modest"), Persona::admin()] {
+        node.client_of(&other)
+            .create(large.clone())
+            .await
+            .expect(201);
+    }
+}
