@@ -51,7 +51,8 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
         ),
         Scope::Anonymous => (None, None),
     };
-    let mut seen = vec![visibility(Visibility::Public), owner(None)];
+    // As in Glance, images without an owner are open to everyone who knows their ID, but that does not list them.
+    let mut seen = vec![visibility(Visibility::Public)];
     seen.extend(shared);
     Some(match wanted {
         VisibilityFilter::Default => {

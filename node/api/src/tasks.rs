@@ -149,6 +149,14 @@ pub(crate) async fn create(
     let Some(Value::Object(properties)) = input.get("image_properties") else {
         return bad(incomplete);
     };
+    let owner = properties.get("owner");
+    if !context.is_admin
+        && owner.is_some_and(|owner| owner.as_str() != context.project_id.as_deref())
+    {
+        return Err(ApiError::forbidden(
+            "You are not permitted to import into an image that you do not own.",
+        ));
+    }
     import::check_uri(api, context, uri).await?;
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
@@ -216,8 +224,8 @@ pub(crate) async fn cancel(app: &ApiState, context: &Context, id: &str) -> ApiRe
     Ok(responses::no_content())
 }
 
-/// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
-/// task's project and admins, because its input may contain secrets such as a download URL. Glance shows all tasks.
+/// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the task's project and
+/// to admins, because its input may contain secrets such as a download URL.
 pub(crate) async fn list_for_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let image = authorize::find_current(app, context, id).await?;
     if !authorize::allows(&app.policy, "get_image", context, &image) {
@@ -225,11 +233,7 @@ pub(crate) async fn list_for_image(app: &ApiState, context: &Context, id: &str) 
     }
     let limit = app.config.limits.api_limit_max;
     let tasks = app.registry.read_local().image_tasks(image.id, limit)?;
-    let owner = &image.attributes.owner;
-    let is_owner = owner.is_some() && context.project_id == *owner;
-    let visible = tasks
-        .iter()
-        .filter(|task| is_owner || may_see_task(context, task));
+    let visible = tasks.iter().filter(|task| may_see_task(context, task));
     let tasks: Vec<Value> = visible.map(task_view::render_row).collect();
     responses::budgeted_value(app, &json!({ "tasks": tasks }))
 }

@@ -78,7 +78,6 @@ impl Oracle<'_> {
         let seen = admin
             || own
             || invited
-            || a.owner.is_none()
             || matches!(a.visibility, Visibility::Public | Visibility::Community);
         let wanted = match query.visibility {
             VisibilityFilter::All => true,

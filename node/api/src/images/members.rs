@@ -175,11 +175,7 @@ fn look_up(
 /// Returns whether the caller may see this member of the image. The owner and admins see all members, and any other
 /// project only itself. As in Glance, the policy rule `get_member` can hide more members but not reveal more.
 fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
-    let is_involved = context.project_id.as_deref().is_some_and(|project| {
-        project == member || image.attributes.owner.as_deref() == Some(project)
-    });
-    (context.is_admin || is_involved)
-        && authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
+    authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
 }
 
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an

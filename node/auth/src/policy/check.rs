@@ -140,6 +140,8 @@ impl CallerAttribute {
 /// An attribute of the object being accessed (the policy target), which a rule names as `%(name)s`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Attribute {
+    ProjectId,
+    /// The same value as `ProjectId`, but only images have it.
     Owner,
     Visibility,
     MemberId,
@@ -168,7 +170,8 @@ impl Attribute {
 
     pub(super) fn parse(name: &str) -> Self {
         match name {
-            "project_id" | "owner" => Self::Owner,
+            "project_id" => Self::ProjectId,
+            "owner" => Self::Owner,
             "visibility" => Self::Visibility,
             "member_id" | "member" => Self::MemberId,
             "id" | "image_id" => Self::Id,
@@ -178,7 +181,8 @@ impl Attribute {
 
     pub(super) fn as_str(&self) -> &str {
         match self {
-            Self::Owner => "project_id",
+            Self::ProjectId => "project_id",
+            Self::Owner => "owner",
             Self::Visibility => "visibility",
             Self::MemberId => "member_id",
             Self::Id => "id",
@@ -189,7 +193,7 @@ impl Attribute {
     /// Returns the attribute's value as text, or `None` if it is missing or null in the target.
     fn value_in<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
         match self {
-            Self::Owner => target.owner.map(Cow::Borrowed),
+            Self::ProjectId | Self::Owner => target.owner.map(Cow::Borrowed),
             Self::Visibility => target.visibility.map(Cow::Borrowed),
             Self::MemberId => target.member_id.map(Cow::Borrowed),
             Self::Id => target.id.map(|id| id.to_string().into()),
@@ -204,7 +208,7 @@ impl Attribute {
                 Self::IMAGE_ATTRIBUTES.contains(&&**name)
                     || image.attributes.properties.contains_key(&**name)
             }
-            Self::Owner => true,
+            Self::ProjectId | Self::Owner => true,
             Self::Visibility | Self::MemberId | Self::Id => false,
         });
         exists && self.value_in(target).is_none()
@@ -252,7 +256,16 @@ pub(super) enum Part {
     Attribute(Attribute),
 }
 
+/// Returns false for the rules whose target has a `project_id` in Glance, but no `owner`.
+fn has_owner(rule: &str) -> bool {
+    rule != "get_images" && !rule.contains("metadef")
+}
+
 impl Template {
+    fn names_owner(&self) -> bool {
+        self.0.contains(&Part::Attribute(Attribute::Owner))
+    }
+
     /// Returns true for the literal `None`, which matches a null attribute of the caller.
     fn is_none_literal(&self) -> bool {
         matches!(&*self.0, [Part::Literal(text)] if &**text == "None")
@@ -351,6 +364,7 @@ impl Check {
             Self::Rule(index) => return eval.rules.rule(*index)?.check.evaluate(eval),
             Self::Role(name) => any_role(&context.roles, name, target),
             Self::Remote(url) => return eval.remote?.evaluate(&url.url(target)?, eval),
+            Self::Equal(_, matched) if matched.names_owner() && !has_owner(eval.rule) => false,
             Self::Equal(Subject::Literal(text), matched) => {
                 matched.expands_to(text, target, eq_exact)
                     || (&**text == "None" && matched.is_null(target))

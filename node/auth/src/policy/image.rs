@@ -153,7 +153,15 @@ pub fn check_create(
         ..Target::default()
     };
     enforce(policy, "add_image", context, &target)?;
-    visibility_rule(visibility).map_or(Ok(()), |rule| enforce(policy, rule, context, &target))
+    let is_own = owner.is_none() || owner == context.project_id.as_deref();
+    match visibility_rule(visibility) {
+        Some(rule) => enforce(policy, rule, context, &target),
+        None if is_own || context.is_admin => Ok(()),
+        // As in Glance, whatever the rules say, nobody creates an image that they could not see.
+        None => Err(Denied::Forbidden(
+            "the image would belong to another project".to_owned(),
+        )),
+    }
 }
 
 /// Enforces a rule that is not about a specific image, such as `get_images`, `stores_info_detail`, `tasks_api_access`
@@ -167,8 +175,8 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
     enforce(policy, rule, context, &target)
 }
 
-/// Enforces `get_member`, `modify_member` or `delete_member` on the member record of `member_id`. If `get_member`
-/// denies access, the result is 404, so that a member project cannot learn who else is a member.
+/// Enforces `get_member`, `modify_member` or `delete_member` on the member record of `member_id`. The result is 404
+/// if `get_member` denies access, and for the records of other members, so that a member cannot learn who else is one.
 pub fn check_member(
     policy: &Policy,
     rule: &str,
@@ -178,13 +186,10 @@ pub fn check_member(
     member_id: &str,
 ) -> Result<(), Denied> {
     check(policy, VISIBILITY_RULE, context, image, is_member)?;
-    // As in Glance, `%(member_id)s` is never the owner, even if it has added itself as a member.
-    let is_owner = image.attributes.owner.as_deref() == Some(member_id);
-    let target = Target {
-        member_id: Some(member_id).filter(|_| !is_owner),
-        ..target(context, image, is_member)
-    };
-    if !policy.allows("get_member", context, &target) {
+    let target = target(context, image, is_member);
+    let project = context.project_id.as_deref();
+    let is_involved = project == Some(member_id) || (project.is_some() && project == target.owner);
+    if !((context.is_admin || is_involved) && policy.allows("get_member", context, &target)) {
         return Err(Denied::NotFound);
     }
     enforce(policy, rule, context, &target)
@@ -221,11 +226,13 @@ const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
     }
 }
 
-/// Builds the policy target for an image. `%(member_id)s` is the caller's project if the image is shared with it. An
-/// ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
+/// Builds the policy target for an image. `%(member_id)s` is the caller's project if it sees the image as a
+/// shared one of another project. An ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
 fn target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
     let attributes = &image.attributes;
-    let member = is_member && attributes.visibility == Visibility::Shared;
+    let member = (is_member || context.is_admin)
+        && attributes.visibility == Visibility::Shared
+        && context.project_id != attributes.owner;
     Target {
         owner: attributes.owner.as_deref(),
         visibility: Some(attributes.visibility.as_str()),

@@ -20,12 +20,9 @@ pub fn is_visible(context: &Context, namespace: &Namespace) -> bool {
         || attributes.owner == context.project_id
 }
 
-/// Returns true if a listing shows the namespace to the caller. As in Glance, a private namespace without an owner is
-/// listed only for admins.
+/// Returns true if a listing shows the namespace to the caller.
 pub fn is_listed(policy: &Policy, context: &Context, namespace: &Namespace) -> bool {
-    let attributes = &namespace.attributes;
-    (context.is_admin || attributes.public || attributes.owner.is_some())
-        && is_visible(context, namespace)
+    is_visible(context, namespace)
         && rule_allows(policy, "get_metadef_namespace", context, namespace)
 }
 

@@ -46,7 +46,7 @@ pub struct Target<'a> {
     pub owner: Option<&'a str>,
     /// `%(visibility)s`: the object's visibility.
     pub visibility: Option<&'a str>,
-    /// `%(member_id)s`: the caller's project if it is a member, or the member that the request is about.
+    /// `%(member_id)s`: the caller's project if it is a member.
     pub member_id: Option<&'a str>,
     /// `%(id)s`: the image ID.
     pub id: Option<ImageId>,
