@@ -71,6 +71,7 @@ def _type_lines(path: str, item: Json, renderer: Renderer) -> Iterator[str]:
         head += _fields(inner["kind"], renderer)
     else:
         members = inner["variants" if kind == "enum" else "fields"]
+        head += " { .. }" * inner.get("has_stripped_variants", False)
     yield head + generics.where_clause() + " #[non_exhaustive]" * ("non_exhaustive" in item["attrs"])
     for member in (items[member] for member in members):
         is_required = kind == "trait" and not member["inner"].get("function", {}).get("has_body")
@@ -134,5 +135,6 @@ def _fields(shape: Json, renderer: Renderer) -> str:
     if kind == "tuple":
         return f"({', '.join(map(field_type, inner))})"
     if kind == "struct":
-        return " { " + ", ".join(f"{items[field]['name']}: {field_type(field)}" for field in inner["fields"]) + " }"
+        fields = [f"{items[field]['name']}: {field_type(field)}" for field in inner["fields"]]
+        return " { " + ", ".join(fields + [".."] * inner["has_stripped_fields"]) + " }"
     return ""

@@ -26,7 +26,7 @@ Test = Callable[[Packages], None]
 
 # The groups run in parallel, and the tests of a group in order.
 GROUPS: list[list[Test]] = [
-    [service.the_deb_installs_serves_upgrades_and_keeps_its_data, service.the_deb_upgrades_the_last_release],
+    [service.the_deb_installs_serves_upgrades_and_keeps_its_data],
     [archives.the_deb_is_complete_and_passes_lintian],
     [
         archives.the_rpm_is_complete_and_installs,
@@ -67,16 +67,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for option, meaning in (
         ("--binary", "the glimpse binary"),
-        ("--release-binary", "the glimpse binary of the last release"),
         ("--helm", "the helm binary"),
         ("--dir", "a directory on a disk, in which the Debian trees are kept"),
     ):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
-    parser.add_argument("--release", required=True, metavar="COMMIT", help="the last release")
+    parser.add_argument("--release", metavar="COMMIT", help="the last release; without it, no upgrade from it runs")
+    parser.add_argument("--release-binary", type=lambda path: Path(path).absolute(), help="that release's binary")
     parser.add_argument("--only", default="", help="run only the tests whose names contain this")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     os.umask(0o022)
+    if options.release:
+        GROUPS[0].append(service.the_deb_upgrades_the_last_release)
     if options.inside:
         return run_inside(Packages(options.binary, options.dir, options.inside, options.helm), options.only)
 
@@ -86,7 +88,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory(dir=options.dir) as directory:
         packages = Packages(options.binary, options.dir, Path(directory), options.helm)
         packages.build()
-        packages.build_release(options.release, options.release_binary)
+        if options.release:
+            packages.build_release(options.release, options.release_binary)
         command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--kill-child", "--mount-proc", "--net"]
         return subprocess.run([*command, sys.executable, "-B", *sys.argv, "--inside", directory]).returncode
 

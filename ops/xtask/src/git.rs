@@ -23,7 +23,8 @@ pub(crate) fn head(root: &Path) -> Option<String> {
 pub(crate) fn clean_head(root: &Path) -> Option<String> {
     let status = ["status", "--porcelain", "--untracked-files=normal"];
     let changes = command::output(command(root).args(status)).ok()?;
-    head(root).filter(|_| changes.is_empty())
+    // Sources that were unpacked inside another repository have no commit of their own.
+    head(root).filter(|_| changes.is_empty() && root.join(".git").exists())
 }
 
 /// Whether the repository has this commit. A shallow clone may not.

@@ -107,16 +107,19 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
         "venv-package",
         &["pyyaml==6.0.3"],
     )?;
-    upgrade::with_binary(workspace, upgrade::LAST_RELEASE, |before| {
-        let mut tests = Command::new(venv.join("bin/python"));
-        tests.arg("-B").arg(workspace.path("tests/package/run.py"));
-        tests.arg("--binary").arg(workspace.binary());
+    let mut tests = Command::new(venv.join("bin/python"));
+    tests.arg("-B").arg(workspace.path("tests/package/run.py"));
+    tests.arg("--binary").arg(workspace.binary());
+    tests.arg("--helm").arg(helm.join("bin/helm"));
+    tests.arg("--dir").arg(workspace.folder("tools/package")?);
+    tests.env("PYTHONPATH", workspace.path("tests/manual"));
+    // Without the release's commit, only the upgrade is left out.
+    let outcome = upgrade::with_binary(workspace, upgrade::LAST_RELEASE, |before| {
         tests.args(["--release", upgrade::LAST_RELEASE]);
         tests.arg("--release-binary").arg(before);
-        tests.arg("--helm").arg(helm.join("bin/helm"));
-        tests.arg("--dir").arg(workspace.folder("tools/package")?);
-        tests.env("PYTHONPATH", workspace.path("tests/manual"));
-        command::run_capturing_stderr(&mut tests)?;
         Ok(Outcome::Passed)
-    })
+    })?;
+    workspace.build()?;
+    command::run_capturing_stderr(&mut tests)?;
+    Ok(outcome)
 }

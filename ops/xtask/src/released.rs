@@ -13,13 +13,13 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
     // The library interfaces are checked by compiling the crate `glimpse-released`.
     let mut libraries = workspace.cargo();
     command::run(libraries.args(["test", "--workspace", "--lib", "--no-run"]))?;
-    public_api::check(workspace)?;
     workspace.build()?;
     for script in ["check_data.py", "check_surface.py"] {
         let mut check = Command::new("python3");
         check.arg(workspace.path("tests/released").join(script));
         command::run(check.arg("--binary").arg(workspace.binary()))?;
     }
+    public_api::check(workspace)?;
     Ok(Outcome::Passed)
 }
 
