@@ -380,8 +380,14 @@ impl Cache {
 
     /// Gives up disk space as [`Cache::make_room`] does, also if less than `bytes` will then be free. Blocks.
     #[doc(hidden)]
-    pub fn keep_room(&self, bytes: u64) {
+    pub fn make_room_up_to(&self, bytes: u64) {
         self.pool.make_room(bytes, true);
+    }
+
+    /// Returns the most disk space that [`Cache::make_room`] can free.
+    #[doc(hidden)]
+    pub fn releasable_bytes(&self) -> u64 {
+        self.pool.releasable_bytes()
     }
 
     /// Returns `len` zero bytes (at most [`CHUNK_SIZE`]) without allocating.

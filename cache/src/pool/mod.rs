@@ -393,7 +393,7 @@ impl Pool {
             return true;
         }
         if !growth.released.is_empty() {
-            return self.reclaim_slots(disk, &mut growth.released);
+            return self.restore_slots(disk, &mut growth.released);
         }
         let segment = growth.next_segment;
         let in_backoff = growth

@@ -3,43 +3,51 @@
 //! A released slot is a hole in its segment file. It stays out of the free list until its space is reserved again. A
 //! restart forgets which slots are holes, and writing to one then allocates its space or fails like any other write.
 
-use super::{Disk, Growth, Pool, map::SlotHandle};
+use super::{Disk, Pool, map::SlotHandle};
 use crate::{chunk::CHUNK_SIZE, eviction::Victims};
 
 /// How many released slots get their space back at a time.
-const RECLAIMED_SLOTS: usize = 16;
+const RESTORED_SLOTS: usize = 16;
 
 impl Pool {
     /// Releases slots until the disk has `wanted` bytes free, evicting chunks if necessary. Does nothing if the pool is
-    /// too small for that to succeed, unless `is_partial_useful`. Blocks.
-    pub(crate) fn make_room(&self, wanted: u64, is_partial_useful: bool) {
+    /// too small for that to succeed, unless `allow_partial`. Blocks.
+    pub(crate) fn make_room(&self, wanted: u64, allow_partial: bool) {
         let Some(Disk { layout, .. }) = &self.disk else {
             return;
         };
         let lacking = || wanted.saturating_sub(layout.free_bytes().unwrap_or(u64::MAX));
-        if lacking() == 0 {
-            return;
+        if lacking() > 0 && (allow_partial || lacking() <= self.releasable_bytes()) {
+            self.release_while(Victims::Any, || lacking() > 0);
         }
-        let mut growth = self.growth.lock();
+    }
+
+    /// Returns the most disk space that [`Self::make_room`] can free.
+    pub(crate) fn releasable_bytes(&self) -> u64 {
+        let Some(Disk { layout, .. }) = &self.disk else {
+            return 0;
+        };
+        let growth = self.growth.lock();
         let slots = layout.slots_before(growth.next_segment) as usize;
-        let releasable = slots.saturating_sub(growth.released.len()) as u64 * u64::from(CHUNK_SIZE);
-        if is_partial_useful || lacking() <= releasable {
-            self.release_while(&mut growth, Victims::Any, || lacking() > 0);
-        }
+        slots.saturating_sub(growth.released.len()) as u64 * u64::from(CHUNK_SIZE)
     }
 
     /// Releases every slot that holds no chunk. Blocks.
     pub(crate) fn release_free_slots(&self) {
-        self.release_while(&mut self.growth.lock(), Victims::None, || true);
+        self.release_while(Victims::None, || true);
     }
 
-    fn release_while(&self, growth: &mut Growth, victims: Victims, is_needed: impl Fn() -> bool) {
+    fn release_while(&self, victims: Victims, is_needed: impl Fn() -> bool) {
+        // Bound the work, because fills can restore slots meanwhile.
+        let mut remaining = self.releasable_bytes() / u64::from(CHUNK_SIZE);
         let mut busy = Vec::new();
-        while is_needed()
+        while remaining > 0
+            && is_needed()
             && let Some(handle) = self.slot_table.take_free(|| self.evict(victims))
         {
+            remaining -= 1;
             match handle.release_space() {
-                Ok(true) => growth.released.push(handle),
+                Ok(true) => self.growth.lock().released.push(handle),
                 Ok(false) => busy.push(handle),
                 Err(error) => {
                     tracing::debug!(%error, "cannot release the space of a cache slot");
@@ -54,8 +62,8 @@ impl Pool {
     }
 
     /// Puts some released slots back into use, if the disk has room for them beyond `keep_free`.
-    pub(super) fn reclaim_slots(&self, disk: &Disk, released: &mut Vec<SlotHandle>) -> bool {
-        let count = released.len().min(RECLAIMED_SLOTS);
+    pub(super) fn restore_slots(&self, disk: &Disk, released: &mut Vec<SlotHandle>) -> bool {
+        let count = released.len().min(RESTORED_SLOTS);
         let bytes = count as u64 * u64::from(CHUNK_SIZE);
         if !disk.layout.may_grow_by(bytes).unwrap_or(false) {
             return false;

@@ -22,15 +22,16 @@ pub(super) async fn share_disk(app: Arc<App>, stopping: CancellationToken) {
     drop(app);
     let for_stores = cache.clone();
     glimpse_store::file::set_space_reclaimer(move |directory: &Path, bytes| {
-        if let Some(cache) = for_stores.upgrade()
-            && same_file_system(&cache_dir, directory)
-        {
-            cache.make_room(bytes.saturating_add(SLACK_BYTES));
-        }
+        let cache = for_stores.upgrade();
+        let Some(cache) = cache.filter(|_| same_file_system(&cache_dir, directory)) else {
+            return 0;
+        };
+        cache.make_room(bytes.saturating_add(SLACK_BYTES));
+        cache.releasable_bytes()
     });
     while shares_with_registry && !stopping.is_cancelled() {
         let Some(cache) = cache.upgrade() else { return };
-        drop(tokio::task::spawn_blocking(move || cache.keep_room(keep_free)).await);
+        drop(tokio::task::spawn_blocking(move || cache.make_room_up_to(keep_free)).await);
         stopping
             .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
             .await;

@@ -59,6 +59,17 @@ async fn the_cache_makes_room_for_an_upload_and_for_staging() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
+async fn data_that_is_only_announced_takes_no_space_from_the_cache() {
+    let (node, _disk) = start_with_cached_image().await;
+    let id = node.client().create_queued(json!({})).await;
+    let _stalled = node.stalled_upload(&id, 36 * MIB).await;
+    // This upload passes the same check of the free space, and later.
+    node.client().create_active(json!({}), "data").await;
+    assert!(cache_bytes(&node) >= 24 * MIB);
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
 async fn clearing_the_cache_frees_the_disk() {
     let (node, _disk) = start_with_cached_image().await;
     node.client().delete("/v2/cache").await.expect(204);

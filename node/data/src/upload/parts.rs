@@ -272,13 +272,15 @@ impl ResumableUploads {
         }
         let dir = self.dir.clone();
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
-        let disk = blocking(move || {
-            glimpse_store::file::reclaim_space(&dir, needed);
-            DiskSpace::of(&dir)
+        // The cache gives up the rest as the data arrives, because it keeps `keep_free` bytes free.
+        let needed_now = needed.min(self.keep_free.saturating_mul(2));
+        let (disk, reclaimable) = blocking(move || {
+            let reclaimable = glimpse_store::file::reclaim_space(&dir, needed_now);
+            Ok((DiskSpace::of(&dir)?, reclaimable))
         })
         .await?;
         // Skip the free space check on file systems that do not report their size.
-        match disk.total == 0 || disk.free >= needed {
+        match disk.total == 0 || disk.free.saturating_add(reclaimable) >= needed {
             true => Ok(()),
             false => Err(StoreError::KeptFree),
         }

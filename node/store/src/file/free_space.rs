@@ -16,23 +16,22 @@ use crate::{StoreError, errors::SpaceReserved};
 /// Minimum interval between repetitions of a log message.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A function that tries to get a number of bytes free on the file system of a directory.
-type Reclaimer = Arc<dyn Fn(&Path, u64) + Send + Sync>;
+/// The function behind [`reclaim_space`].
+type Reclaimer = Arc<dyn Fn(&Path, u64) -> u64 + Send + Sync>;
 
 /// Disk space is shared by the whole process, whose stores are opened before its cache.
 static RECLAIMER: Mutex<Option<Reclaimer>> = Mutex::new(None);
 
 /// Sets the function that [`reclaim_space`] calls.
-pub fn set_space_reclaimer(reclaimer: impl Fn(&Path, u64) + Send + Sync + 'static) {
+pub fn set_space_reclaimer(reclaimer: impl Fn(&Path, u64) -> u64 + Send + Sync + 'static) {
     *RECLAIMER.lock() = Some(Arc::new(reclaimer));
 }
 
-/// Asks the process to give up expendable data until the file system of `directory` has `bytes` free. Blocks.
-pub fn reclaim_space(directory: &Path, bytes: u64) {
+/// Asks the process to give up expendable data until the file system of `directory` has `bytes` free. Returns how
+/// much more it could give up. Blocks.
+pub fn reclaim_space(directory: &Path, bytes: u64) -> u64 {
     let reclaimer = RECLAIMER.lock().clone();
-    if let Some(reclaim) = reclaimer {
-        reclaim(directory, bytes);
-    }
+    reclaimer.map_or(0, |reclaim| reclaim(directory, bytes))
 }
 
 /// Checks the free space on the disk of one store.
@@ -59,6 +58,19 @@ impl FreeSpace {
     /// Returns true if some space is configured to stay free.
     pub(super) fn has_reserve(&self) -> bool {
         self.keep_free > 0
+    }
+
+    /// Like [`Self::check`] for data that a client has only announced. The cache keeps its space until the data arrives.
+    pub(super) fn check_announced(&self, size: u64) -> io::Result<()> {
+        let lacking = self
+            .keep_free
+            .saturating_add(size)
+            .saturating_sub(self.disk.free()?);
+        // Without a reserve, later writes do not check the space.
+        if lacking == 0 || (self.has_reserve() && lacking <= reclaim_space(&self.path, 0)) {
+            return Ok(());
+        }
+        self.check(size)
     }
 
     /// Fails if `more` bytes do not fit, or would use the space that must stay free.

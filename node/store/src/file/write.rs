@@ -204,7 +204,7 @@ impl FileWrite {
             // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
             let whole = declared.filter(|_| !thin || space.has_reserve());
             if whole.is_some() || space.has_reserve() {
-                space.warn_if_full(space.check(whole.unwrap_or(0)))?;
+                space.warn_if_full(space.check_announced(whole.unwrap_or(0)))?;
             }
             let direct = declared.is_none_or(|size| size >= BLOCK as u64);
             let (file, name) = create_temp_file(&*disk, &object, direct)?;
