@@ -1,4 +1,4 @@
-//! Keeps the tables of a replicated registry from running into a full disk, on which redb would fail for good.
+//! Keeps the tables of a replicated registry from running into a full disk, on which redb would fail permanently.
 //!
 //! The log makes every change durable, so a checkpoint that may not fit can wait.
 
@@ -62,8 +62,8 @@ impl DiskBudget {
         !disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < bytes)
     }
 
-    /// Returns the free space below which the registry must stop growing. Half of it is for the commands that are on
-    /// their way. The other half lets writes resume after deletions, whose space the disk does not show.
+    /// Returns the free space below which the registry must stop growing. Half of it is for the commands that are in
+    /// flight. The other half lets writes resume after deletions, whose space the disk does not show.
     pub(crate) fn margin(&self) -> u64 {
         let half = self.segment_bytes.saturating_mul(2);
         half.saturating_add(half.saturating_sub(self.reusable.load(Ordering::Relaxed)))

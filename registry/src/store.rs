@@ -389,6 +389,9 @@ impl Store {
         let transaction = checkpoint::begin(database)?;
         import(&transaction)?;
         checkpoint::commit(transaction)?;
+        if let Some(budget) = self.shared.disk_budget.get() {
+            budget.record_checkpoint(0);
+        }
         let mut state = open_state(database, &self.shared.cache)?;
         self.dedup = DedupIndex::load(&mut state, self.dedup.limits())?;
         self.member_counts = MemberCounts::default();

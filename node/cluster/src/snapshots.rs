@@ -176,6 +176,19 @@ fn read(
     }
 }
 
+/// Fails if the disk may lack the space to install the snapshot in `file`. A failed write would stop the node.
+fn check_space(file: &Path) -> io::Result<()> {
+    // The new tables are written beside the old ones, and their pages are not full.
+    let needed = 3 * file.metadata()?.len() + (1 << 20);
+    let disk = glimpse_host::disk_space::DiskSpace::of(file)?;
+    if disk.total > 0 && disk.free < needed {
+        let message =
+            format!("the disk is full: installing the snapshot needs {needed} free bytes");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+    }
+    Ok(())
+}
+
 impl Cluster {
     /// Handles a `HEAD` or `PUT` request from a node that sends this node a snapshot.
     pub(crate) async fn receive_snapshot(
@@ -219,7 +232,11 @@ impl Cluster {
                 // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
                 *current = None;
                 let (path, to) = (receiver.path.clone(), self.members.own_id);
-                let loaded = spawn_blocking(move || load_message(&path, from, to)).await;
+                let loaded = spawn_blocking(move || {
+                    check_space(&path)?;
+                    load_message(&path, from, to)
+                })
+                .await;
                 loaded.map_err(io::Error::other).flatten()
             }
             Err(error) => Err(error),

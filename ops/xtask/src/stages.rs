@@ -348,7 +348,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "full-disk",
         description: "stores and log on a disk that fills up",
         kind: Kind::Servers,
-        seconds: 10,
+        seconds: 30,
         setup_seconds: 0,
         paths: &[
             "node/src/tests/",

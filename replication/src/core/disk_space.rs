@@ -31,7 +31,7 @@ pub(super) struct DiskWatch {
     /// Whether the next step must check the disk. Each tick sets this.
     pub(super) is_check_due: bool,
     /// The state machine's [`StateMachine::room`] at the last check.
-    checked_room: u64,
+    checked_need: u64,
     /// The last report of each peer that is short of space. A leader reports on the whole group.
     peers: BTreeMap<u64, Space>,
     /// Bytes of the messages that were accepted since the last step.
@@ -58,11 +58,11 @@ impl<M: StateMachine> Core<M> {
         if self.is_disk_low() || !self.is_leader() {
             return self.is_disk_low() || self.disk.peers.contains_key(&self.leader());
         }
-        let patience = 2 * self.config.election_ticks as u64;
-        let is_heard = |id: &u64| {
+        let timeout_ticks = 2 * self.config.election_ticks as u64;
+        let was_heard_recently = |id: &u64| {
             self.last_heard
                 .get(id)
-                .is_some_and(|at| self.now - at <= patience)
+                .is_some_and(|at| self.now - at <= timeout_ticks)
         };
         let (mut voters, mut full_voters) = (0, 0);
         for member in self.members.iter() {
@@ -70,7 +70,7 @@ impl<M: StateMachine> Core<M> {
                 .disk
                 .peers
                 .get(&member.raft_id)
-                .filter(|_| is_heard(&member.raft_id));
+                .filter(|_| was_heard_recently(&member.raft_id));
             if space == Some(&Space::Low) {
                 return true;
             }
@@ -128,22 +128,22 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn check_disk_space(&mut self) -> Result<(), Fault> {
         self.disk.accepted_bytes = 0;
         let reserve = self.config.checkpoint_bytes.min(self.config.segment_bytes);
-        let room = self.machine.room();
+        let needed = self.machine.room();
         let is_due = std::mem::take(&mut self.disk.is_check_due)
-            || room > self.disk.checked_room.saturating_add(reserve / 4)
+            || needed > self.disk.checked_need.saturating_add(reserve / 4)
             || !self.is_disk_low() && self.raw.store().remaining_bytes().is_some();
         if !is_due {
             return Ok(());
         }
-        self.disk.checked_room = room;
+        self.disk.checked_need = needed;
         let log = self.raw.mut_store();
         log.prepare_next_segment()?;
         let available = log.available()?;
-        let spare = available.saturating_sub(reserve.saturating_add(self.machine.margin()));
+        let headroom = available.saturating_sub(reserve.saturating_add(self.machine.margin()));
         let before = self.disk.own;
         self.disk.own = if self.raw.store().remaining_bytes().is_some() || available < reserve {
             Space::Full
-        } else if spare < room {
+        } else if headroom < needed {
             Space::Low
         } else {
             Space::Enough
@@ -166,9 +166,9 @@ impl<M: StateMachine> Core<M> {
         }
         // Write changes before they outgrow the free space. Deletions, too, free space only once they are written.
         let may_begin = self.now >= self.checkpoint.tick + MIN_CHECKPOINT_TICKS;
-        if self.is_disk_low() && (has_changed || room > reserve / 4) {
+        if self.is_disk_low() && (has_changed || needed > reserve / 4) {
             self.checkpoint()?;
-        } else if !is_full && room > spare / 2 && may_begin {
+        } else if !is_full && needed > headroom / 2 && may_begin {
             self.begin_checkpoint()?;
         }
         Ok(())

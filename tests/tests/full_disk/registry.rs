@@ -137,7 +137,9 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     let id = client.create_active(json!({}), "data").await;
     node.kill();
     disk.fill();
-    node.restart().await;
+    // The node is not ready, so that a load balancer prefers the others, but it serves.
+    node.restart_until(503).await;
+    wait_for_status("a read", 200, async || client.show(&id).await).await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     client.create(json!({})).await.expect(503);
     let status = node.command(&["status"]).await.stdout;
