@@ -34,7 +34,11 @@ fn is_renamed(store: &StoreConfig, location: &Location, known: &StoreRoots) -> b
             let mut paths = store
                 .places()
                 .flat_map(|(path, _)| [absolute(path), path.canonicalize()]);
-            paths.any(|path| path.ok().as_deref() == directory)
+            // The URL has the path on the node that wrote the copy, which can differ from this node's.
+            let earlier = known.get(&location.store).map_or(&[][..], |paths| paths);
+            paths.any(|path| {
+                path.is_ok_and(|path| Some(&*path) == directory || earlier.contains(&path))
+            })
         }
         // Only its server can tell whether a URL is in a store, so any new store of the right type counts.
         None => !known.contains_key(&store.name) && location.url.starts_with(&store.kind),
@@ -81,7 +85,7 @@ pub(crate) fn problems(
         let message = format!(
             "store {name:?} is no longer configured, but has the only data of {count} {images}. Add a [[stores]] table \
              with name = {name:?}, {settings}. To remove the store, first copy its images to another store or delete \
-             them (docs/stores.md)"
+             them. If that was done while this node was down, start it once with the table (docs/stores.md)"
         );
         Problem::new("stores", message)
     };

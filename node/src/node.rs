@@ -77,7 +77,8 @@ impl Node {
         // Take the lock first, so that a second instance reports which process holds the directory rather than a port
         // in use.
         let founder = backend.founder(&config)?;
-        if founder.is_none() {
+        // A founder that needs no other node would create a second cluster too.
+        if founder.is_none() || config.cluster.bootstrap.len() == 1 {
             bootstrap::refuse_former_member(&config).await?;
         }
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;

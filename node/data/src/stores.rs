@@ -53,7 +53,8 @@ pub struct StoreOpenError {
 }
 
 /// Opens the configured stores. Also returns every directory that each store has ever used, because image locations
-/// still name the old directory after a move. A configured store on a server is listed without a directory. If `cluster` is given, objects may also be on its other nodes. Blocks.
+/// still name the old directory after a move. A configured store on a server is listed without a directory. If
+/// `cluster` is given, objects may also be on its other nodes. Blocks.
 pub fn open(
     config: &Config,
     known: &StoreRoots,

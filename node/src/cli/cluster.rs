@@ -183,7 +183,7 @@ async fn change(
     Ok(common.output().print(&report, 0, String::new))
 }
 
-/// Removes a node. With `lose_data`, first says which images are lost with it.
+/// Removes a node. With `lose_data`, also says which images are lost with it.
 async fn remove(common: &ConfigAndOutput, node: &str, lose_data: bool) -> CommandResult {
     if !lose_data {
         let request = AdminRequest::Remove(node.to_owned());
@@ -196,7 +196,9 @@ async fn remove(common: &ConfigAndOutput, node: &str, lose_data: bool) -> Comman
         Ok(Some(images)) => Some(format!(
             "only {node} had the data of {images}; this node's log has every ID"
         )),
-        Err(cause) => Some(format!("images may have been lost: {cause}")),
+        Err(cause) => Some(format!(
+            "images may have been lost, and this node's log has their IDs: {cause}"
+        )),
     };
     drop(notice);
     let request = AdminRequest::Abandon(node.to_owned());

@@ -32,7 +32,7 @@ pub(super) async fn refuse_former_member(config: &Config) -> Result<(), StartErr
     let is_new = matches!(DataDir::look(root), Ok(None));
     if is_new && !listen.is_empty() && glimpse_cluster::is_called_by_members(config).await {
         return Err(StartError::Home(format!(
-            "{} has no registry, but the members of a cluster call {listen}: if this node has lost its disk, rejoin with \
+            "{} has no registry, but the members of a cluster connect to {listen}: if this node has lost its disk, rejoin with \
              `glimpse cluster join --replace`; otherwise choose another cluster.listen",
             root.display()
         )));

@@ -112,7 +112,7 @@ async fn a_configuration_that_drops_the_store_of_an_image_is_refused() {
     let message = "store \"local\" is no longer configured, but has the only data of 1 image";
     for _ in ["running", "stopped"] {
         let check = node.command(&["check"]).await;
-        assert!(check.code == Some(1) && (check.stdout + &check.stderr).contains(message));
+        assert!(check.code == Some(2) && (check.stdout + &check.stderr).contains(message));
         if node.is_running() {
             node.stop().await;
         }

@@ -13,6 +13,7 @@ mod migration_under_load;
 mod nodes;
 mod rows;
 mod schema;
+mod shared_files;
 mod soft_deleted;
 mod sql_fault_proxy;
 

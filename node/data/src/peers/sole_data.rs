@@ -1,6 +1,9 @@
 //! Finds the images that would be lost with a node, because their only whole copy is on that node's own disk.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_cluster::wire::SoleData;
@@ -43,17 +46,20 @@ pub enum CheckError {
 pub async fn find(plane: &DataPlane, node: &str) -> Result<Option<SoleData>, String> {
     let images = images_only_on(&plane.registry, &plane.stores, node).await;
     let images = images.map_err(|error| error.to_string())?;
-    for page in Vec::from_iter(&images).chunks(PAGE) {
-        let ids = Vec::from_iter(page.iter().map(ToString::to_string)).join(" ");
-        tracing::warn!(peer.name = node, ids, "only one node has these images");
-    }
     Ok(images.first().map(|first| SoleData {
         count: images.len() as u64,
         example: first.to_string(),
     }))
 }
 
-/// Returns the images that have a copy on `node`, and no copy of the right size elsewhere.
+fn log_images<'a>(node: &str, images: impl IntoIterator<Item = &'a ImageId>, message: &str) {
+    let ids = Vec::from_iter(images.into_iter().map(ToString::to_string));
+    for page in ids.chunks(PAGE) {
+        tracing::warn!(peer.name = node, ids = page.join(" "), "{message}");
+    }
+}
+
+/// Logs and returns the images that have a copy on `node`, and no copy of the right size elsewhere.
 #[doc(hidden)]
 pub async fn images_only_on(
     registry: &Registry,
@@ -64,11 +70,12 @@ pub async fn images_only_on(
         stores,
         node,
         found: BTreeSet::new(),
+        unknown: BTreeMap::new(),
     };
     let view = registry.read().await?;
     let (members, mut checked_until) = (member_ids(&view)?, view.time());
     for page in view.pages(PAGE) {
-        check.add(page?).await?;
+        check.add(page?).await;
         tokio::task::yield_now().await;
     }
     drop(view);
@@ -82,9 +89,18 @@ pub async fn images_only_on(
             break;
         }
         checked_until = view.time();
-        check.add(changed).await?;
+        check.add(changed).await;
     }
-    Ok(check.found)
+    log_images(node, &check.found, "only one node has these images");
+    log_images(
+        node,
+        check.unknown.keys(),
+        "only one node may have these images",
+    );
+    match check.unknown.pop_first() {
+        Some((id, cause)) => Err(CheckError::Unknown(id, cause)),
+        None => Ok(check.found),
+    }
 }
 
 fn member_ids(view: &View) -> glimpse_registry::Result<Vec<u64>> {
@@ -95,14 +111,17 @@ struct Check<'a> {
     stores: &'a Stores,
     node: &'a str,
     found: BTreeSet<ImageId>,
+    /// The images whose other copies cannot be checked, with the cause.
+    unknown: BTreeMap<ImageId, String>,
 }
 
 impl Check<'_> {
     /// Checks `images`, and replaces any earlier result for them.
-    async fn add(&mut self, images: Vec<Arc<Image>>) -> Result<(), CheckError> {
+    async fn add(&mut self, images: Vec<Arc<Image>>) {
         let mut proofs = Vec::new();
         for image in images {
             self.found.remove(&image.id);
+            self.unknown.remove(&image.id);
             if image.copies().any(|copy| self.may_be_on_node(&copy)) {
                 proofs.push(prove(self.stores, self.node, image));
             }
@@ -112,10 +131,9 @@ impl Check<'_> {
             match proof {
                 Ok(()) => {}
                 Err(Unproven::NoCopy) => drop(self.found.insert(id)),
-                Err(Unproven::Unknown(cause)) => return Err(CheckError::Unknown(id, cause)),
+                Err(Unproven::Unknown(cause)) => drop(self.unknown.insert(id, cause)),
             }
         }
-        Ok(())
     }
 
     /// A location that a standalone node wrote does not record its writer, so its data may be on any node's disk.

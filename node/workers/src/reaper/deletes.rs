@@ -236,7 +236,7 @@ impl Collector {
             }
         };
         named.health.check()?;
-        if !last_copy::may_delete(storage, named, pending).await? {
+        if !last_copy::prove_or_restore(storage, named, pending).await? {
             return Ok(());
         }
         match objects::remove(named.of(location).as_ref(), &location.url).await {

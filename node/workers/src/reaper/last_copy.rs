@@ -18,7 +18,7 @@ use crate::copies::{copy_verifier::CopyVerifier, storage_context::StorageContext
 
 /// Returns true if the queued object may be deleted. If it is the last copy, this puts it back into the image's record
 /// and returns false. It fails while the other copies cannot be checked.
-pub(super) async fn may_delete(
+pub(super) async fn prove_or_restore(
     storage: &StorageContext,
     named: &NamedStore,
     pending: &PendingDelete,
@@ -51,16 +51,27 @@ pub(super) async fn may_delete(
         Err(error) => return Err(error),
     }
     // An image has one copy in each store, or on each node.
-    let has_own_place = |copy: Location| {
+    let is_in_another_place = |copy: Location| {
         copy.store != queued.store
             || queued
                 .holder()
                 .is_some_and(|node| copy.holder() != Some(node))
     };
-    if matches!(unproven, Unproven::Unknown(_)) || !image.copies().all(has_own_place) {
-        return Err(StoreError::unavailable(format!(
-            "it may be the last copy: {unproven}"
-        )));
+    if matches!(unproven, Unproven::Unknown(_)) || !image.copies().all(is_in_another_place) {
+        return Err(postpone(&image, &unproven));
+    }
+    // A damaged object stays queued too, because some of its chunks may be the last intact ones.
+    if check_copy(
+        storage,
+        &image,
+        queued.clone(),
+        named.of(queued),
+        is_verified,
+    )
+    .await
+    .is_err()
+    {
+        return Err(postpone(&image, &unproven));
     }
     let locations = image.locations_with(None, Some(queued.clone()));
     let restored = storage.registry.set_copies(&image, locations, None).await;
@@ -71,6 +82,12 @@ pub(super) async fn may_delete(
         "restored a removed copy, because no other copy of the image is whole"
     );
     Ok(false)
+}
+
+/// Returns the error that keeps an object queued, without counting as an outage of its store.
+fn postpone(image: &Image, cause: &Unproven) -> StoreError {
+    tracing::warn!(image.id = %image.id, %cause, "kept a removed copy, because it may be the last one");
+    StoreError::InUse
 }
 
 async fn check_copy(
