@@ -51,7 +51,7 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
         ),
         Scope::Anonymous => (None, None),
     };
-    // As in Glance, images without an owner are open to everyone who knows their ID, but that does not list them.
+    // As in Glance, images without an owner are open to everyone who knows their ID, but are not listed.
     let mut seen = vec![visibility(Visibility::Public)];
     seen.extend(shared);
     Some(match wanted {

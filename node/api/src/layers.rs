@@ -8,7 +8,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
-use glimpse_auth::AuthRequest;
+use glimpse_auth::{AuthRequest, Context};
 use glimpse_cache::Mappings;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
@@ -30,7 +30,7 @@ use crate::{
         healthcheck,
         versions::{self, Negotiated, OfferedVersions},
     },
-    gzip, openapi,
+    gzip, memory, openapi,
     prepared::Candidate,
     recording,
     request::caller,
@@ -107,7 +107,18 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         Some(error) => Err(error),
     };
     let result = match result {
-        Ok(response) if uses_gzip => gzip::encode(&api.app.memory, response, accepts_gzip).await,
+        Ok(response) if uses_gzip => {
+            let project = line
+                .caller
+                .as_deref()
+                .and_then(|caller| caller.project_id());
+            let caller = Arc::new(Context {
+                project_id: project.map(str::to_owned),
+                ..Context::default()
+            });
+            let encoded = gzip::encode(&api.app.memory, response, accepts_gzip);
+            memory::on_behalf_of(caller, encoded).await
+        }
         other => other,
     };
     let mut response = result.unwrap_or_else(|error| {

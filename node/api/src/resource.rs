@@ -369,22 +369,6 @@ impl<'p> Resource<'p> {
             .any(|known| known == method.as_str())
     }
 
-    /// Returns whether a change of the resource rewrites an image's record or adds a record to it.
-    pub(crate) const fn writes_records(self) -> bool {
-        matches!(
-            self,
-            Self::Images
-                | Self::Image(_)
-                | Self::Tag(..)
-                | Self::Members(_)
-                | Self::Member(..)
-                | Self::Locations(_)
-                | Self::Import(_)
-                | Self::Deactivate(_)
-                | Self::Reactivate(_)
-        )
-    }
-
     /// Returns whether a request body is rejected for this method. All other operations read or ignore the body.
     pub(crate) fn refuses_body(self, method: &Method) -> bool {
         match self {

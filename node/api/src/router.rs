@@ -1,7 +1,7 @@
 //! Passes an authenticated request to the handler of its [`Resource`] and method, after the checks that all resources
 //! share.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use axum::body::Body;
 use glimpse_auth::Context;
@@ -72,19 +72,19 @@ pub(crate) async fn route_request(
         let headers = request.headers();
         Box::pin(ensure_location_trusts(&api.app, &context, headers, id)).await;
     }
-    if !method.is_safe() && resource.writes_records() {
-        let length = body::max_json_length(&request, &api.app.config.limits);
-        // Deleting an image must always be possible.
-        if !matches!((resource, &method), (Resource::Image(_), &Method::DELETE)) {
-            shares::count_event(&api.app, &context, resource.image(), length)?;
-        }
-        if method != Method::DELETE {
-            Box::pin(api.shares.count_write(&api.app, &context, length)).await?;
-        }
-    }
     let caller = Arc::clone(&context);
-    let response = dispatch_request(api, context, resource, method, request);
-    memory::on_behalf_of(caller, response).await
+    let limited = shares::limited_project(&api.app, &caller)
+        .and_then(|project| Some((project, shares::Write::of(&api.app, resource, &request)?)));
+    let handler = pin!(memory::on_behalf_of(
+        Arc::clone(&caller),
+        dispatch_request(api, context, resource, method, request)
+    ));
+    match limited {
+        Some((project, write)) => {
+            Box::pin(api.shares.limit_write(&api.app, project, write, handler)).await
+        }
+        None => handler.await,
+    }
 }
 
 /// Dispatches a request to its handler. Large handler futures are boxed, because they would otherwise enlarge this

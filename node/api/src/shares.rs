@@ -5,15 +5,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_config::{AuthMode, Config};
 use glimpse_host::{disk_space::DiskSpace, fair_share::ProjectSemaphores};
 use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
+use http::{Method, Request};
+use http_body::Body as _;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::{ApiResult, concurrency, state::ApiState};
+use crate::{ApiResult, concurrency, resource::Resource, state::ApiState};
 
 /// How many host names a node resolves at a time for the requests of one project.
 const LOOKUPS_PER_PROJECT: usize = 4;
@@ -24,11 +27,14 @@ const TASK_CREATIONS_PER_PROJECT: usize = 4;
 /// The registry space that any write is assumed to need, in bytes.
 const WRITE_OVERHEAD_BYTES: u64 = 2 << 10;
 
+/// The number of events that an upload or an import is assumed to cause.
+const EVENTS_PER_TRANSFER: u64 = 4;
+
 /// The period over which a project's writes to the registry are added up.
 const WRITE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Up to this many bytes per period, a project's writes are not compared with the free space.
-const UNCHECKED_WRITE_BYTES: u64 = 1 << 20;
+const UNCHECKED_WRITE_BYTES: u64 = 16 << 20;
 
 /// The per-project limits of one node.
 pub(crate) struct Shares {
@@ -46,7 +52,7 @@ impl Shares {
     pub(crate) fn new(config: &Config) -> Self {
         let semaphores = |permits| match config.auth.mode {
             AuthMode::None => ProjectSemaphores::new(usize::MAX),
-            _ => ProjectSemaphores::new(permits),
+            AuthMode::Keystone | AuthMode::TrustedHeaders => ProjectSemaphores::new(permits),
         };
         Self {
             pages: semaphores(config.limits.concurrent_pages.div_ceil(2)),
@@ -56,34 +62,60 @@ impl Shares {
         }
     }
 
-    /// Counts a write with a body of `length` bytes against the caller's project, and fails if the project's writes of
-    /// this period exceed the space that the registry's disk has left. A project so gets about half of the free space.
-    pub(crate) async fn count_write(
-        &self,
-        app: &ApiState,
-        context: &Context,
-        length: u64,
-    ) -> ApiResult<()> {
-        let Some(project) = limited_project(app, context) else {
-            return Ok(());
-        };
-        // redb rounds the size of a large record up to a power of two.
-        let cost = 2 * length + WRITE_OVERHEAD_BYTES;
-        let used = self.add_written(project, cost);
+    /// Fails if the project's writes of this period exceed the space that the registry's disk has left. So a project
+    /// gets about half of the free space.
+    async fn check_registry_space(&self, app: &ApiState, project: &str) -> ApiResult<()> {
+        let used = self.add_written(project, 0);
         if used <= UNCHECKED_WRITE_BYTES || app.config.registry.kind != "replicated" {
             return Ok(());
         }
         let data_dir = app.config.node.data_dir.clone();
-        let disk = concurrency::run_blocking(move || DiskSpace::of(&data_dir)).await?;
-        if disk.is_ok_and(|disk| disk.total > 0 && disk.free < used) {
-            if let Some(used) = self.written.lock().1.get_mut(project) {
-                *used = used.saturating_sub(cost);
-            }
+        let is_over = concurrency::run_blocking(move || {
+            let reclaimable = glimpse_store::file::reclaim_space(&data_dir, 0);
+            let disk = DiskSpace::of(&data_dir);
+            disk.is_ok_and(|disk| disk.total > 0 && disk.free.saturating_add(reclaimable) < used)
+        });
+        if is_over.await? {
             return Err(ApiError::unavailable(
                 "This project has used today's share of the registry's free disk space. Deletions are still accepted.",
             ));
         }
         Ok(())
+    }
+
+    /// Runs the handler of a write if the caller's project is within its shares of the registry's disk and of the
+    /// notification backlog, and counts the write against them.
+    pub(crate) async fn limit_write(
+        &self,
+        app: &ApiState,
+        project: &str,
+        write: Write,
+        handler: impl Future<Output = ApiResult>,
+    ) -> ApiResult {
+        // Count the events first, because an upload that fails has some too. Each contains the whole record.
+        let registry = &app.registry;
+        let image = write.image.and_then(|id| registry.image_local(id).ok()?);
+        let bytes = write.length.unwrap_or(0) + image.map_or(0, |image| image.weight() as u64);
+        if !registry.admit_change_events(project, write.events, bytes) {
+            return Err(ApiError::unavailable(
+                "Too many notifications about this project's changes are waiting for delivery. Try again later.",
+            ));
+        }
+        if write.adds_data {
+            self.check_registry_space(app, project).await?;
+        }
+        let response = handler.await?;
+        // A response repeats the JSON body, so its length stands in for a length that the client has not announced.
+        let length = write.length.unwrap_or_else(|| {
+            let length = response.body().size_hint().lower();
+            registry.admit_change_events(project, 1, length);
+            length
+        });
+        if write.adds_data {
+            // redb rounds the size of a large record up to a power of two.
+            self.add_written(project, 2 * length + WRITE_OVERHEAD_BYTES);
+        }
+        Ok(response)
     }
 
     /// Adds `bytes` to the space that a project has used in this period, and returns the sum.
@@ -98,38 +130,63 @@ impl Shares {
     }
 }
 
-/// Counts the event of a change to `image` against the caller's project, and fails if the project has filled its share
-/// of the notification backlog. `length` is the length of the request's body.
-pub(crate) fn count_event(
-    app: &ApiState,
-    context: &Context,
+/// What a request adds to the registry and to the notification backlog.
+pub(crate) struct Write {
     image: Option<ImageId>,
-    length: u64,
-) -> ApiResult<()> {
-    let Some(project) = limited_project(app, context) else {
-        return Ok(());
-    };
-    let registry = &app.registry;
-    let event_type = if image.is_some() {
-        "image.update"
-    } else {
-        "image.create"
-    };
-    if !registry.records_event(event_type) {
-        return Ok(());
-    }
-    // The event contains the whole record.
-    let image = image.and_then(|id| registry.image_local(id).ok()?);
-    let bytes = length + image.map_or(0, |image| image.weight() as u64);
-    if registry.admit_change_event(project, bytes) {
-        return Ok(());
-    }
-    Err(ApiError::unavailable(
-        "Too many notifications about this project's changes are waiting for delivery. Try again later.",
-    ))
+    /// The length of the JSON body in bytes, or `None` if the client has not announced it.
+    length: Option<u64>,
+    /// About how many events the request causes.
+    events: u64,
+    adds_data: bool,
 }
 
-/// Returns the project whose share limits the caller. Admins have none, and neither has anyone without authentication.
+impl Write {
+    /// Returns `None` for a request that no share limits. Deleting an image must always be possible.
+    pub(crate) fn of(
+        app: &ApiState,
+        resource: Resource<'_>,
+        request: &Request<Body>,
+    ) -> Option<Self> {
+        let is_deletion = request.method() == Method::DELETE;
+        let is_upload = matches!(
+            resource,
+            Resource::File(_) | Resource::Stage(_) | Resource::Delta(_)
+        );
+        let is_import = matches!(
+            resource,
+            Resource::Import(_) | Resource::Locations(_) | Resource::Tasks
+        );
+        let is_change = matches!(
+            resource,
+            Resource::Images
+                | Resource::Tag(..)
+                | Resource::Members(_)
+                | Resource::Member(..)
+                | Resource::Deactivate(_)
+                | Resource::Reactivate(_)
+                | Resource::Namespaces
+                | Resource::Namespace(_)
+                | Resource::NamespacePart(..)
+                | Resource::NamespaceItem(..)
+        ) || (matches!(resource, Resource::Image(_)) && !is_deletion);
+        if request.method().is_safe() || !(is_upload || is_import || is_change) {
+            return None;
+        }
+        let announced = if is_upload {
+            Some(0)
+        } else {
+            request.body().size_hint().upper()
+        };
+        Some(Self {
+            image: resource.image(),
+            length: announced.map(|length| length.min(app.config.limits.json_body_bytes as u64)),
+            events: if is_change { 1 } else { EVENTS_PER_TRANSFER },
+            adds_data: !is_deletion,
+        })
+    }
+}
+
+/// Returns the project whose shares of tasks, registry space and events limit the caller. They do not limit admins.
 pub(crate) fn limited_project<'a>(app: &ApiState, context: &'a Context) -> Option<&'a str> {
     let is_exempt = context.is_admin || app.config.auth.mode == AuthMode::None;
     context.project_id.as_deref().filter(|_| !is_exempt)

@@ -2,6 +2,7 @@
 
 use std::{ops::Deref, sync::Arc};
 
+use glimpse_config::AuthMode;
 use glimpse_data::services::Services;
 
 use crate::{create_rate::CreateRateLimiter, memory::MemoryBudget};
@@ -21,8 +22,8 @@ impl ApiState {
     pub fn new(services: Arc<Services>) -> Self {
         let memory = services.config.limits.json_memory;
         let per_project = match services.config.auth.mode {
-            glimpse_config::AuthMode::None => memory,
-            _ => memory / 2,
+            AuthMode::None => memory,
+            AuthMode::Keystone | AuthMode::TrustedHeaders => memory / 2,
         };
         Self {
             creates: CreateRateLimiter::default(),

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{body::Body, response::Response};
+use glimpse_auth::policy::Sources;
 use glimpse_config::Config;
 use glimpse_data::testing::{Fixture, attributes};
 use glimpse_http::serve::Service as _;
@@ -180,12 +181,19 @@ async fn expensive_lists_and_name_lookups_are_shared() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidden() {
     let node = Node::with(|_| {});
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("policy.yaml");
+    std::fs::write(&file, "get_image: project_id:%(project_id)s").unwrap();
+    let sources = Sources {
+        file: Some(file),
+        ..Sources::none()
+    };
+    node.api.app.policy.replace(sources).unwrap();
     let shown = node.image(10).await;
     let mut hidden = Vec::new();
     for _ in 0..2 {
-        // An ownerless image matches everyone's query, but the policy shows it only to admins.
-        let mut attributes = attributes("p", Visibility::Private);
-        attributes.owner = None;
+        // A public image matches everyone's query, but this policy shows it only to its owner.
+        let attributes = attributes("another", Visibility::Public);
         let id = ImageId::from_random(rand::random());
         let registry = &node.api.app.registry;
         registry.create_image(id, attributes).await.unwrap();

@@ -24,31 +24,31 @@ pub(super) struct EventShares {
 }
 
 impl Registry {
-    /// Counts the event of a change that a project is about to make, with a payload of about `bytes`. Returns false
+    /// Counts the `count` events of a change that a project is about to make, of about `bytes` each. Returns false
     /// instead if the project has filled half of the backlog.
     #[doc(hidden)]
-    pub fn admit_change_event(&self, project: &str, bytes: u64) -> bool {
-        self.admit_event(CHANGES, project, bytes)
+    pub fn admit_change_events(&self, project: &str, count: u64, bytes: u64) -> bool {
+        self.admit_events(CHANGES, project, count, bytes)
     }
 
     /// Like [`Self::report`] for a download. Counts the event as dropped if the project has filled half of the backlog.
     #[doc(hidden)]
     pub fn report_download(&self, project: Option<&str>, report: Report) {
         let bytes = report.payload.len() as u64;
-        if project.is_none_or(|project| self.admit_event(DOWNLOADS, project, bytes)) {
+        if project.is_none_or(|project| self.admit_events(DOWNLOADS, project, 1, bytes)) {
             self.report(report);
         } else {
             self.count_lost_report();
         }
     }
 
-    fn admit_event(&self, log: usize, project: &str, bytes: u64) -> bool {
+    fn admit_events(&self, log: usize, project: &str, count: u64, bytes: u64) -> bool {
         let outbox = self.reader.outbox();
         let Some(queue) = &outbox.queue else {
             return true;
         };
         let span = outbox.spans[log];
-        let nodes = self.status().members.len().max(1) as u64;
+        let nodes = || self.status().members.len().max(1) as u64;
         let now = self.clock();
         let mut shares = self.unwritten.shares.lock();
         if Duration::from_micros(now.0.abs_diff(shares.began.0)) > PERIOD {
@@ -62,7 +62,7 @@ impl Registry {
         *own = (own.0.min(span.events()), own.1.min(span.bytes));
         let is_over = |own: u64, total: u64, limit: u64| {
             let half = limit.div_ceil(2);
-            total >= half && own.saturating_mul(nodes) >= half
+            total >= half && own.saturating_mul(nodes()) >= half
         };
         let limits = &queue.settings;
         if is_over(own.0, span.events(), limits.max_events)
@@ -70,7 +70,7 @@ impl Registry {
         {
             return false;
         }
-        *own = (own.0 + 1, own.1.saturating_add(bytes));
+        *own = (own.0 + count, own.1.saturating_add(count * bytes));
         true
     }
 }

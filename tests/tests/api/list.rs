@@ -671,12 +671,13 @@ async fn a_null_is_shown_as_null_and_never_matches() {
 
 #[tokio::test]
 async fn a_list_ends_where_the_policy_hides_a_whole_page() {
-    let node = Setup::trusted().start().await;
+    let node =
+        crate::policy::node_with("get_image: role:admin or project_id:%(project_id)s\n").await;
     let member = node.client_of(&Persona::member("alpha"));
     let shown = member.create_queued(json!({})).await;
     let admin = node.client_of(&Persona::admin());
-    // Images without an owner match everyone's query, but the policy shows them only to admins.
-    let hidden = [(); 2].map(|()| json!({"owner": null, "visibility": "private"}));
+    // Public images match everyone's query, but this policy shows them only to their owner and admins.
+    let hidden = [(); 2].map(|()| json!({"visibility": "public"}));
     for body in hidden {
         admin.create(body).await.expect(201);
     }

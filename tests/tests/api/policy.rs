@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Persona, Setup, eventually, glimpse};
 use serde_json::{Value, json};
 
 /// Starts a node with the given policy file and a policy directory that does not exist yet.
-async fn node_with(file: &str) -> Node {
+pub(crate) async fn node_with(file: &str) -> Node {
     let setup = Setup::trusted();
     let path = setup.folder().join("policy.yaml");
     let dir = setup.folder().join("policy.d");

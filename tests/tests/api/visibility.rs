@@ -115,7 +115,7 @@ async fn an_image_without_owner_is_for_all_but_where_it_is_private() {
     let nobody = node.client_of(&Persona::nobody("beta"));
     for (visibility, wanted) in [
         ("public", (200, 200, true)),
-        ("shared", (200, 200, true)),
+        ("shared", (200, 200, false)),
         ("community", (200, 200, false)),
         ("private", (404, 404, false)),
     ] {

@@ -186,7 +186,7 @@ pub(crate) async fn create_task(
     let registry = precondition::guarded_registry(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let _creating = shares::acquire(app, &api.shares.task_creations, context).await?;
+    let _permit = shares::acquire(app, &api.shares.task_creations, context).await?;
     let max_jobs = max_open_tasks(app, context)?;
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {

@@ -28,14 +28,6 @@ pub(crate) fn has_body(method: &Method, headers: &HeaderMap) -> bool {
             .is_some_and(|length| length.as_bytes() != b"0")
 }
 
-/// Returns the greatest length in bytes that [`json`] can read from the request.
-pub(crate) fn max_json_length(request: &Request<Body>, limits: &Limits) -> u64 {
-    let announced = request.body().size_hint().upper();
-    announced
-        .unwrap_or(u64::MAX)
-        .min(limits.json_body_bytes as u64)
-}
-
 /// A rejected body is still read and discarded, up to this multiple of `limits.json_body`, so that a client that sent a
 /// little too much receives the error instead of a closed connection. A longer body closes the connection.
 const DRAIN_LIMIT_FACTOR: usize = 8;

@@ -257,7 +257,7 @@ pub(super) enum Part {
 }
 
 /// Returns false for the rules whose target has a `project_id` in Glance, but no `owner`.
-fn has_owner(rule: &str) -> bool {
+fn target_has_owner(rule: &str) -> bool {
     rule != "get_images" && !rule.contains("metadef")
 }
 
@@ -364,7 +364,9 @@ impl Check {
             Self::Rule(index) => return eval.rules.rule(*index)?.check.evaluate(eval),
             Self::Role(name) => any_role(&context.roles, name, target),
             Self::Remote(url) => return eval.remote?.evaluate(&url.url(target)?, eval),
-            Self::Equal(_, matched) if matched.names_owner() && !has_owner(eval.rule) => false,
+            Self::Equal(_, matched) if matched.names_owner() && !target_has_owner(eval.rule) => {
+                false
+            }
             Self::Equal(Subject::Literal(text), matched) => {
                 matched.expands_to(text, target, eq_exact)
                     || (&**text == "None" && matched.is_null(target))

@@ -165,7 +165,7 @@ pub fn check_create(
 }
 
 /// Enforces a rule that is not about a specific image, such as `get_images`, `stores_info_detail`, `tasks_api_access`
-/// or a cache rule. The target is the caller's own project, or empty where it is so in Glance.
+/// or a cache rule. The target is the caller's own project, or empty where Glance passes none.
 pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
     let has_target = !RULES_WITHOUT_TARGET.contains(&rule);
     let target = Target {
@@ -226,8 +226,8 @@ const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
     }
 }
 
-/// Builds the policy target for an image. `%(member_id)s` is the caller's project if it sees the image as a
-/// shared one of another project. An ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
+/// Builds the policy target for an image. `%(member_id)s` is the caller's project if another project shares the
+/// image with it. An ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
 fn target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
     let attributes = &image.attributes;
     let member = (is_member || context.is_admin)

@@ -52,12 +52,11 @@ impl Rules {
         if !rule.is_default() {
             return Some(rule);
         }
-        rule.check
-            .flatten()
-            .into_iter()
-            .find_map(|check| match check {
-                Check::Rule(index) => self.overridden(self.rule(*index)?),
-                _ => None,
-            })
+        rule.check.flatten().into_iter().find_map(|check| {
+            let Check::Rule(index) = check else {
+                return None;
+            };
+            self.overridden(self.rule(*index)?)
+        })
     }
 }

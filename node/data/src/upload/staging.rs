@@ -209,7 +209,7 @@ fn is_needed(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_regist
 pub struct StagingSpace {
     size: u64,
     reserved: Mutex<HashMap<String, Reserved>>,
-    /// Tells who owns an image. If it is set, one project's images get three quarters of the space.
+    /// Used to look up an image's owner. If it is set, one project's images get three quarters of the space.
     registry: OnceLock<Registry>,
 }
 
@@ -239,6 +239,8 @@ impl StagingSpace {
     pub fn take(&self, key: &str, bytes: u64) -> bool {
         let owner = self.owner(key);
         let mut taken = self.reserved.lock();
+        // A deleted image has no record, but its file still counts against its owner.
+        let owner = owner.or_else(|| taken.get(key)?.owner.clone());
         let mut total = bytes;
         let mut own = bytes;
         for (_, other) in taken.iter().filter(|(other, _)| *other != key) {

@@ -124,7 +124,7 @@ impl ImageTable {
     }
 
     /// Adds an image to the table, or returns the existing entry if another task added it first. If the table is full,
-    /// evicts the least recently used image of the project that has the most.
+    /// evicts the least recently used image, of the project that has more than half of them if there is one.
     fn add(&self, new: Image) -> Arc<Image> {
         let mut all = self.all.write();
         if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
@@ -147,10 +147,16 @@ fn image_to_evict(images: &HashMap<ImageId, Arc<Image>>) -> Option<ImageId> {
     for image in images.values() {
         *counts.entry(image.project.get()).or_default() += 1;
     }
-    let count = |image: &Image| counts.get(&image.project.get()).copied();
+    let is_within_share = |image: &Image| {
+        let project = image.project.get();
+        project.is_none()
+            || counts
+                .get(&project)
+                .is_none_or(|count| *count <= images.len() / 2)
+    };
     let evicted = images
         .values()
-        .min_by_key(|image| (std::cmp::Reverse(count(image)), image.last_used()));
+        .min_by_key(|image| (is_within_share(image), image.last_used()));
     evicted.map(|image| image.id)
 }
 

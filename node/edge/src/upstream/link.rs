@@ -27,7 +27,7 @@ const MIN_CONCURRENCY: f64 = 2.0;
 /// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const BOOT_RESERVED_PERMITS: usize = 2;
 
-/// One in this many permits goes to a waiting copy, so that reads of a higher priority cannot starve it.
+/// While reads of a higher priority queue up, one in this many permits goes to a waiting copy, so that it does not starve.
 const BULK_PERIOD: usize = 8;
 
 /// A batch has at most one in this many of the link's permits, so that other requests keep the link busy between two
@@ -82,14 +82,11 @@ pub(crate) struct LinkPolicy {
     fastest: Duration,
     /// The waiters of each priority. Their projects take turns.
     waiting: [RoundRobin<Option<Project>, VecDeque<Waiter<Self>>>; Priority::ALL.len()],
-    grants: usize,
+    /// How many permits in a row went to a priority above `Bulk` that had further waiters.
+    backlogged_grants: usize,
 }
 
 impl LinkPolicy {
-    fn next_waiter(&mut self, priority: Priority) -> Option<Waiter<Self>> {
-        self.waiting[priority as usize].serve_next(|queue| (queue.pop_front(), !queue.is_empty()))
-    }
-
     fn limit(&self) -> usize {
         self.max_concurrency.min(self.concurrency as usize)
     }
@@ -122,18 +119,27 @@ impl PermitPolicy for LinkPolicy {
     }
 
     fn dequeue(&mut self, in_use: usize) -> Option<Waiter<Self>> {
-        if in_use < self.limit() {
-            let bulk_first =
-                (self.grants % BULK_PERIOD == BULK_PERIOD - 1).then_some(Priority::Bulk);
-            let mut order = bulk_first.into_iter().chain(Priority::ALL);
-            let waiter = order.find_map(|priority| self.next_waiter(priority))?;
-            self.grants = self.grants.wrapping_add(1);
-            Some(waiter)
+        let allowed: &[Priority] = if in_use < self.limit() {
+            &Priority::ALL
         } else if in_use < self.limit() + BOOT_RESERVED_PERMITS {
-            self.next_waiter(Priority::Boot)
+            &[Priority::Boot]
         } else {
-            None
+            return None;
+        };
+        let is_waiting = |priority: &Priority| !self.waiting[*priority as usize].is_empty();
+        let mut priority = allowed.iter().copied().find(is_waiting)?;
+        if self.backlogged_grants + 1 >= BULK_PERIOD && is_waiting(&Priority::Bulk) {
+            priority = Priority::Bulk;
         }
+        let queues = &mut self.waiting[priority as usize];
+        let waiter = queues.serve_next(|queue| (queue.pop_front(), !queue.is_empty()));
+        let is_backlogged = priority < Priority::Bulk && !queues.is_empty();
+        self.backlogged_grants = if is_backlogged {
+            self.backlogged_grants + 1
+        } else {
+            0
+        };
+        waiter
     }
 }
 
@@ -160,7 +166,7 @@ impl Link {
                 max_concurrency: config.max_parallel,
                 fastest: Duration::MAX,
                 waiting: Default::default(),
-                grants: 0,
+                backlogged_grants: 0,
             }),
             next_allowed: Mutex::new(Instant::now()),
         })

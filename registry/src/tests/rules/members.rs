@@ -185,8 +185,8 @@ fn who_sees_what_follows_the_visibility_table() {
     image(node.run(update(&node, 2, |a| a.visibility = Visibility::Private)));
     assert_eq!(seen(&node), [3, 4]);
     assert_eq!(default(&node), [4]);
-    // An image without an owner is visible to everyone.
+    // An image without an owner is visible to everyone, but not listed.
     image(node.run(update(&node, 1, |a| a.owner = None)));
     assert_eq!(seen(&node), [1, 3, 4]);
-    assert_eq!(default(&node), [4, 1]);
+    assert_eq!(default(&node), [4]);
 }

@@ -47,7 +47,7 @@ pub(crate) async fn add(
         ))
     };
     let BootReport { chunks } = serde_json::from_value(report).map_err(|_| invalid())?;
-    let _turn = crate::shares::acquire(app, &edges.boot_reports, context).await?;
+    let _permit = crate::shares::acquire(app, &edges.boot_reports, context).await?;
     // This lock covers only this node, so if two edges report a boot to different nodes at once, one boot may be lost.
     // That is acceptable, because a boot set is only a prefetch hint.
     let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
