@@ -81,8 +81,6 @@ pub struct Status {
     pub name: String,
     /// The Glimpse version.
     pub version: &'static str,
-    /// The commit that the binary was built from, if it is known.
-    commit: Option<&'static str>,
     /// The process ID.
     pub pid: u32,
     /// Seconds since the node started.
@@ -108,6 +106,15 @@ pub struct Status {
     pub cluster: cluster::ClusterReport,
     /// Warnings, such as settings that are insecure or have no effect.
     pub warnings: Vec<Problem>,
+}
+
+/// The response of `GET /status`. A new field in [`Status`] would break programs that construct it.
+#[derive(Serialize)]
+struct StatusWithCommit {
+    /// The commit that the binary was built from, if it is known.
+    commit: Option<&'static str>,
+    #[serde(flatten)]
+    status: Status,
 }
 
 /// The state of the registry's replicated log.
@@ -215,16 +222,15 @@ impl Admin {
     }
 
     /// Builds the response of `/status`.
-    fn status(&self, not_ready: Vec<String>, more_warnings: Vec<Problem>) -> Status {
+    fn status(&self, not_ready: Vec<String>, more_warnings: Vec<Problem>) -> StatusWithCommit {
         let config = &self.app.config;
         let registry = self.app.registry.status();
         let cache = self.app.cache.stats();
         let images = self.app.registry.read_local().image_count();
         let limits = &config.limits;
-        Status {
+        let status = Status {
             name: config.node.name.clone(),
             version: build::VERSION,
-            commit: build::commit(),
             pid: std::process::id(),
             uptime_seconds: self.started.elapsed().as_secs(),
             api: self.api,
@@ -258,6 +264,10 @@ impl Admin {
                 max_downloads: limits.concurrent_downloads,
             },
             warnings: [self.app.warnings(), more_warnings].concat(),
+        };
+        StatusWithCommit {
+            commit: build::commit(),
+            status,
         }
     }
 

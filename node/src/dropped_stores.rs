@@ -85,7 +85,7 @@ pub(crate) fn problems(
         let message = format!(
             "store {name:?} is no longer configured, but has the only data of {count} {images}. Add a [[stores]] table \
              with name = {name:?}, {settings}. To remove the store, first copy its images to another store or delete \
-             them. If that was done while this node was down, start it once with the table (docs/stores.md)"
+             them. If that was done while this node was down, start it once with the table (\"Remove a store\" in docs/stores.md)"
         );
         Problem::new("stores", message)
     };

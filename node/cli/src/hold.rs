@@ -59,6 +59,10 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     let error = || text(&answer["error"]).to_owned();
     match status {
         200 => {}
+        404 if answer["error"].is_null() => {
+            let message = "the node runs a version that cannot list or end holds";
+            return Err(CommandError::Failed(message.to_owned()));
+        }
         400 => return Err(CommandError::Usage(error())),
         _ => return Err(CommandError::Failed(error())),
     }

@@ -161,3 +161,22 @@ async fn images_that_cannot_be_downloaded_are_counted() {
     nodes[2].restart().await;
     wait_for(&nodes[0], 0.0).await;
 }
+
+#[tokio::test]
+async fn images_in_a_store_that_is_gone_can_be_deleted() {
+    let mut node = Setup::new().add_file_store("gone").start().await;
+    let client = node.client().with_header("x-image-meta-store", "gone");
+    let id = client.create_active(json!({}), "data").await;
+    node.stop().await;
+    let stores = json!([
+        {"name": "local", "type": "file", "path": node.images(), "default": true},
+        {"name": "gone", "type": "http"},
+    ]);
+    node.configure("stores", toml::Value::try_from(stores).unwrap());
+    node.restart().await;
+    client.remove(&id).await.expect(204);
+    node.worker("reaper", |status| {
+        status["report"]["healed"] == 1 && status["report"]["backlog"] == 0
+    })
+    .await;
+}

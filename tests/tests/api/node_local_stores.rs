@@ -153,6 +153,8 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
     // Kill the removed node, because its peers could still reach it for a moment.
     nodes[2].kill();
     client.download(&lost).await.expect(503);
+    let doctor = nodes[0].command(&["doctor", "copies"]).await.stdout;
+    assert!(doctor.contains("node node-2 was removed"), "{doctor}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,8 +22,8 @@ impl Rules {
         let place = &sources.first()?.place;
         let names: Vec<_> = open.iter().map(|rule| format!("`{}`", rule.name)).collect();
         let warning = format!(
-            "these rules allow every user, whatever the role: {}; only an image's owner or an admin can change it \
-             anyway, but nothing else limits the other operations (docs/auth.md)",
+            "these rules allow every user, whatever the role: {}. Changes to an image stay limited to the users of its \
+             project. Delete the rules from the file to get the defaults (docs/auth.md)",
             names.join(", ")
         );
         Some((place, warning))

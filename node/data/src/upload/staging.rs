@@ -254,6 +254,11 @@ impl StagingSpace {
         let fits = (total <= self.size && is_within_share) || bytes <= before;
         if fits {
             taken.insert(key.to_owned(), Reserved { bytes, owner });
+        } else if total <= self.size {
+            tracing::warn!(
+                project.id = owner,
+                "refused data beyond a project's three quarters of import.staging_size"
+            );
         }
         fits
     }

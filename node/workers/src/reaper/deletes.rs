@@ -248,7 +248,11 @@ impl Collector {
             // asked the holder. Any object under the key is later found as an orphan.
             Err(StoreError::BadLocation) if location.is_exact() => Ok(()),
             // A read-only store, such as HTTP, cannot delete, and its data does not belong to this service.
-            Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
+            Err(StoreError::Unsupported(_) | StoreError::BadLocation)
+                if !named.store.capabilities().writable =>
+            {
+                Ok(())
+            }
             Err(error) => Err(error),
         }
     }

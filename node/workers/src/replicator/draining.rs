@@ -61,6 +61,10 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
                 )
             } else if image.is_lost() {
                 format!("image {id} has no healthy copy")
+            } else if image.copies().all(|copy| roster.has_holder_left(&copy)) {
+                format!(
+                    "image {id} was only on a removed node: delete the image, unless a member has its data"
+                )
             } else if takers < wanted {
                 format!(
                     "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `cluster.copies` or the image's placement rules"

@@ -211,7 +211,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 lost.push(Finding::for_image(
                     image.id,
                     format!("cannot be downloaded now: {cause}"),
-                    "make one of its stores or nodes available again",
+                    "make one of its stores or nodes available again, or delete the image",
                 ));
             }
             for facts in gather_facts(&storage, &roster, &image) {

@@ -31,6 +31,9 @@ pub(super) fn cause(
             return Some(format!("store {name:?} is unavailable"));
         }
         let node = copy.holder().filter(|_| roster.is_per_node_store(name))?;
+        if roster.has_holder_left(&copy) {
+            return Some(format!("node {node} was removed"));
+        }
         let is_away = !roster.is_up(node) || unreachable.iter().any(|it| it == node);
         is_away.then(|| format!("node {node} is unreachable"))
     };
