@@ -432,7 +432,10 @@ async fn files_beside_a_drop_in_directory_are_found_or_reported() {
     let files = [
         ("glance.conf.d/00.conf", text.as_str()),
         ("glance.conf", ""),
-        ("policy.yaml", "get_image_location: role:admin"),
+        (
+            "policy.yaml",
+            "get_image_location: role:admin\npublicize_image: ''",
+        ),
         ("schema-image.json", "{}"),
     ];
     for argument in ["glance.conf.d", "glance.conf.d/00.conf"] {
@@ -442,6 +445,7 @@ async fn files_beside_a_drop_in_directory_are_found_or_reported() {
         for note in [
             "/glance.conf: is not read",
             "/policy.yaml:1: Glimpse applies get_image_location",
+            "/policy.yaml:2: these rules allow every user, whatever the role: `publicize_image`.",
         ] {
             assert!(output.stderr.contains(note), "{}", output.stderr);
         }

@@ -232,3 +232,24 @@ async fn every_node_and_edge_serves_a_hold_on_data_that_is_on_one_nodes_disk() {
         assert_held_chunk(through, &id, &token, &data, index).await;
     }
 }
+
+#[tokio::test]
+async fn a_hold_serves_a_deleted_image_from_an_http_store() {
+    let origin = glimpse_tests::Origin::start().await;
+    let data = random_bytes(3 * MIB, 1);
+    origin.put("image", &data);
+    let mut node = crate::http_store::start_with_long_timeout(Setup::new()).await;
+    let client = node.client();
+    let id = crate::http_store::create_with_location(&client, &origin.url("image")).await;
+    client.download(&id).await.expect(200);
+    eventually("the image has a manifest", async || {
+        (request_hold(&client, &id).await.status == 200).then_some(())
+    })
+    .await;
+    let token = hold(&client, &id).await;
+    client.remove(&id).await.expect(204);
+    node.stop().await;
+    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    node.restart().await;
+    assert_held_chunk(&node, &id, &token, &data, 1).await;
+}
