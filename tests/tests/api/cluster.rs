@@ -21,13 +21,22 @@ pub(crate) async fn start(count: usize) -> (TempDir, Vec<Node>) {
 /// A node reports ready before it has announced them. Until then it does not know which copies are its own, and the
 /// placement of a copy can still change, which leaves an extra file until the next audit.
 pub(crate) async fn start_each(count: usize, setup: impl Fn() -> Setup) -> Vec<Node> {
+    let nodes = start_members(count, setup).await;
+    wait_for_announcements(&nodes).await;
+    nodes
+}
+
+/// Starts a new cluster, also of release 8c8fe7e, which does not report whether a node has announced its disks.
+pub(crate) async fn start_members(count: usize, setup: impl Fn() -> Setup) -> Vec<Node> {
     let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
-    let nodes = join_all((0..count).map(|number| setup().member(&ports, number).start())).await;
-    for node in &nodes {
+    join_all((0..count).map(|number| setup().member(&ports, number).start())).await
+}
+
+pub(crate) async fn wait_for_announcements(nodes: &[Node]) {
+    for node in nodes {
         let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
         node.worker("presence", has_announced).await;
     }
-    nodes
 }
 
 pub(crate) fn setup(shared: &Path) -> Setup {

@@ -8,7 +8,7 @@ use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port, random_b
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{setup, start_each, with_long_election_timeout},
+    cluster::{setup, start_members, with_long_election_timeout},
     durable_uploads::holders,
     membership::{join, named_setup},
     replicas::{run_replicator, wait_for_copies},
@@ -72,21 +72,21 @@ async fn from_a_release_nodes_upgrade_and_roll_back_one_by_one() {
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_a_release_no_request_fails_with_a_shared_store() {
     let shared = tempfile::tempdir().unwrap();
-    load::upgrade_under_load(|| setup(shared.path())).await;
+    load::upgrade_under_load(false, || setup(shared.path())).await;
 }
 
 /// Release 8c8fe7e keeps one copy, which is unavailable while its node restarts.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_a56125f0_no_request_fails_with_local_disks() {
-    load::upgrade_under_load(|| with_long_election_timeout(Setup::new())).await;
+    load::upgrade_under_load(true, || with_long_election_timeout(Setup::new())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_a_release_cluster_status_shows_each_build() {
     let before = earlier_binary();
-    let mut nodes = start_each(3, || {
+    let mut nodes = start_members(3, || {
         with_long_election_timeout(Setup::new()).binary(&before)
     })
     .await;

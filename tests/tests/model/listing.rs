@@ -60,7 +60,7 @@ impl Model {
                     member_status == "all" || status.as_str() == member_status
                 });
             let open = matches!(image.visibility.as_str(), "public" | "community");
-            if !(is_admin(who) || own || shared || open || image.owner.is_none()) {
+            if !(is_admin(who) || own || shared || open) {
                 return false;
             }
             let of_visibility = match visibility {

@@ -538,7 +538,8 @@ fn set_member_status(who: &Persona, image: &mut Image, project: &str, status: &s
         return expect_error(&[403, 404]);
     }
     let admin = is_admin(who);
-    let own_row = who.project == project;
+    // An owner may not set the status even if it has added itself as a member.
+    let own_row = who.project == project && !owns(who, image);
     let Some(row) = image.members.get_mut(project) else {
         return expect_error(&[403, 404]);
     };

@@ -16,7 +16,10 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{cluster::start_each, edge::url};
+use crate::{
+    cluster::{start_members, wait_for_announcements},
+    edge::url,
+};
 
 const WRITERS: usize = 3;
 
@@ -114,13 +117,16 @@ async fn start_edge(nodes: &[Node]) -> Node {
 }
 
 /// Upgrades three nodes of the earlier binary one by one, and rolls the first one back once.
-pub(super) async fn upgrade_under_load(setup: impl Fn() -> Setup) {
+pub(super) async fn upgrade_under_load(has_local_disks: bool, setup: impl Fn() -> Setup) {
     let before = earlier_binary();
     // Load shedding is off, so that a busy machine does not make a node refuse downloads.
-    let mut nodes = start_each(3, || {
+    let mut nodes = start_members(3, || {
         setup().binary(&before).set("limits.max_lateness", "0s")
     })
     .await;
+    if has_local_disks {
+        wait_for_announcements(&nodes).await;
+    }
     let edge = start_edge(&nodes).await;
     let load = Arc::new(Load {
         nodes: nodes.iter().map(|it| RwLock::new(it.client())).collect(),
