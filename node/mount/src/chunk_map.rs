@@ -101,7 +101,7 @@ impl ChunkMap {
         }
     }
 
-    fn load(file: File) -> io::Result<Self> {
+    pub(crate) fn load(file: File) -> io::Result<Self> {
         let length = file.metadata()?.len();
         if length < HEADER_LEN {
             return Err(invalid("the chunk map has no header"));
@@ -129,6 +129,16 @@ impl ChunkMap {
                 .ok_or_else(|| invalid("the kernel has no boot ID"))?,
             was_current: AtomicBool::new(false),
         })
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Tells the mount that the edge is still preparing the image, so that an open goes on waiting.
+    #[doc(hidden)]
+    pub fn report_progress(&self) -> io::Result<()> {
+        self.file.set_modified(std::time::SystemTime::now())
     }
 
     /// Returns the image's size in bytes.

@@ -10,6 +10,7 @@ use std::{
     collections::HashMap,
     ffi::OsStr,
     io,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,13 +21,15 @@ use std::{
 use fuser::{
     BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
     INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, ReplyAttr, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, Request, RequestId, TimeOrNow,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyXattr, Request, RequestId,
+    TimeOrNow,
 };
 use glimpse_cache::{CHUNK_SIZE, chunk_index, chunk_offset};
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
 use crate::{
+    layout::STANDBY_ATTRIBUTE,
     signals::wait_until_killed,
     source::{Attributes, Listing, OpenImage, Source},
     tables::{Handles, Inodes},
@@ -38,6 +41,8 @@ const TTL: Duration = Duration::from_secs(1);
 const MAX_BACKGROUND_READS: u16 = 1024;
 /// The inode number in directory entries. It is libfuse's value for "unknown".
 const UNKNOWN_INODE: INodeNo = INodeNo(0xffff_ffff);
+/// How long the kernel's read-ahead may hold up a read of the first chunk; see `is_header_read_ahead`.
+const HEADER_READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(2);
 const SEEK_DATA: i32 = 3;
 const SEEK_HOLE: i32 = 4;
 
@@ -47,7 +52,7 @@ thread_local! {
 }
 
 pub(crate) struct ImageFilesystem<S: Source> {
-    source: S,
+    source: Arc<S>,
     runtime: Handle,
     inodes: Mutex<Inodes<S::Node>>,
     files: Arc<Handles<OpenFile<S::Image>>>,
@@ -62,6 +67,11 @@ struct OpenFile<I> {
 }
 
 impl<I: OpenImage> OpenFile<I> {
+    fn new(image: Arc<I>) -> Self {
+        let has_logged = AtomicBool::new(false);
+        Self { image, has_logged }
+    }
+
     /// Converts an error for the kernel. Only a file's first error is logged, because readers retry.
     fn report(&self, error: io::Error) -> Errno {
         if error.kind() != io::ErrorKind::Interrupted
@@ -76,13 +86,30 @@ impl<I: OpenImage> OpenFile<I> {
 impl<S: Source> ImageFilesystem<S> {
     pub(crate) fn new(source: S, runtime: Handle) -> Self {
         Self {
-            source,
+            source: Arc::new(source),
             runtime,
             inodes: Mutex::new(Inodes::new(S::ROOT)),
             files: Arc::new(Handles::new()),
             listings: Handles::new(),
             waiting: Arc::default(),
         }
+    }
+
+    pub(crate) fn source(&self) -> &S {
+        &self.source
+    }
+
+    /// Adds a file that was opened while an earlier process served the connection.
+    pub(crate) fn restore(
+        &self,
+        handle: FileHandle,
+        inode: INodeNo,
+        node: S::Node,
+        image: Arc<S::Image>,
+    ) {
+        self.source.record_open(handle, inode, &image);
+        self.inodes.lock().restore(inode, node);
+        self.files.insert_at(handle, OpenFile::new(image));
     }
 
     fn node(&self, inode: INodeNo) -> io::Result<S::Node> {
@@ -92,6 +119,9 @@ impl<S: Source> ImageFilesystem<S> {
     fn find(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
         let name = name.to_str().ok_or(rustix::io::Errno::NOENT)?;
         let node = self.source.lookup(&self.node(parent)?, name)?;
+        if self.source.is_hidden(&node) {
+            return Err(rustix::io::Errno::NOENT.into());
+        }
         let attributes = self.source.attributes(&node)?;
         Ok(file_attr(self.inodes.lock().remember(node), &attributes))
     }
@@ -186,11 +216,24 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         if let (Some(mtime), Ok(node)) = (mtime, self.node(inode)) {
             let time = match mtime {
                 TimeOrNow::SpecificTime(time) => time,
-                TimeOrNow::Now => SystemTime::now(),
+                TimeOrNow::Now => {
+                    self.source.prefetch(&node);
+                    SystemTime::now()
+                }
             };
             self.source.set_modified(&node, time);
         }
         self.getattr(request, inode, handle, reply);
+    }
+
+    fn getxattr(&self, _: &Request, _: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if name != STANDBY_ATTRIBUTE || !self.source.has_standby() {
+            reply.error(Errno::EOPNOTSUPP);
+        } else if size == 0 {
+            reply.size(0);
+        } else {
+            reply.data(&[]);
+        }
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
@@ -202,10 +245,15 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
             Err(error) => return reply.error(error.into()),
         };
         let confirmed = Arc::clone(&image).confirm();
-        let has_logged = AtomicBool::new(false);
-        let (file, files) = (OpenFile { image, has_logged }, Arc::clone(&self.files));
+        let file = OpenFile::new(Arc::clone(&image));
+        let files = Arc::clone(&self.files);
+        let source = Arc::clone(&self.source);
         self.defer(request, confirmed, move |result| match result {
-            Ok(()) => reply.opened(files.insert(file), FopenFlags::FOPEN_KEEP_CACHE),
+            Ok(()) => {
+                let handle = files.insert(file);
+                source.record_open(handle, inode, &image);
+                reply.opened(handle, FopenFlags::FOPEN_KEEP_CACHE);
+            }
             Err(error) => reply.error(file.report(error)),
         });
     }
@@ -217,7 +265,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         handle: FileHandle,
         offset: u64,
         size: u32,
-        _: OpenFlags,
+        flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
@@ -234,7 +282,15 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
             match file.image.try_read(&range, &mut buffer[..length]) {
                 Ok(true) => reply.data(&buffer[..length]),
                 Ok(false) => {
+                    let may_give_up = is_header_read_ahead(&range, flags);
                     let read = Arc::clone(&file.image).read(range);
+                    let read = async move {
+                        if !may_give_up {
+                            return read.await;
+                        }
+                        let result = timeout(HEADER_READ_AHEAD_TIMEOUT, read).await;
+                        result.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()))
+                    };
                     self.defer(request, read, move |result| match result {
                         Ok(data) => reply.data(&data),
                         Err(error) => reply.error(file.report(error)),
@@ -274,6 +330,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        self.source.record_close(handle);
         self.files.remove(handle);
         reply.ok();
     }
@@ -321,6 +378,16 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         self.listings.remove(handle);
         reply.ok();
     }
+}
+
+/// Returns true for a read through the page cache that starts inside the first chunk and ends after it.
+///
+/// Nova reads the first chunk in its own process, and must not wait for the second during an outage. Only the kernel's
+/// read-ahead makes such a request. If it fails, the kernel asks again for just the pages that the reader needs.
+fn is_header_read_ahead(range: &Range<u64>, flags: OpenFlags) -> bool {
+    let is_direct = flags.0.cast_unsigned() & rustix::fs::OFlags::DIRECT.bits() != 0;
+    let boundary = u64::from(CHUNK_SIZE);
+    !is_direct && (1..boundary).contains(&range.start) && range.end > boundary
 }
 
 fn file_attr(ino: INodeNo, attributes: &Attributes) -> FileAttr {

@@ -18,6 +18,8 @@ use rustix::fs::{Mode, OFlags};
 
 pub(crate) const ROOT: &str = ".glimpse";
 pub(crate) const VIEW: &str = "view";
+/// The extended attribute that the view's directory has while the mount has a standby.
+pub(crate) const STANDBY_ATTRIBUTE: &str = "user.glimpse.standby";
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// The file name of a lazy image: `<image id>.<16 hex digits of the data tag>`. One name always means the same data.
@@ -126,6 +128,12 @@ impl Layout {
     /// Returns true if a running process serves the view. This call blocks until that process answers.
     pub fn is_view_mounted(&self) -> bool {
         is_fuse_mount(&self.view()).unwrap_or(false)
+    }
+
+    /// Returns true if the view's open files would survive the death of the mount. This call blocks until it answers.
+    #[doc(hidden)]
+    pub fn has_standby(&self) -> bool {
+        rustix::fs::getxattr(self.view(), STANDBY_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
     }
 }
 

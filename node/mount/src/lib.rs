@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `session` | mounting and unmounting |
+//! | `session`, `resume` | mounting and unmounting; continuing the connection of a process that has died |
 //! | `filesystem`, `tables` | the answers to the kernel's requests; inode numbers and file handles |
 //! | `signals` | detecting that a waiting reader is being killed |
 //! | `source` | what the file system needs from a source of images |
@@ -19,6 +19,7 @@ pub mod chunk_map;
 mod filesystem;
 pub mod layout;
 mod nova;
+mod resume;
 mod session;
 mod signals;
 mod source;
@@ -27,4 +28,6 @@ pub mod wire;
 
 pub use api::mount_api;
 pub use nova::mount_nova;
+#[doc(hidden)]
+pub use nova::{mount_nova_with_standby, run_standby};
 pub use session::Mount;

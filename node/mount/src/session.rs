@@ -3,7 +3,6 @@
 use std::{
     fs::{self, File, TryLockError},
     io,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -12,7 +11,12 @@ use std::{
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use glimpse_cache::CHUNK_SIZE;
 use nix::mount::{MntFlags, umount2};
-use tokio::{runtime::Handle, task::JoinHandle};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    runtime::Handle,
+    task::{JoinHandle, spawn_blocking},
+};
 
 use crate::{filesystem::ImageFilesystem, layout::is_fuse_mount, source::Source};
 
@@ -28,23 +32,8 @@ pub(crate) struct MountOptions {
     pub(crate) read_only: bool,
 }
 
-/// A mounted file system, served by threads of this process.
-pub struct Mount {
-    directory: PathBuf,
-    device: u64,
-    unmounter: SessionUnmounter,
-    session: JoinHandle<io::Result<()>>,
-}
-
-impl Mount {
-    /// Mounts `source` on an empty directory. It blocks briefly, and must be called within a runtime.
-    pub(crate) fn new(
-        source: impl Source,
-        directory: &Path,
-        options: MountOptions,
-    ) -> io::Result<Self> {
-        let _lock = claim_directory(directory)?;
-        let directory = directory.canonicalize()?;
+impl MountOptions {
+    pub(crate) fn config(self) -> Config {
         let mut config = Config::default();
         config.mount_options = vec![
             MountOption::FSName("glimpse".to_owned()),
@@ -54,8 +43,8 @@ impl Mount {
         ];
         config
             .mount_options
-            .extend(options.read_only.then_some(MountOption::RO));
-        if options.allow_other {
+            .extend(self.read_only.then_some(MountOption::RO));
+        if self.allow_other {
             config.acl = SessionACL::All;
         }
         // The threads block on the disk, so even a small machine gets several.
@@ -64,38 +53,117 @@ impl Mount {
                 .map_or(1, usize::from)
                 .clamp(4, 8),
         );
-        let runtime = Handle::current();
-        let filesystem = ImageFilesystem::new(source, runtime.clone());
-        let mut session = Session::new(filesystem, &directory, &config).map_err(explain)?;
-        let unmounter = session.unmount_callable();
-        let session = runtime.spawn_blocking(move || session.run());
-        let device = fs::metadata(&directory)?.dev();
+        config
+    }
+}
+
+/// Where a file system was mounted. No method waits for the file system to answer.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct MountPoint {
+    pub(crate) directory: PathBuf,
+    /// The major and minor number of the file system's device.
+    device: (u32, u32),
+}
+
+impl MountPoint {
+    /// Mounts `source` on an empty directory. Requests wait until [`Mount::serve`] gets the session.
+    pub(crate) fn mount<S: Source>(
+        source: S,
+        directory: &Path,
+        options: MountOptions,
+    ) -> io::Result<(Session<ImageFilesystem<S>>, Self)> {
+        let _lock = claim_directory(directory)?;
+        let directory = directory.canonicalize()?;
+        let filesystem = ImageFilesystem::new(source, Handle::current());
+        let session = Session::new(filesystem, &directory, &options.config()).map_err(explain)?;
+        let device = device_of(&directory)?;
         raise_read_ahead(device);
-        Ok(Self {
-            directory,
-            device,
-            unmounter,
-            session,
-        })
+        Ok((session, Self { directory, device }))
+    }
+
+    /// Returns false if the directory has been unmounted. It may then hold another process's mount.
+    pub(crate) fn is_mounted(&self) -> bool {
+        device_of(&self.directory).is_ok_and(|device| device == self.device)
+    }
+
+    /// Unmounts the file system of a process that has died. Open files keep their connection.
+    pub(crate) fn detach(&self) -> io::Result<()> {
+        if self.is_mounted() {
+            detach_stale(&self.directory)?;
+        }
+        Ok(())
+    }
+}
+
+fn device_of(path: &Path) -> io::Result<(u32, u32)> {
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    Ok((found.stx_dev_major, found.stx_dev_minor))
+}
+
+/// A mounted file system, served by threads of this process.
+pub struct Mount {
+    point: MountPoint,
+    unmounter: SessionUnmounter,
+    session: JoinHandle<io::Result<()>>,
+    on_drop: Option<Box<dyn FnOnce() + Send + Sync>>,
+}
+
+impl Mount {
+    /// Mounts `source` on an empty directory. It blocks briefly, and must be called within a runtime.
+    pub(crate) fn new(
+        source: impl Source,
+        directory: &Path,
+        options: MountOptions,
+    ) -> io::Result<Self> {
+        let (session, point) = MountPoint::mount(source, directory, options)?;
+        Ok(Self::serve(session, point))
+    }
+
+    pub(crate) fn serve(
+        mut session: Session<ImageFilesystem<impl Source>>,
+        point: MountPoint,
+    ) -> Self {
+        Self {
+            point,
+            unmounter: session.unmount_callable(),
+            session: spawn_blocking(move || session.run()),
+            on_drop: None,
+        }
+    }
+
+    /// Runs `clean_up` when the mount is dropped, unless the session has failed or the thread panics.
+    pub(crate) fn on_drop(mut self, clean_up: impl FnOnce() + Send + Sync + 'static) -> Self {
+        self.on_drop = Some(Box::new(clean_up));
+        self
     }
 
     /// Returns the absolute path of the mount point.
     pub fn directory(&self) -> &Path {
-        &self.directory
+        &self.point.directory
     }
 
     /// Removes the mount from its directory, which is then free for another process. Open files keep working.
     pub fn detach(&mut self) -> io::Result<()> {
-        // After an `umount --lazy`, the directory may hold another process's mount.
-        match fs::metadata(&self.directory) {
-            Ok(metadata) if metadata.dev() != self.device => Ok(()),
-            _ => self.unmounter.unmount(),
+        if self.point.is_mounted() {
+            self.unmounter.unmount()?;
         }
+        Ok(())
     }
 
     /// Waits until the file system is unmounted and its last file is closed. Do not call it again after that.
     pub async fn wait(&mut self) -> io::Result<()> {
-        (&mut self.session).await?
+        let result = (&mut self.session).await.map_err(io::Error::from).flatten();
+        result.inspect_err(|_| self.on_drop = None)
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        if let Some(clean_up) = self.on_drop.take()
+            && !thread::panicking()
+        {
+            clean_up();
+        }
     }
 }
 
@@ -154,8 +222,7 @@ fn explain(error: io::Error) -> io::Error {
 
 /// Raises the kernel's read-ahead from 128 KiB to one chunk. FUSE's own protocol can only lower it, and only root may
 /// change it here.
-fn raise_read_ahead(device: u64) {
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+fn raise_read_ahead((major, minor): (u32, u32)) {
     let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
     if let Err(cause) = fs::write(path, (CHUNK_SIZE / 1024).to_string()) {
         tracing::debug!(%cause, "cannot raise the kernel's read-ahead");

@@ -1,9 +1,9 @@
 //! What the file system needs from a source of images. Plain methods run on the FUSE threads, and may block on the
-//! local disk but never on another process. Futures run on the async runtime, and may wait without limit.
+//! local disk but never on the edge or a server. Futures run on the async runtime, and may wait without limit.
 
 use std::{hash::Hash, io, ops::Range, sync::Arc, time::SystemTime};
 
-use fuser::FileType;
+use fuser::{FileHandle, FileType, INodeNo};
 use glimpse_registry::image::ImageId;
 
 /// The names and types of the entries of a directory.
@@ -35,6 +35,24 @@ pub(crate) trait Source: Send + Sync + 'static {
 
     /// Stores a node's modification time, if the source can.
     fn set_modified(&self, _node: &Self::Node, _time: SystemTime) {}
+
+    /// Starts fetching an image that a program has touched.
+    fn prefetch(&self, _node: &Self::Node) {}
+
+    /// Returns true if a lookup must not find the node for now.
+    fn is_hidden(&self, _node: &Self::Node) -> bool {
+        false
+    }
+
+    /// Returns true if another process would take over the open files.
+    fn has_standby(&self) -> bool {
+        false
+    }
+
+    /// Tells the standby of an open file, before the kernel gets its handle.
+    fn record_open(&self, _handle: FileHandle, _inode: INodeNo, _image: &Arc<Self::Image>) {}
+
+    fn record_close(&self, _handle: FileHandle) {}
 
     fn list(&self, directory: &Self::Node) -> io::Result<Listing>;
 

@@ -13,7 +13,16 @@ use std::{
 
 use fuser::{FileHandle, INodeNo};
 use parking_lot::RwLock;
-use rustix::io::Errno;
+use rustix::{
+    io::Errno,
+    time::{ClockId, clock_gettime},
+};
+
+/// Returns a number above all that an earlier process can have used on the same connection: the uptime in microseconds.
+fn first_number() -> u64 {
+    let uptime = clock_gettime(ClockId::Monotonic);
+    uptime.tv_sec as u64 * 1_000_000 + uptime.tv_nsec as u64 / 1000
+}
 
 /// The nodes that the kernel has looked up and not yet forgotten.
 pub(crate) struct Inodes<N> {
@@ -28,7 +37,7 @@ impl<N: Clone + Eq + Hash> Inodes<N> {
         Self {
             numbers: HashMap::new(),
             nodes: HashMap::from([(INodeNo::ROOT, (root, u64::MAX))]),
-            last: INodeNo::ROOT.0,
+            last: first_number(),
         }
     }
 
@@ -44,6 +53,12 @@ impl<N: Clone + Eq + Hash> Inodes<N> {
         });
         self.nodes.entry(inode).or_insert((node, 0)).1 += 1;
         inode
+    }
+
+    /// Adds an inode of an earlier process. It is never removed, because its lookup count is unknown.
+    pub(crate) fn restore(&mut self, inode: INodeNo, node: N) {
+        self.numbers.insert(node.clone(), inode);
+        self.nodes.insert(inode, (node, u64::MAX / 2));
     }
 
     pub(crate) fn forget(&mut self, inode: INodeNo, lookups: u64) {
@@ -67,14 +82,18 @@ impl<T> Handles<T> {
     pub(crate) fn new() -> Self {
         Self {
             open: RwLock::default(),
-            next: AtomicU64::new(1),
+            next: AtomicU64::new(first_number()),
         }
     }
 
     pub(crate) fn insert(&self, value: T) -> FileHandle {
         let handle = FileHandle(self.next.fetch_add(1, Ordering::Relaxed));
-        self.open.write().insert(handle, Arc::new(value));
+        self.insert_at(handle, value);
         handle
+    }
+
+    pub(crate) fn insert_at(&self, handle: FileHandle, value: T) {
+        self.open.write().insert(handle, Arc::new(value));
     }
 
     pub(crate) fn get(&self, handle: FileHandle) -> io::Result<Arc<T>> {

@@ -1,6 +1,11 @@
 //! `glimpse mount`: shows images as read-only files through FUSE, for Nova or with the logged-in user's credentials.
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    os::unix::process::CommandExt as _,
+    path::PathBuf,
+    process::{Command, ExitCode, Stdio},
+    time::Duration,
+};
 
 use clap::{Args, value_parser};
 use glimpse_cli::{
@@ -9,7 +14,7 @@ use glimpse_cli::{
 };
 use glimpse_config::Config;
 use glimpse_host::telemetry;
-use glimpse_mount::{Mount, layout::Layout, mount_api, mount_nova};
+use glimpse_mount::{Mount, layout::Layout, mount_api, mount_nova_with_standby, run_standby};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -17,6 +22,9 @@ use crate::systemd;
 
 /// The threads for reads that wait for a server. Other reads do not use them.
 const RUNTIME_THREADS: usize = 4;
+
+/// Set for the standby of `--nova`. It has no `GLIMPSE_` prefix, because such variables are configuration keys.
+const STANDBY_VARIABLE: &str = "_GLIMPSE_STANDBY";
 
 #[derive(Debug, Args)]
 pub(super) struct MountCommand {
@@ -38,7 +46,11 @@ pub(super) struct MountCommand {
 
 impl MountCommand {
     pub(super) fn run(&self) -> CommandResult {
-        let mut config = self.server.config_file().load()?;
+        let mut config = match self.server.config_file().load() {
+            // A standby needs only the log settings, and the file may have changed since the mount started.
+            Err(_) if is_standby() => Config::default(),
+            loaded => loaded?,
+        };
         if self.nova {
             // The file is the edge's. If root created it, the edge could not open it.
             config.log.file = None;
@@ -67,7 +79,7 @@ impl MountCommand {
         });
         let mut mount = tokio::select! {
             mount = self.mount(config) => mount?,
-            _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
+            _ = terminate.recv(), if !is_standby() => return Ok(ExitCode::SUCCESS),
             _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
         };
         let directory = mount.directory().display().to_string();
@@ -78,7 +90,7 @@ impl MountCommand {
             .output()
             .print(&report, 0, || format!("Mounted {directory}\n"));
         systemd::report_ready("Mounted").await;
-        let mut is_detached = false;
+        let mut is_detached = is_standby();
         loop {
             tokio::select! {
                 result = mount.wait() => {
@@ -103,6 +115,13 @@ impl MountCommand {
     }
 
     async fn mount(&self, config: &Config) -> Result<Mount, CommandError> {
+        if is_standby() {
+            // Without a name of its own, the process would appear as `exe`.
+            let _ = std::fs::write("/proc/self/comm", "glimpse-standby");
+            let standby = tokio::task::spawn_blocking(|| run_standby(standby_command())).await;
+            let mount = standby.map_err(std::io::Error::from).flatten();
+            return mount.map_err(|cause| format!("the mount's standby failed: {cause}").into());
+        }
         let (directory, mounted) = match (&self.directory, &config.edge.nova.instances_path) {
             (Some(directory), _) => {
                 let client = self.server.client_at(None).await?;
@@ -116,8 +135,28 @@ impl MountCommand {
                 let message = "--nova needs edge.nova.instances_path: pass the edge's configuration with --config";
                 return Err(CommandError::Usage(message.to_owned()));
             }
-            (None, Some(instances)) => (Layout::new(instances).view(), mount_nova(instances)),
+            (None, Some(instances)) => (
+                Layout::new(instances).view(),
+                mount_nova_with_standby(instances, standby_command()),
+            ),
         };
         mounted.map_err(|cause| format!("cannot mount {}: {cause}", directory.display()).into())
     }
+}
+
+fn is_standby() -> bool {
+    std::env::var_os(STANDBY_VARIABLE).is_some()
+}
+
+/// Returns the command that starts a standby. It runs this very executable, also after an upgrade has replaced the file.
+fn standby_command() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("glimpse-standby")
+        .args(std::env::args_os().skip(1))
+        .env(STANDBY_VARIABLE, "1")
+        .env_remove("NOTIFY_SOCKET")
+        .stdout(Stdio::null())
+        .process_group(0);
+    command
 }

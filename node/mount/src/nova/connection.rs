@@ -3,9 +3,17 @@
 //! While the edge is unreachable, the task drops the questions that it has. Their readers then look at the chunk map
 //! and ask again, because the edge may have written a chunk just before it stopped.
 
-use std::{collections::HashMap, io, os::fd::AsRawFd as _, time::Duration};
+use std::{
+    collections::HashMap,
+    io,
+    os::fd::{AsRawFd as _, OwnedFd},
+    time::Duration,
+};
 
-use rustix::fs::OFlags;
+use rustix::{
+    fs::OFlags,
+    net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -107,7 +115,8 @@ impl ConnectionTask {
 
     /// Uses one connection until it fails, the edge refuses the image, or the image is closed.
     async fn converse(&mut self) -> io::Result<()> {
-        let (mut reader, mut writer) = connect(&self.layout).await?.into_split();
+        let stream = UnixStream::from_std(connect(&self.layout)?.into())?;
+        let (mut reader, mut writer) = stream.into_split();
         let mut output = wire::encode_open(self.name).to_vec();
         output.extend(
             self.waiting
@@ -173,10 +182,19 @@ impl ConnectionTask {
     }
 }
 
-/// Connects through a descriptor of the socket's file, because `connect` itself would follow a symbolic link.
-async fn connect(layout: &Layout) -> io::Result<UnixStream> {
-    let socket = layout.open(&layout.socket(), OFlags::PATH)?;
-    UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
+/// Returns true if an edge listens on the socket.
+pub(super) fn is_listening(layout: &Layout) -> bool {
+    connect(layout).is_ok()
+}
+
+/// Connects without waiting. It uses a descriptor of the socket's file, because `connect` would follow a symbolic link.
+fn connect(layout: &Layout) -> io::Result<OwnedFd> {
+    let file = layout.open(&layout.socket(), OFlags::PATH)?;
+    let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    net::connect(&socket, &address)?;
+    Ok(socket)
 }
 
 fn encode(subject: Subject) -> Option<[u8; MESSAGE_LEN]> {

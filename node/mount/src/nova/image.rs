@@ -5,43 +5,131 @@ use std::{
     fs::File,
     io,
     ops::Range,
-    os::unix::fs::FileExt,
+    os::{
+        fd::{AsFd as _, BorrowedFd},
+        unix::fs::{FileExt, MetadataExt as _},
+    },
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use glimpse_cache::overlapping_chunks;
 use glimpse_registry::image::ImageId;
-use tokio::task::spawn_blocking;
+use parking_lot::Mutex;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
-use super::connection::{Connection, Subject};
+use super::{
+    MIN_USED_BLOCKS,
+    connection::{Connection, Subject},
+};
 use crate::{
     chunk_map::{ChunkMap, ChunkState, MapState},
+    layout::ImageName,
     source::OpenImage,
 };
 
+/// How long an image's first open waits while the edge makes no progress. Nova opens the file in its own process, where
+/// eventlet lets nothing else run meanwhile, and it sends a heartbeat every 10 s.
+const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
+/// The limit for an image that guests depend on. After a reboot, they may start before the edge. Nova counts a host as
+/// down after 60 s.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long unused images stay hidden after an open has timed out, so that the next boots do not wait too.
+const HIDE_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// When an open of any image last timed out.
+#[derive(Default)]
+pub(super) struct OpenTimeouts(Mutex<Option<Instant>>);
+
+impl OpenTimeouts {
+    pub(super) fn has_recent(&self) -> bool {
+        self.0
+            .lock()
+            .is_some_and(|time| time.elapsed() < HIDE_AFTER_TIMEOUT)
+    }
+}
+
 pub(super) struct LazyImage {
-    id: ImageId,
+    name: ImageName,
     file: File,
     map: ChunkMap,
     connection: Connection,
+    timeouts: Arc<OpenTimeouts>,
     /// For each chunk, whether the edge has been told that it was read.
     reported: Box<[AtomicBool]>,
 }
 
 impl LazyImage {
-    pub(super) fn new(id: ImageId, file: File, map: ChunkMap, connection: Connection) -> Self {
+    pub(super) fn new(
+        name: ImageName,
+        file: File,
+        map: ChunkMap,
+        connection: Connection,
+        timeouts: Arc<OpenTimeouts>,
+    ) -> Self {
         let reported = (0..map.chunk_count())
             .map(|_| AtomicBool::new(false))
             .collect();
         Self {
-            id,
+            name,
             file,
             map,
             connection,
+            timeouts,
             reported,
+        }
+    }
+
+    pub(super) fn name(&self) -> ImageName {
+        self.name
+    }
+
+    /// Returns the descriptors of the backing file and of the map.
+    pub(super) fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
+        [self.file.as_fd(), self.map.file().as_fd()]
+    }
+
+    async fn wait_until_opened(self: &Arc<Self>) -> io::Result<()> {
+        let mut answer = None;
+        while !self.missing_async(0..1).await?.is_empty() {
+            if answer == Some(false) {
+                return Err(io::Error::other(
+                    "the edge refused the image; its log has the reason",
+                ));
+            }
+            answer = self.connection.ask(Subject::Open).await.ok();
+            if answer == Some(true) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns when the edge has made no progress for too long. It shows progress by changing or touching the map.
+    async fn wait_until_stalled(&self) -> io::Result<()> {
+        let is_used = self.file.metadata()?.blocks() >= MIN_USED_BLOCKS;
+        let limit = if is_used {
+            REOPEN_TIMEOUT
+        } else {
+            FIRST_OPEN_TIMEOUT
+        };
+        let mut modified = None;
+        let mut last_progress = Instant::now();
+        loop {
+            let current = self.map.file().metadata()?.modified()?;
+            if modified.replace(current) != Some(current) {
+                last_progress = Instant::now();
+            } else if last_progress.elapsed() >= limit {
+                return Ok(());
+            }
+            sleep(PROGRESS_INTERVAL).await;
         }
     }
 
@@ -73,7 +161,7 @@ impl LazyImage {
 
 impl OpenImage for LazyImage {
     fn id(&self) -> ImageId {
-        self.id
+        self.name.id
     }
 
     fn size(&self) -> u64 {
@@ -81,19 +169,14 @@ impl OpenImage for LazyImage {
     }
 
     async fn confirm(self: Arc<Self>) -> io::Result<()> {
-        let mut answer = None;
-        while !self.missing_async(0..1).await?.is_empty() {
-            if answer == Some(false) {
-                return Err(io::Error::other(
-                    "the edge refused the image; its log has the reason",
-                ));
-            }
-            answer = self.connection.ask(Subject::Open).await.ok();
-            if answer == Some(true) {
-                break;
+        tokio::select! {
+            result = self.wait_until_opened() => result,
+            stalled = self.wait_until_stalled() => {
+                stalled?;
+                *self.timeouts.0.lock() = Some(Instant::now());
+                Err(io::Error::other("the edge is down, or gets no data from its upstream"))
             }
         }
-        Ok(())
     }
 
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {

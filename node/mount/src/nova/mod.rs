@@ -5,79 +5,42 @@
 
 mod connection;
 mod image;
+mod standby;
+mod start;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::HashMap,
-    fs::{self, File, Metadata, Permissions},
+    fs::{self, File, Metadata},
     io,
-    os::unix::fs::{MetadataExt, PermissionsExt as _, fchown},
+    os::unix::fs::MetadataExt,
     path::Path,
     sync::{Arc, Weak},
     time::SystemTime,
 };
 
-use fuser::FileType;
+use fuser::{FileHandle, FileType, INodeNo};
 use parking_lot::Mutex;
-use rustix::{
-    fs::{Mode, OFlags, mkdirat, openat},
-    io::Errno,
-};
+use rustix::{fs::OFlags, io::Errno};
 use tokio::runtime::Handle;
 
-use self::{connection::Connection, image::LazyImage};
+pub use self::start::{mount_nova, mount_nova_with_standby, run_standby};
+use self::{
+    connection::Connection,
+    image::{LazyImage, OpenTimeouts},
+    standby::{InheritedFile, Standby},
+};
 use crate::{
     chunk_map::ChunkMap,
-    layout::{self, ImageName, Layout},
-    session::{Mount, MountOptions},
-    source::{Attributes, Listing, Source},
+    layout::{ImageName, Layout},
+    source::{Attributes, Listing, OpenImage as _, Source},
 };
 
-const DIRECTORY_MODE: u32 = 0o755;
 const READABLE_BY_ALL: u32 = 0o004;
 
-/// Mounts the view below Nova's instances directory. The edge need not be running. Call it within a runtime.
-pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
-    let instances = File::open(instances_path)?;
-    let (owner, layout) = (instances.metadata()?, Layout::new(instances_path));
-    let view = layout.view();
-    if let Some(link) = [layout.root(), view.as_path()]
-        .into_iter()
-        .find(|path| path.is_symlink())
-    {
-        return Err(io::Error::other(format!(
-            "{} is a symbolic link",
-            link.display()
-        )));
-    }
-    create_directory(&instances, layout::ROOT, &owner)?;
-    create_directory(
-        &layout.open(layout.root(), OFlags::PATH)?,
-        layout::VIEW,
-        &owner,
-    )?;
-    let options = MountOptions {
-        allow_other: true,
-        read_only: false,
-    };
-    Mount::new(NovaView::new(layout, &owner), &view, options)
-}
-
-/// Creates a directory unless it exists, and gives it the user and group of `owner` so that the edge can write to it.
-fn create_directory(parent: &File, name: &str, owner: &Metadata) -> io::Result<()> {
-    match mkdirat(parent, name, Mode::RWXU) {
-        // A dead mount exists too.
-        Err(Errno::EXIST | Errno::NOTCONN) => return Ok(()),
-        created => created?,
-    }
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let directory = File::from(openat(parent, name, flags, Mode::empty())?);
-    directory.set_permissions(Permissions::from_mode(DIRECTORY_MODE))?;
-    // Only root can give a directory away.
-    let _ = fchown(&directory, Some(owner.uid()), Some(owner.gid()));
-    Ok(())
-}
+/// A backing file with fewer 512-byte blocks than this has not been used, because the first use reserves its space.
+const MIN_USED_BLOCKS: u64 = 64;
 
 struct NovaView {
     layout: Layout,
@@ -86,6 +49,8 @@ struct NovaView {
     runtime: Handle,
     /// The open images. All open files of one image share one connection to the edge.
     open: Mutex<HashMap<BackingFile, Weak<LazyImage>>>,
+    timeouts: Arc<OpenTimeouts>,
+    standby: Arc<Standby>,
 }
 
 /// Identifies a backing file. One that the edge has made again, as after a failed verification, is a different file.
@@ -120,6 +85,8 @@ impl NovaView {
             owner: (owner.uid(), owner.gid()),
             runtime: Handle::current(),
             open: Mutex::default(),
+            timeouts: Arc::default(),
+            standby: Arc::default(),
         }
     }
 
@@ -155,8 +122,33 @@ impl NovaView {
                 "the backing file and its chunk map differ in size",
             ));
         }
-        let connection = Connection::start(&self.runtime, self.layout.clone(), backing.name);
-        Ok(LazyImage::new(backing.name.id, file, map, connection))
+        Ok(self.connect(backing.name, file, map))
+    }
+
+    fn connect(&self, name: ImageName, file: File, map: ChunkMap) -> LazyImage {
+        let connection = Connection::start(&self.runtime, self.layout.clone(), name);
+        LazyImage::new(name, file, map, connection, Arc::clone(&self.timeouts))
+    }
+
+    /// Continues with a file that a dead mount had open.
+    fn inherit(&self, inherited: InheritedFile) -> io::Result<(BackingFile, Arc<LazyImage>)> {
+        let InheritedFile {
+            name, file, map, ..
+        } = inherited;
+        let backing = BackingFile::new(name, &file.metadata()?).ok_or(Errno::ACCESS)?;
+        let mut open = self.open.lock();
+        let image = match open.get(&backing).and_then(Weak::upgrade) {
+            Some(image) => image,
+            None => Arc::new(self.connect(name, file, ChunkMap::load(map)?)),
+        };
+        open.insert(backing, Arc::downgrade(&image));
+        Ok((backing, image))
+    }
+
+    /// Returns true for an image of which the edge has fetched nothing.
+    fn is_unused(&self, backing: &BackingFile) -> bool {
+        self.metadata(&self.layout.backing_file(backing.name))
+            .is_ok_and(|metadata| metadata.blocks() < MIN_USED_BLOCKS)
     }
 }
 
@@ -208,6 +200,34 @@ impl Source for NovaView {
         {
             tracing::debug!(image = %backing.name.id, %cause, "cannot set the time of the backing file");
         }
+    }
+
+    /// Nova touches an image that an instance uses, or that `openstack aggregate cache image` names. Both should be
+    /// complete, and an open makes the edge fetch them.
+    fn prefetch(&self, node: &Self::Node) {
+        if node.is_some_and(|backing| self.is_unused(&backing))
+            && let Ok(image) = self.open(node)
+        {
+            self.runtime.spawn(image.confirm());
+        }
+    }
+
+    /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
+    fn is_hidden(&self, node: &Self::Node) -> bool {
+        node.is_some_and(|backing| self.is_unused(&backing))
+            && (self.timeouts.has_recent() || !connection::is_listening(&self.layout))
+    }
+
+    fn has_standby(&self) -> bool {
+        self.standby.is_running()
+    }
+
+    fn record_open(&self, handle: FileHandle, inode: INodeNo, image: &Arc<LazyImage>) {
+        self.standby.add(handle.0, inode.0, image);
+    }
+
+    fn record_close(&self, handle: FileHandle) {
+        self.standby.remove(handle.0);
     }
 
     fn list(&self, _: &Self::Node) -> io::Result<Listing> {

@@ -1,0 +1,145 @@
+//! Starts serving Nova's view, as a new mount or in place of a process that has died.
+
+use std::{
+    fs::{self, File, Metadata, Permissions},
+    io,
+    os::{
+        fd::AsFd as _,
+        unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
+    },
+    path::Path,
+    process::Command,
+    sync::Arc,
+};
+
+use fuser::{FileHandle, INodeNo, Session};
+use rustix::{
+    fs::{Mode, OFlags, mkdirat, openat},
+    io::Errno,
+};
+use tokio::runtime::Handle;
+
+use super::{NovaView, standby};
+use crate::{
+    filesystem::ImageFilesystem,
+    layout::{self, Layout},
+    resume::{resend_requests, resume_session},
+    session::{Mount, MountOptions, MountPoint},
+};
+
+const DIRECTORY_MODE: u32 = 0o755;
+const OPTIONS: MountOptions = MountOptions {
+    allow_other: true,
+    read_only: false,
+};
+
+/// Mounts the view below Nova's instances directory. The edge need not be running. Call it within a runtime.
+pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
+    let view = prepare_view(instances_path)?;
+    let directory = view.layout.view();
+    Mount::new(view, &directory, OPTIONS)
+}
+
+/// Like [`mount_nova`], but open files survive the death of this process. `command` must call [`run_standby`].
+#[doc(hidden)]
+pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::Result<Mount> {
+    let view = prepare_view(instances_path)?;
+    let directory = view.layout.view();
+    let standby = Arc::clone(&view.standby);
+    let (session, point) = MountPoint::mount(view, &directory, OPTIONS)?;
+    serve(session, point, standby, command)
+}
+
+/// Blocks until the parent's mount dies, and then serves its open files. The directory is unmounted, so that the next
+/// start of the service can mount it. `command` starts this process's own standby. Call it within a runtime.
+#[doc(hidden)]
+pub fn run_standby(command: Command) -> io::Result<Mount> {
+    let standby::Inherited {
+        point,
+        connection,
+        files,
+    } = standby::wait_for_mount_exit()?;
+    if let Err(cause) = point.detach() {
+        tracing::error!(%cause, "cannot unmount");
+    }
+    let instances_path = point.directory.ancestors().nth(2).ok_or(Errno::NOENT)?;
+    let view = NovaView::new(Layout::new(instances_path), &fs::metadata(instances_path)?);
+    let standby = Arc::clone(&view.standby);
+    let filesystem = ImageFilesystem::new(view, Handle::current());
+    tracing::warn!(
+        open_files = files.len(),
+        "the mount has died; its standby serves the open files until the last one is closed"
+    );
+    for (handle, file) in files {
+        let inode = INodeNo(file.inode);
+        let id = file.name.id;
+        match filesystem.source().inherit(file) {
+            Ok((node, image)) => filesystem.restore(FileHandle(handle), inode, Some(node), image),
+            Err(cause) => tracing::error!(image = %id, %cause, "cannot take over an open file"),
+        }
+    }
+    let session = resume_session(filesystem, connection.as_fd(), OPTIONS.config())?;
+    serve(session, point, standby, command)
+}
+
+fn serve(
+    session: Session<ImageFilesystem<NovaView>>,
+    point: MountPoint,
+    standby: Arc<standby::Standby>,
+    command: Command,
+) -> io::Result<Mount> {
+    // On a new connection this only probes the kernel. Without the feature, a standby would leave the reads that were
+    // under way waiting for ever, and their guests could not even be killed.
+    match resend_requests(session.as_fd()) {
+        Ok(()) => standby.start(
+            command,
+            point.clone(),
+            session.as_fd().try_clone_to_owned()?,
+        )?,
+        // The connection has ended, because no file was open.
+        Err(_) if !point.is_mounted() => {}
+        Err(cause) => {
+            tracing::warn!(%cause, "the kernel cannot resend FUSE requests, which needs Linux 6.9; guests get I/O errors if this process is killed")
+        }
+    }
+    Ok(Mount::serve(session, point).on_drop(move || standby.stop()))
+}
+
+/// Creates the mount point, and returns the view to mount on it.
+fn prepare_view(instances_path: &Path) -> io::Result<NovaView> {
+    let instances = File::open(instances_path)?;
+    let owner = instances.metadata()?;
+    let layout = Layout::new(instances_path);
+    let view = layout.view();
+    if let Some(link) = [layout.root(), view.as_path()]
+        .into_iter()
+        .find(|path| path.is_symlink())
+    {
+        return Err(io::Error::other(format!(
+            "{} is a symbolic link",
+            link.display()
+        )));
+    }
+    create_directory(&instances, layout::ROOT, &owner)?;
+    create_directory(
+        &layout.open(layout.root(), OFlags::PATH)?,
+        layout::VIEW,
+        &owner,
+    )?;
+    Ok(NovaView::new(layout, &owner))
+}
+
+/// Creates a directory unless it exists, and gives it the user and group of `owner` so that the edge can write to it.
+fn create_directory(parent: &File, name: &str, owner: &Metadata) -> io::Result<()> {
+    match mkdirat(parent, name, Mode::RWXU) {
+        // A dead mount exists too.
+        Err(Errno::EXIST | Errno::NOTCONN) => return Ok(()),
+        created => created?,
+    }
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let directory = File::from(openat(parent, name, flags, Mode::empty())?);
+    directory.set_permissions(Permissions::from_mode(DIRECTORY_MODE))?;
+    // Only root can give a directory away.
+    let _ = fchown(&directory, Some(owner.uid()), Some(owner.gid()));
+    Ok(())
+}
