@@ -5,6 +5,9 @@
 
 use glimpse_config::Config;
 use glimpse_format::{InspectionRules, Inspector};
+use glimpse_mount::layout::ImageName;
+
+use super::catalog::Offer;
 
 pub(super) const RAW: &str = "raw";
 pub(super) const QCOW2: &str = "qcow2";
@@ -25,6 +28,29 @@ pub(super) fn qemu_format(disk_format: &str) -> Option<&'static str> {
         other => [QCOW2, "vmdk", "vdi", "vhdx"]
             .into_iter()
             .find(|known| *known == other),
+    }
+}
+
+/// Returns the name of the backing file that holds the raw disk of the qcow2 image `source`. One name always means the
+/// same bytes, so no edge can write qcow2 chunks into that file, not even release a56125f0 after a rollback.
+pub(super) fn raw_disk_name(source: ImageName) -> ImageName {
+    let tag = blake3::derive_key("glimpse 2026 raw disk of qcow2 v1", &source.tag);
+    ImageName::new(source.id, &tag)
+}
+
+impl Offer {
+    /// Returns true if Nova's file has another format than the image's data.
+    pub(super) fn needs_conversion(&self) -> bool {
+        self.format != self.source_format
+    }
+
+    /// Returns the name of the backing file that the image gets if it is lazy.
+    pub(super) fn backing_name(&self) -> ImageName {
+        if self.needs_conversion() {
+            raw_disk_name(self.name)
+        } else {
+            self.name
+        }
     }
 }
 

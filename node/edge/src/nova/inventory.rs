@@ -20,11 +20,13 @@ use rustix::{
 use super::{
     Nova,
     base::{Entry, disk_usage, if_exists},
-    format::qemu_format,
+    catalog::Offer,
+    format::{RAW, qemu_format, raw_disk_name},
     plan::Attachment,
 };
 
 const PARTIAL: &str = "part";
+pub(super) const TRANSLATION: &str = "translation";
 
 /// The `statfs` types of NFS, SMB, CIFS, SMB2, CephFS, GFS2, OCFS2, Lustre, GPFS and FUSE, which GlusterFS uses.
 const NETWORK_FILE_SYSTEMS: [u32; 10] = [
@@ -43,7 +45,7 @@ const NETWORK_FILE_SYSTEMS: [u32; 10] = [
 /// A seeded file, or the backing file of a lazy image.
 pub(super) struct OwnFile {
     pub(super) name: ImageName,
-    /// QEMU's name for the format of a seeded file. `None` for a backing file, which has the format of the image.
+    /// QEMU's name for the format of a seeded file. `None` for a backing file.
     pub(super) seeded_as: Option<&'static str>,
     pub(super) path: PathBuf,
     /// The disk space in bytes.
@@ -53,6 +55,14 @@ pub(super) struct OwnFile {
 }
 
 impl OwnFile {
+    /// Returns QEMU's name for the file's format, or `None` if the file was not made from the data of `offer`.
+    pub(super) fn format(&self, offer: &Offer) -> Option<&'static str> {
+        if self.name == offer.name {
+            return Some(self.seeded_as.unwrap_or(offer.source_format));
+        }
+        (self.name == raw_disk_name(offer.name)).then_some(RAW)
+    }
+
     pub(super) fn attachment(&self, entry: Entry) -> Attachment {
         match entry {
             Entry::Absent => Attachment::Absent,
@@ -92,6 +102,11 @@ pub(super) fn seed_path(nova: &Nova, name: ImageName, format: &str) -> PathBuf {
     nova.base.seeds().join(format!("{name}.{format}"))
 }
 
+/// Returns the path of the file that a lazy image has beside its backing file while it is translated from qcow2.
+pub(super) fn translation_path(nova: &Nova, name: ImageName) -> PathBuf {
+    nova.layout.images().join(format!("{name}.{TRANSLATION}"))
+}
+
 /// Returns a new path for a file that is being seeded. It is random because an aborted attempt may still use its own.
 pub(super) fn partial_path(nova: &Nova) -> PathBuf {
     nova.base
@@ -99,8 +114,8 @@ pub(super) fn partial_path(nova: &Nova) -> PathBuf {
         .join(format!("{:016x}.{PARTIAL}", rand::random::<u64>()))
 }
 
-/// Returns the edge's files and their total disk space. The files of an unfinished seed count only towards the total,
-/// and are removed unless `is_seeding`.
+/// Returns the edge's files and their total disk space. Translation files and the files of an unfinished seed count
+/// only towards the total. The latter are removed unless `is_seeding`.
 pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
     let (mut files, mut partial_usage) = (Vec::new(), 0);
     for (folder, is_seed) in [(nova.base.seeds(), true), (nova.layout.images(), false)] {
@@ -117,6 +132,10 @@ pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u
                         true => partial_usage += disk_usage(&metadata),
                         false => if_exists(fs::remove_file(&path))?.unwrap_or_default(),
                     }
+                    continue;
+                }
+                Some((_, TRANSLATION)) => {
+                    partial_usage += disk_usage(&metadata);
                     continue;
                 }
                 Some((stem, format)) if is_seed => (stem, qemu_format(format)),

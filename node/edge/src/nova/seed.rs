@@ -65,7 +65,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
     let mut path = inventory::partial_path(&nova);
     let mut file = create(&nova, &path).await?;
     download(&nova, &offer, reader, &file).await?;
-    if offer.format != offer.source_format {
+    if offer.needs_conversion() {
         let source = std::mem::replace(&mut path, inventory::partial_path(&nova));
         let config = &nova.plane.config;
         let qemu_img = config.import.conversion.qemu_img(&seeds);

@@ -190,14 +190,23 @@ impl Updater {
             return;
         };
         let status = found.status.as_ref();
-        let may_not_fit = status.is_some_and(|status| status.state == LazyState::Offered)
-            && offer.size > host.room_after_eviction;
+        // A translation file holds parts of the image's data, in addition to the raw disk.
+        let extra = if offer.needs_conversion() {
+            offer.size
+        } else {
+            0
+        };
+        let may_not_fit = status.is_some_and(|status| {
+            status.state == LazyState::Offered
+                && status.size.saturating_add(extra) > host.room_after_eviction
+        });
         if status.is_none() || may_not_fit {
             outcome.offers.push(offer.clone());
         }
         if may_not_fit
-            && let Some(reason @ (OfferError::Refused(_) | OfferError::NoRoom)) =
-                self.failed_offers.cause(offer.name)
+            && let Some(
+                reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoRoom),
+            ) = self.failed_offers.cause(offer.name)
         {
             found.reject(reason);
         }
@@ -269,7 +278,7 @@ impl Updater {
                 outcome.offers.push(offer.clone());
                 let failure = self.failed_offers.cause(offer.name);
                 let state = match failure {
-                    Some(OfferError::NoRoom) => State::Skipped,
+                    Some(OfferError::NoRoom | OfferError::Unsuitable(_)) => State::Skipped,
                     Some(OfferError::Refused(_)) => State::Failed,
                     Some(OfferError::Unavailable(_)) | None => State::Waiting,
                 };

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{Cache, ChunkName, ChunkRef, chunk_len, chunk_offset, is_zero};
+use glimpse_cache::{Cache, chunk_len, chunk_offset, is_zero};
 use glimpse_mount::{
     chunk_map::{ChunkMap, ChunkState, MapState},
     layout::{ImageName, Layout},
@@ -22,12 +22,9 @@ use rustix::{
     io::Errno,
 };
 
-use crate::{
-    data::Image,
-    nova::{
-        Nova,
-        base::{disk_usage, if_exists},
-    },
+use crate::nova::{
+    Nova,
+    base::{disk_usage, if_exists},
 };
 
 /// Creates the backing file and the map of an image, or repairs them after a crash or a reboot.
@@ -91,6 +88,14 @@ impl BackingFile {
         Ok(Self { file, map, present })
     }
 
+    pub(super) fn size(&self) -> u64 {
+        self.map.size()
+    }
+
+    pub(super) fn chunk_count(&self) -> u32 {
+        self.map.chunk_count()
+    }
+
     pub(super) fn has(&self, index: u32) -> bool {
         let present = self.present.get(index as usize);
         present.is_some_and(|present| present.load(Ordering::Acquire))
@@ -110,8 +115,8 @@ impl BackingFile {
 
     /// Allocates the space for all chunks that may hold data, so that a disk that fills up later cannot stop a guest.
     /// Does nothing on a file system that cannot allocate in advance.
-    pub(super) fn reserve(&self, image: &Image) -> io::Result<()> {
-        for run in self.runs(|index| !image.is_zero(index)) {
+    pub(super) fn reserve(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
+        for run in self.runs(|index| !is_known_zero(index)) {
             match self.allocate(FallocateFlags::KEEP_SIZE, &run) {
                 Err(Errno::OPNOTSUPP) => break,
                 allocated => allocated?,
@@ -121,8 +126,8 @@ impl BackingFile {
     }
 
     /// Adds all chunks that are known to be zeros to the map.
-    pub(super) fn add_zero_chunks(&self, image: &Image) -> io::Result<()> {
-        let runs = self.runs(|index| image.is_zero(index) && !self.has(index));
+    pub(super) fn add_zero_chunks(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
+        let runs = self.runs(|index| !self.has(index) && is_known_zero(index));
         runs.into_iter().try_for_each(|run| self.write_zeros(run))
     }
 
@@ -160,15 +165,9 @@ impl BackingFile {
         Ok(bytes.into())
     }
 
-    /// Returns true if the chunk's digest is known and the file's bytes match it.
-    pub(super) fn matches_digest(&self, image: &Image, index: u32) -> io::Result<bool> {
-        Ok(match image.chunk(index) {
-            Some(ChunkRef::Data(digest)) => ChunkName::of([self.read(index)?]) == digest,
-            Some(ChunkRef::Zero) => {
-                self.map.get(index)? == ChunkState::Zero || is_zero(&self.read(index)?)
-            }
-            None => false,
-        })
+    /// Returns true if the file holds only zeros at a chunk's offset.
+    pub(super) fn has_zeros(&self, index: u32) -> io::Result<bool> {
+        Ok(self.map.get(index)? == ChunkState::Zero || is_zero(&self.read(index)?))
     }
 
     /// Changes a chunk's entry in the map.

@@ -1,11 +1,14 @@
 //! The failures of a lazy image that waiting would not cure. Every other failure is retried while the guest waits.
 
-use crate::{error::EdgeError, nova::plan::NO_ROOM};
+use crate::{
+    error::EdgeError,
+    nova::{plan::NO_ROOM, qcow2::Qcow2Error},
+};
 
 /// The reason why the edge cannot supply a lazy image, or one of its chunks.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum LazyError {
-    /// The data failed the format check or does not match its hash.
+    /// The data failed the format check, cannot be translated, or does not match its hash.
     #[error("{0}")]
     BadData(String),
     /// The upstream no longer has the data, or no longer gives it to the edge's login.
@@ -20,4 +23,10 @@ pub(super) enum LazyError {
     /// The image is no longer offered.
     #[error("it was withdrawn")]
     Withdrawn,
+}
+
+impl From<Qcow2Error> for LazyError {
+    fn from(cause: Qcow2Error) -> Self {
+        Self::BadData(cause.to_string())
+    }
 }

@@ -1,9 +1,14 @@
 //! Copies the chunks of one lazy image into its backing file. A chunk comes from the file itself if an earlier run
 //! has left it there, and otherwise from the chunk cache or the upstream.
+//!
+//! A source chunk is a chunk of the image's data. It equals the backing file's chunk with the same index, unless a
+//! qcow2 image is translated to a raw disk. The cache, holds and boot sets know only source chunks.
 
 mod completion;
 
 use std::{
+    collections::{BTreeSet, VecDeque},
+    fs::File,
     io,
     sync::{
         Arc,
@@ -13,11 +18,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::chunk_offset;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use glimpse_cache::{ChunkName, chunk_offset};
 use glimpse_mount::{chunk_map::ChunkState, layout::ImageName};
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::{
+    sync::{OnceCell, SetOnce},
+    time::sleep,
+};
 
 use super::{
     backing::BackingFile,
@@ -25,6 +34,7 @@ use super::{
     hold::{self, Hold},
     login::ImageLogin,
     pacing::Pacer,
+    translation::{self, Translation},
 };
 use crate::{
     account::AccountError,
@@ -37,14 +47,24 @@ use crate::{
 
 const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How many of the source chunks that were last fetched with a hold's token stay in memory for translation.
+const MAX_HELD_CHUNKS: usize = 8;
+
+/// A source chunk for which several tasks may wait.
+type SharedChunk = Arc<OnceCell<Bytes>>;
+
 /// Fills the backing file of an image that has been opened.
 pub(super) struct Filler {
     nova: Arc<Nova>,
     pacer: Arc<Pacer>,
+    /// The name of the source data.
     name: ImageName,
     login: ImageLogin,
     pub(super) image: Arc<Image>,
     pub(super) backing: BackingFile,
+    translation: Option<Arc<Translation>>,
+    /// Set when any read finds the image's data to be bad.
+    pub(super) bad_data: SetOnce<LazyError>,
     /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
     is_resumed: bool,
     /// Why the latest attempt to fetch the rest of the image was denied.
@@ -53,16 +73,20 @@ pub(super) struct Filler {
     pub(super) hold: Mutex<Option<Hold>>,
     /// True while the upstream serves the image only with that hold's token.
     needs_hold: AtomicBool,
+    /// Chunks that are fetched with the token do not enter the cache, but several raw chunks need each of them.
+    held_chunks: Mutex<VecDeque<(u32, SharedChunk)>>,
 }
 
 impl Filler {
     /// Authorizes the image. A resumed image was authorized before and may have been deleted since, so it uses the
-    /// digests that the edge has saved. The upstream still authorizes every chunk that it sends.
+    /// digests that the edge has saved. The upstream still authorizes every chunk that it sends. With a
+    /// `translation_file`, this also loads the qcow2 tables.
     pub(super) async fn open(
         nova: &Arc<Nova>,
         pacer: &Arc<Pacer>,
         name: ImageName,
         backing: BackingFile,
+        translation_file: Option<File>,
         is_resumed: bool,
         hold: Option<Hold>,
     ) -> Result<Arc<Self>, LazyError> {
@@ -79,18 +103,79 @@ impl Filler {
             }
         };
         image.touch();
-        Ok(Arc::new(Self {
+        let mut filler = Self {
             nova: Arc::clone(nova),
             pacer: Arc::clone(pacer),
             name,
             login,
             image,
             backing,
+            translation: None,
+            bad_data: SetOnce::new(),
             is_resumed,
             denial: Mutex::default(),
             hold: Mutex::new(hold),
             needs_hold: false.into(),
-        }))
+            held_chunks: Mutex::default(),
+        };
+        if let Some(file) = translation_file {
+            let loaded = filler.load_translation(file).await;
+            match loaded {
+                Ok(translation) => filler.translation = Some(Arc::new(translation)),
+                Err(cause) => return Err(Arc::new(filler).fail(cause).await),
+            }
+        }
+        Ok(Arc::new(filler))
+    }
+
+    fn load_translation(&self, file: File) -> BoxFuture<'_, Result<Translation, LazyError>> {
+        let fetch = move |index: u32| self.fetch_source(index, Priority::Boot);
+        Translation::load(file, Arc::clone(&self.image), self.backing.size(), fetch).boxed()
+    }
+
+    /// Returns the indexes of the source chunks that a chunk of the backing file is made from.
+    fn source_chunks(&self, index: u32) -> BTreeSet<u32> {
+        match &self.translation {
+            Some(translation) => translation.disk.source_chunks(index),
+            None => BTreeSet::from([index]),
+        }
+    }
+
+    fn is_known_zero(&self, index: u32) -> bool {
+        match &self.translation {
+            Some(translation) => translation::is_zero(&translation.disk, &self.image, index),
+            None => self.image.is_zero(index),
+        }
+    }
+
+    /// Returns the disk space that [`Self::reserve`] allocates.
+    pub(super) fn needed_bytes(&self) -> u64 {
+        match &self.translation {
+            Some(translation) => translation::needed_bytes(&translation.disk, &self.image),
+            None => self.image.needed_bytes(),
+        }
+    }
+
+    /// Allocates all disk space that filling needs. Blocks on disk I/O.
+    pub(super) fn reserve(&self) -> io::Result<()> {
+        if let Some(translation) = &self.translation {
+            translation.reserve()?;
+        }
+        self.backing.reserve(|index| self.is_known_zero(index))
+    }
+
+    /// Returns true if the chunk's digest is known and the file's bytes match it. Blocks on disk I/O.
+    fn matches_digest(&self, index: u32) -> io::Result<bool> {
+        if self.is_known_zero(index) {
+            return self.backing.has_zeros(index);
+        }
+        if let Some(translation) = &self.translation {
+            return translation.matches_digest(&self.backing, index);
+        }
+        Ok(match self.image.chunk_digest(index) {
+            Some(digest) => ChunkName::of([self.backing.read(index)?]) == digest,
+            None => false,
+        })
     }
 
     pub(super) fn denial(&self) -> Option<String> {
@@ -111,12 +196,17 @@ impl Filler {
 
     /// Adds a guest's read of a chunk to the recording from which boot sets are learned.
     pub(super) fn record_read(&self, index: u32) {
-        let (reader, start) = (
-            self.reader(&self.login.caller(), Priority::Boot),
-            chunk_offset(index),
-        );
+        let reader = self.reader(&self.login.caller(), Priority::Boot);
         self.image.touch();
-        reader.record_boot_read(start..start + 1);
+        // A read of the first byte starts a recording. Only a read of the disk's first chunk must do that.
+        if index == 0 {
+            reader.record_boot_read(0..1);
+        }
+        for start in self.source_chunks(index).into_iter().map(chunk_offset) {
+            if start > 0 {
+                reader.record_boot_read(start..start + 1);
+            }
+        }
     }
 
     /// Checks the image's format, and returns the first chunk, on which that check is made.
@@ -142,7 +232,9 @@ impl Filler {
     pub(super) async fn store_first_and_zero_chunks(self: &Arc<Self>, first_chunk: Bytes) {
         let store = move |filler: &Self| {
             filler.backing.write(0, &first_chunk)?;
-            filler.backing.add_zero_chunks(&filler.image)
+            filler
+                .backing
+                .add_zero_chunks(|index| filler.is_known_zero(index))
         };
         self.on_disk(store).await;
     }
@@ -163,7 +255,7 @@ impl Filler {
     }
 
     fn can_recover(&self, index: u32) -> io::Result<bool> {
-        Ok(self.is_resumed && self.backing.matches_digest(&self.image, index)?)
+        Ok(self.is_resumed && self.matches_digest(index)?)
     }
 
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
@@ -175,19 +267,60 @@ impl Filler {
         self.is_resumed && self.on_disk(recover).await
     }
 
-    fn is_cached(&self, index: u32) -> bool {
-        self.nova.plane.count_cached(&self.image, index..index + 1) == 1
+    fn is_cached(&self, source: u32) -> bool {
+        self.nova
+            .plane
+            .count_cached(&self.image, source..source + 1)
+            == 1
     }
 
+    /// Returns the bytes for a chunk of the backing file.
     async fn fetch(self: &Arc<Self>, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
-        let is_urgent = priority != Priority::Prefetch && !self.is_cached(index);
-        let urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
-        let fetched = Box::pin(self.fetch_with_login_or_hold(index, priority)).await;
-        drop(urgent);
+        let fetched = match &self.translation {
+            Some(translation) => self.translate(translation, index, priority).boxed().await,
+            None => self.fetch_source(index, priority).await,
+        };
         match fetched {
             Ok(chunk) => Ok(chunk),
             Err(cause) => Err(self.fail(cause).await),
         }
+    }
+
+    /// Makes a raw chunk from its source chunks, and saves its digest.
+    async fn translate(
+        &self,
+        translation: &Arc<Translation>,
+        index: u32,
+        priority: Priority,
+    ) -> Result<Bytes, LazyError> {
+        let fetch = |source: u32| self.fetch_source(source, priority);
+        let stored = translation.disk.fetch_clusters(index, &fetch).await?;
+        let translate =
+            move |translation: &Translation| match translation.disk.translate(index, &stored) {
+                Ok(chunk) => translation.save_digest(index, &chunk).map(|()| Ok(chunk)),
+                Err(cause) => Ok(Err(LazyError::from(cause))),
+            };
+        retry_on_disk(self.name.id, Arc::clone(translation), translate).await
+    }
+
+    async fn fetch_source(&self, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
+        let is_urgent = priority != Priority::Prefetch && !self.is_cached(index);
+        let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
+        self.fetch_with_login_or_hold(index, priority).boxed().await
+    }
+
+    /// Returns the place that the fetches of a source chunk with a hold's token share.
+    fn held_chunk(&self, index: u32) -> SharedChunk {
+        let mut chunks = self.held_chunks.lock();
+        if let Some((_, chunk)) = chunks.iter().find(|(held, _)| *held == index) {
+            return Arc::clone(chunk);
+        }
+        let chunk = SharedChunk::default();
+        if self.translation.is_some() {
+            chunks.push_front((index, Arc::clone(&chunk)));
+            chunks.truncate(MAX_HELD_CHUNKS);
+        }
+        chunk
     }
 
     async fn fetch_with_login_or_hold(
@@ -206,7 +339,9 @@ impl Filler {
         let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
         let token = token.unwrap_or_default();
         let attempt = |caller| hold::fetch(reader(caller), &token, index);
-        let fetched = self.login.retry(attempt).await;
+        let shared = self.held_chunk(index);
+        let fetch = self.login.retry(attempt);
+        let fetched = shared.get_or_try_init(|| fetch).await.cloned();
         self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
         fetched
     }
@@ -235,6 +370,7 @@ impl Filler {
     async fn fail(self: &Arc<Self>, cause: LazyError) -> LazyError {
         if matches!(cause, LazyError::BadData(_)) {
             self.on_disk(|filler| filler.backing.mark_failed()).await;
+            drop(self.bad_data.set(cause.clone()));
         }
         cause
     }

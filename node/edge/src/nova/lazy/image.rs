@@ -246,9 +246,22 @@ impl LazyImage {
 
     async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
         let Shared { nova, pacer, .. } = &*self.shared;
-        let backing = self.on_disk(Self::open_backing_file).await?;
+        let (backing, translation_file) = self.on_disk(Self::open_files).await?;
         let (is_resumed, saved) = (self.is_reserved(), self.saved.lock().clone());
-        let filler = Filler::open(nova, pacer, self.name, backing, is_resumed, saved.hold).await?;
+        let source = ImageName {
+            id: self.name.id,
+            tag: saved.source_tag.unwrap_or(self.name.tag),
+        };
+        let filler = Filler::open(
+            nova,
+            pacer,
+            source,
+            backing,
+            translation_file,
+            is_resumed,
+            saved.hold,
+        )
+        .await?;
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
             match is_resumed {
@@ -261,16 +274,17 @@ impl LazyImage {
         let first_chunk = first_chunk?;
         if !is_resumed {
             let filler = Arc::clone(&filler);
-            self.on_disk(move |image| image.reserve(&filler.backing, &filler.image))
-                .await?;
+            self.on_disk(move |image| image.reserve(&filler)).await?;
         }
         filler.store_first_and_zero_chunks(first_chunk).await;
         self.phase.send_replace(Phase::Filling(Arc::clone(&filler)));
         tokio::select! {
             completed = filler.complete() => completed?,
+            cause = filler.bad_data.wait() => return Err(cause.clone()),
             never = self.keep_hold(&filler, renewal) => match never {},
         }
         self.on_disk(|image| image.save(Stage::Complete)).await;
+        self.on_disk(Self::remove_translation_file).await;
         self.phase.send_replace(Phase::Complete);
         tracing::info!(image.id = %self.name.id, "completed a lazy image");
         Ok(())

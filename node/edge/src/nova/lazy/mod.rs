@@ -7,6 +7,7 @@
 //! | `image` | One image from its offer to its removal, and what is saved about it. |
 //! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
+//! | `measure`, `translation` | The sizes and checks before an offer; the digests and tables of a qcow2 image shown as raw. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
 //! | `boots`, `error` | Statistics of recent boots; the failures that are final. |
 
@@ -18,10 +19,13 @@ mod filler;
 mod hold;
 mod image;
 mod login;
+mod measure;
 mod pacing;
+mod translation;
 
 use std::{collections::HashMap, fs, io, sync::Arc, time::Duration};
 
+use futures_util::FutureExt as _;
 use glimpse_http::serve::SocketFile;
 use glimpse_mount::{chunk_map, layout::ImageName};
 use parking_lot::Mutex;
@@ -30,14 +34,15 @@ use tokio_util::sync::CancellationToken;
 use self::{
     boots::BootHistory,
     image::{LazyImage, Shared},
+    measure::Measurement,
     pacing::Pacer,
 };
 pub(crate) use self::{
     boots::BootReport,
     image::{LazyState, LazyStatus},
 };
-use super::{Nova, blocking, plan::NO_ROOM};
-use crate::{account::AccountError, upstream::Priority};
+use super::{Nova, blocking, catalog::Offer, plan::NO_ROOM, qcow2::Qcow2Error};
+use crate::{account::AccountError, error::EdgeError};
 
 /// How often the links of complete images are replaced, and the files of withdrawn images are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,6 +56,9 @@ pub(super) enum OfferError {
     /// Like `Refused`, but because the image exceeds the budget or the free disk space.
     #[error("{}", NO_ROOM)]
     NoRoom,
+    /// The image's data cannot be shown as a raw disk, so the image is left to Nova.
+    #[error("{0}")]
+    Unsuitable(String),
     /// The edge cannot decide now. An existing link may stay.
     #[error("{0}")]
     Unavailable(String),
@@ -62,13 +70,38 @@ impl From<io::Error> for OfferError {
     }
 }
 
+impl From<Qcow2Error> for OfferError {
+    fn from(cause: Qcow2Error) -> Self {
+        Self::Unsuitable(cause.to_string())
+    }
+}
+
+impl From<EdgeError> for OfferError {
+    fn from(cause: EdgeError) -> Self {
+        if login::is_final(&cause) {
+            Self::Refused(cause.to_string())
+        } else {
+            Self::Unavailable(cause.to_string())
+        }
+    }
+}
+
+impl From<AccountError> for OfferError {
+    fn from(cause: AccountError) -> Self {
+        match cause {
+            AccountError::Edge(cause) => cause.into(),
+            AccountError::Login => Self::Unavailable(cause.to_string()),
+        }
+    }
+}
+
 /// All images that have a backing file.
 pub(super) struct LazyImages {
     shared: Arc<Shared>,
     /// An image with bad data stays here after its files are removed, so that it is not offered again.
     images: Mutex<HashMap<ImageName, Arc<LazyImage>>>,
-    /// The disk space that each authorized image needs. It saves asking the upstream again at every offer.
-    needed_bytes: Mutex<HashMap<ImageName, u64>>,
+    /// The sizes of each authorized image. They save asking the upstream again at every offer.
+    measurements: Mutex<HashMap<ImageName, Measurement>>,
     /// Held while an image is offered or removed.
     changing: Mutex<()>,
     boots: BootHistory,
@@ -87,12 +120,16 @@ impl LazyImages {
             .into_iter()
             .flatten()
             .flatten();
-        let images = files.filter_map(|file| LazyImage::load(&shared, file.file_name().to_str()?));
+        let images = files.filter_map(|file| {
+            let file_name = file.file_name().into_string().ok()?;
+            LazyImage::remove_if_orphaned(&shared, &file_name);
+            LazyImage::load(&shared, &file_name)
+        });
         let images = Mutex::new(images.map(|image| (image.name, image)).collect());
         Arc::new(Self {
             shared,
             images,
-            needed_bytes: Mutex::default(),
+            measurements: Mutex::default(),
             changing: Mutex::new(()),
             boots: BootHistory::default(),
         })
@@ -119,23 +156,23 @@ impl LazyImages {
     }
 
     /// Makes sure that the image has a backing file, if the edge could complete it. Call it at every poll, because the
-    /// answer changes with the free space. Only the first call asks the upstream, and none fetches image data.
-    pub(super) async fn offer(
-        self: &Arc<Self>,
-        name: ImageName,
-        size: u64,
-        disk_format: &str,
-    ) -> Result<(), OfferError> {
+    /// answer changes with the free space. Only the first call asks the upstream.
+    pub(super) async fn offer(self: &Arc<Self>, offer: &Offer) -> Result<(), OfferError> {
+        let name = offer.backing_name();
         let known = self.get(name);
         if let Some(reason) = known.as_ref().and_then(|image| image.refusal()) {
             return Err(reason);
         }
-        let needed = match known.is_some_and(|image| image.is_reserved()) {
-            true => 0,
-            false => self.measure(name).await?,
+        let Measurement { size, needed } = match known.filter(|image| image.is_reserved()) {
+            Some(image) => Measurement {
+                size: image.size(),
+                needed: 0,
+            },
+            None => self.measure(offer).await?,
         };
-        let (lazy, disk_format) = (Arc::clone(self), disk_format.to_owned());
-        let offer = move || -> io::Result<Result<(), OfferError>> {
+        let lazy = Arc::clone(self);
+        let offer = offer.clone();
+        let create = move || -> io::Result<Result<(), OfferError>> {
             let _changing = lazy.changing.lock();
             let known = lazy.get(name);
             // The first open may have reserved the space in the meantime.
@@ -147,36 +184,28 @@ impl LazyImages {
             if let Some(image) = known {
                 return Ok(image.offer_again());
             }
-            let image = LazyImage::create(&lazy.shared, name, size, disk_format)?;
+            let image = LazyImage::create(&lazy.shared, &offer, size)?;
             lazy.images.lock().insert(name, image);
             Ok(Ok(()))
         };
-        blocking(offer).await?
+        blocking(create).await?
     }
 
-    /// Authorizes the edge's login for an image, and returns the disk space that the complete image needs.
-    async fn measure(&self, name: ImageName) -> Result<u64, OfferError> {
-        let (nova, known) = (
-            &self.shared.nova,
-            self.needed_bytes.lock().get(&name).copied(),
-        );
-        if let Some(needed) = known {
-            return Ok(needed);
+    /// Returns the sizes of an image, and measures it if they are not known.
+    async fn measure(&self, offer: &Offer) -> Result<Measurement, OfferError> {
+        let nova = &self.shared.nova;
+        let name = offer.backing_name();
+        let known = self.measurements.lock().get(&name).copied();
+        if let Some(measurement) = known {
+            return Ok(measurement);
         }
-        let image = match nova.reader(name, Priority::Prefetch).await {
-            Ok(reader) => reader.image,
-            Err(AccountError::Edge(cause)) if login::is_final(&cause) => {
-                return Err(OfferError::Refused(cause.to_string()));
-            }
-            Err(cause) => return Err(OfferError::Unavailable(cause.to_string())),
-        };
-        let needed = blocking(move || Ok(image.needed_bytes())).await?;
-        let mut all = self.needed_bytes.lock();
+        let measurement = measure::measure(nova, offer).boxed().await?;
+        let mut all = self.measurements.lock();
         if all.len() >= nova.plane.config.edge.max_images {
             all.clear();
         }
-        all.insert(name, needed);
-        Ok(needed)
+        all.insert(name, measurement);
+        Ok(measurement)
     }
 
     /// Removes the image's link, if it has one, and after the last close its files. An open image is still served.
@@ -228,7 +257,7 @@ impl LazyImages {
         for image in self.all() {
             let _changing = self.changing.lock();
             if image.clean_up() {
-                self.needed_bytes.lock().remove(&image.name);
+                self.measurements.lock().remove(&image.name);
                 let mut images = self.images.lock();
                 if !image.has_bad_data() || images.len() > max_images {
                     images.remove(&image.name);

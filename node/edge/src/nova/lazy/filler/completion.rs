@@ -1,10 +1,11 @@
 //! Fetches the chunks of a lazy image that no guest has asked for, and verifies the complete file.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
-    stream::{self, FuturesUnordered},
+    stream::{self, FuturesOrdered, FuturesUnordered},
 };
 use glimpse_mount::chunk_map::ChunkState;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -56,8 +57,15 @@ impl Filler {
         let indexes = stream::iter(reader.boot_set().await).map(Ok);
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
         indexes
-            .try_for_each_concurrent(max_parallel, |index| {
-                self.fill(index, Priority::Interactive)
+            .try_for_each_concurrent(max_parallel, |source| async move {
+                match self.translation {
+                    // `fill_rest` begins by translating what is in the cache.
+                    Some(_) => self
+                        .fetch_source(source, Priority::Interactive)
+                        .await
+                        .map(drop),
+                    None => self.fill(source, Priority::Interactive).await,
+                }
             })
             .await
     }
@@ -66,19 +74,22 @@ impl Filler {
     async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing() {
-            if !self.recover(index).await && self.is_cached(index) {
+            if !self.recover(index).await && self.has_cached_sources(index) {
                 self.fill(index, Priority::Prefetch).await?;
             }
         }
         if !self.backing.missing().is_empty() {
             sleep_until(due).await;
         }
+        if self.translation.is_some()
+            && self.image.verified_by().is_none()
+            && let Err(cause) = self.fill_and_hash_source().await
+        {
+            return Err(self.fail(cause).await);
+        }
         let (mut rest, mut running) = (self.backing.missing().into_iter(), FuturesUnordered::new());
         while rest.len() + running.len() > 0 {
-            let limit = self
-                .pacer
-                .background_limit()
-                .min(self.nova.plane.config.edge.link.max_parallel);
+            let limit = self.background_limit();
             for index in rest.by_ref().take(limit.saturating_sub(running.len())) {
                 running.push(self.fill(index, Priority::Prefetch));
             }
@@ -90,10 +101,79 @@ impl Filler {
         Ok(())
     }
 
+    fn has_cached_sources(&self, index: u32) -> bool {
+        self.source_chunks(index)
+            .into_iter()
+            .all(|source| self.is_cached(source))
+    }
+
+    fn background_limit(&self) -> usize {
+        let max_parallel = self.nova.plane.config.edge.link.max_parallel;
+        self.pacer.background_limit().min(max_parallel)
+    }
+
+    /// Checks a qcow2 image without a manifest against its hash, which the raw disk cannot reproduce. Each raw chunk is
+    /// filled when its last source chunk arrives, so that an image larger than the cache need not cross the link twice.
+    /// If the edge is too busy to hash, the image stays unverified and `verify` asks for another attempt.
+    async fn fill_and_hash_source(self: &Arc<Self>) -> Result<(), LazyError> {
+        let reader = self.reader(&self.login.caller(), Priority::Prefetch);
+        let Ok(verifier) = DownloadVerifier::inline(&reader) else {
+            return Ok(());
+        };
+        let mut waiting = self
+            .on_disk(|filler| Ok(filler.missing_by_last_source()))
+            .await;
+        let mut rest = 0..self.image.chunk_count();
+        let mut running = FuturesOrdered::new();
+        while rest.len() + running.len() > 0 {
+            let limit = self.background_limit();
+            for source in rest.by_ref().take(limit.saturating_sub(running.len())) {
+                let indexes = waiting.remove(&source).unwrap_or_default();
+                running.push_back(self.fetch_source_and_fill(source, indexes));
+            }
+            let chunk: Bytes = tokio::select! {
+                Some(fetched) = running.next() => fetched?,
+                () = sleep(PACING_INTERVAL) => continue,
+            };
+            if verifier.update(&chunk).await.is_err() {
+                return Ok(());
+            }
+        }
+        match verifier.finish(&reader).await {
+            Err(cause @ EdgeError::Mismatch(_)) => Err(LazyError::BadData(cause.to_string())),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Groups the missing chunks by the last source chunk that each needs.
+    fn missing_by_last_source(&self) -> HashMap<u32, Vec<u32>> {
+        let mut groups = HashMap::<u32, Vec<u32>>::new();
+        for index in self.backing.missing() {
+            let last = self.source_chunks(index).pop_last().unwrap_or(0);
+            groups.entry(last).or_default().push(index);
+        }
+        groups
+    }
+
+    async fn fetch_source_and_fill(
+        self: &Arc<Self>,
+        source: u32,
+        indexes: Vec<u32>,
+    ) -> Result<Bytes, LazyError> {
+        let chunk = self.fetch_source(source, Priority::Prefetch).await?;
+        for index in indexes {
+            self.fill(index, Priority::Prefetch).await?;
+        }
+        Ok(chunk)
+    }
+
     /// Checks the complete file against the chunks' digests, or against the image's hash if the digests are not
     /// verified. Returns false if the file must be filled and checked again.
     async fn verify(self: &Arc<Self>) -> Result<bool, LazyError> {
         if self.image.verified_by().is_none() {
+            if self.translation.is_some() {
+                return Ok(false);
+            }
             return match self.verify_hash().await {
                 Err(cause @ EdgeError::Mismatch(_)) => {
                     Err(self.fail(LazyError::BadData(cause.to_string())).await)
@@ -102,9 +182,9 @@ impl Filler {
             };
         }
         let mut is_intact = true;
-        for index in 0..self.image.chunk_count() {
+        for index in 0..self.backing.chunk_count() {
             if !self
-                .on_disk(move |filler| filler.backing.matches_digest(&filler.image, index))
+                .on_disk(move |filler| filler.matches_digest(index))
                 .await
             {
                 tracing::error!(image.id = %self.name.id, chunk = index, "a lazy image's file has a corrupt chunk");

@@ -2,7 +2,8 @@
 //! far the image has come. All functions block on disk I/O.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -10,16 +11,19 @@ use glimpse_mount::{
     chunk_map::{self, ChunkMap, ChunkState, MapState},
     layout::ImageName,
 };
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::{LazyImage, Phase, Shared};
 use crate::{
-    data::Image,
     nova::{
         base::{Entry, if_exists},
+        catalog::Offer,
+        inventory::{TRANSLATION, translation_path},
         lazy::{
             backing::{self, BackingFile},
             error::LazyError,
+            filler::Filler,
             hold::Hold,
         },
     },
@@ -32,7 +36,11 @@ const STATE_SUFFIX: &str = ".state";
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct SavedState {
     pub(super) size: u64,
+    /// The format of the backing file.
     pub(super) disk_format: String,
+    /// The tag in the name of the qcow2 image, if the backing file is its raw disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) source_tag: Option<[u8; 8]>,
     pub(super) stage: Stage,
     /// The upstream's latest hold on the image.
     #[serde(default)]
@@ -50,20 +58,20 @@ pub(super) enum Stage {
 }
 
 impl LazyImage {
-    /// Creates the files of a new image.
+    /// Creates the files of a new image, whose backing file has `size` bytes.
     pub(in crate::nova::lazy) fn create(
         shared: &Arc<Shared>,
-        name: ImageName,
+        offer: &Offer,
         size: u64,
-        disk_format: String,
     ) -> io::Result<Arc<Self>> {
         let stage = Stage::Offered;
         let image = Self::new(
             shared,
-            name,
+            offer.backing_name(),
             SavedState {
                 size,
-                disk_format,
+                disk_format: offer.format.to_owned(),
+                source_tag: offer.needs_conversion().then_some(offer.name.tag),
                 stage,
                 hold: None,
             },
@@ -85,6 +93,16 @@ impl LazyImage {
             tracing::warn!(image.id = %image.name.id, %cause, "cannot open the files of a lazy image");
         }
         Some(image)
+    }
+
+    /// Removes `file_name` if it is a translation file without a backing file. Release a56125f0 leaves those behind.
+    pub(in crate::nova::lazy) fn remove_if_orphaned(shared: &Shared, file_name: &str) {
+        let folder = shared.nova.layout.images();
+        if let Some((backing_file, TRANSLATION)) = file_name.rsplit_once('.')
+            && !folder.join(backing_file).exists()
+        {
+            drop(fs::remove_file(folder.join(file_name)));
+        }
     }
 
     /// Creates the backing file and the map if they are missing.
@@ -109,6 +127,7 @@ impl LazyImage {
                 map.set(index, ChunkState::Data)?;
             }
             self.phase.send_replace(Phase::Complete);
+            self.remove_translation_file()?;
         }
         Ok(())
     }
@@ -148,26 +167,43 @@ impl LazyImage {
         format!("{}{STATE_SUFFIX}", self.name)
     }
 
-    pub(super) fn open_backing_file(&self) -> io::Result<Result<BackingFile, LazyError>> {
+    /// Frees the space of the translation file, although the connections of running guests still have it open.
+    pub(super) fn remove_translation_file(&self) -> io::Result<()> {
+        let nova = &self.shared.nova;
+        let path = translation_path(nova, self.name);
+        let is_removed = self.is_removed.lock();
+        if !*is_removed && let Some(file) = if_exists(nova.layout.open(&path, OFlags::WRONLY))? {
+            file.set_len(0)?;
+            fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+
+    /// Opens the backing file, and the translation file if the image needs one.
+    pub(super) fn open_files(&self) -> io::Result<Result<(BackingFile, Option<File>), LazyError>> {
         let (nova, is_removed) = (&self.shared.nova, self.is_removed.lock());
         if *is_removed {
             return Ok(Err(LazyError::Withdrawn));
         }
         self.prepare_files()?;
-        BackingFile::open(&nova.layout, self.name).map(Ok)
+        let backing = BackingFile::open(&nova.layout, self.name)?;
+        if self.saved.lock().source_tag.is_none() {
+            return Ok(Ok((backing, None)));
+        }
+        let path = translation_path(nova, self.name);
+        let translation = nova.layout.open(&path, OFlags::RDWR | OFlags::CREATE)?;
+        Ok(Ok((backing, Some(translation))))
     }
 
-    pub(super) fn reserve(
-        &self,
-        backing: &BackingFile,
-        image: &Image,
-    ) -> io::Result<Result<(), LazyError>> {
+    pub(super) fn reserve(&self, filler: &Filler) -> io::Result<Result<(), LazyError>> {
         let _reserving = self.shared.reserving.lock();
-        let needed = image.needed_bytes().saturating_sub(backing.disk_usage()?);
+        let needed = filler
+            .needed_bytes()
+            .saturating_sub(filler.backing.disk_usage()?);
         if let Err(no_room) = self.shared.check_room(needed)? {
             return Ok(Err(no_room));
         }
-        match backing.reserve(image) {
+        match filler.reserve() {
             Err(cause)
                 if matches!(
                     cause.kind(),
@@ -228,6 +264,7 @@ impl LazyImage {
         for path in [
             nova.layout.backing_file(name),
             nova.layout.chunk_map(name),
+            translation_path(nova, name),
             state,
         ] {
             if_exists(fs::remove_file(path))?;

@@ -1,0 +1,75 @@
+//! Finds out, before an image is offered, how large its backing file is and how much disk space it needs.
+//!
+//! For a qcow2 image that is shown as a raw disk, this reads all tables and checks the first raw chunk. Nova then
+//! downloads an unsuitable image itself and no boot fails. The first open usually finds these chunks in the cache.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+
+use super::{OfferError, translation};
+use crate::{
+    data::{FetchMethod, Reader},
+    nova::{
+        Nova, blocking,
+        catalog::Offer,
+        format::{QCOW2, RAW, check_first_chunk},
+        qcow2::Disk,
+    },
+    upstream::Priority,
+};
+
+/// The sizes of a lazy image in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Measurement {
+    /// The length of the backing file.
+    pub(super) size: u64,
+    /// The disk space that the first open takes.
+    pub(super) needed: u64,
+}
+
+/// Authorizes the edge's login for an image, and measures the image.
+pub(super) async fn measure(nova: &Nova, offer: &Offer) -> Result<Measurement, OfferError> {
+    let reader = nova.reader(offer.name, Priority::Prefetch).await?;
+    if offer.needs_conversion() {
+        return measure_raw_disk(&reader).await;
+    }
+    let image = reader.image;
+    let needed = blocking(move || Ok(image.needed_bytes())).await?;
+    Ok(Measurement {
+        size: offer.size,
+        needed,
+    })
+}
+
+async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
+    let fetch = |index: u32| fetch_source(reader, index);
+    let start = fetch(0).await?;
+    check_first_chunk(&reader.plane.config, QCOW2, &start).map_err(OfferError::Unsuitable)?;
+    let disk = Disk::load(reader.image.size(), &fetch).await?;
+    let stored = disk.fetch_clusters(0, &fetch).await?;
+    let image = Arc::clone(&reader.image);
+    let translate = move || {
+        let measurement = Measurement {
+            size: disk.size(),
+            needed: translation::needed_bytes(&disk, &image) + disk.table_chunk_bytes,
+        };
+        Ok((disk.translate(0, &stored), measurement))
+    };
+    let (first_chunk, measurement) = blocking(translate).await?;
+    let first_chunk = first_chunk?;
+    // The virtual disk could itself be an image with a backing file.
+    check_first_chunk(&reader.plane.config, RAW, &first_chunk)
+        .map_err(|cause| OfferError::Unsuitable(format!("after the conversion to raw: {cause}")))?;
+    Ok(measurement)
+}
+
+async fn fetch_source(reader: &Reader, index: u32) -> Result<Bytes, OfferError> {
+    // Every host would otherwise download all of every image, only to offer it.
+    if reader.image.fetch_method() == FetchMethod::Whole {
+        let reason = "a qcow2 image cannot be lazy if the upstream does not support ranges";
+        return Err(OfferError::Unsuitable(reason.to_owned()));
+    }
+    let fetched = Box::pin(reader.chunk(index, Duration::ZERO)).await;
+    fetched.map_err(OfferError::from)
+}
