@@ -91,7 +91,7 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
 }
 
 /// Tests the FUSE mounts, and boots Debian from disks that Nova makes from the image cache that an edge has filled.
-pub(crate) fn nova(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
     if !can_mount || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap("nova", "it needs root, FUSE and x86-64"));
@@ -117,8 +117,14 @@ pub(crate) fn nova(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
         "kills::",
         "lazy::",
         "mount::",
+        "qcow2::",
     ];
-    command::run_tests(&mut tests, 28, &modules)?;
+    command::run_tests(&mut tests, 40, &modules)?;
+    let mut fuzz = workspace.cargo();
+    fuzz.args(["test", "--workspace", "--lib", "qcow2::tests::fuzz::"])
+        .args(["--", "--ignored", "--nocapture"])
+        .env("GLIMPSE_QCOW2_FILES", budget.select(("10000", "200000")));
+    command::run_tests(&mut fuzz, 1, &[])?;
     Ok(Outcome::Passed)
 }
 

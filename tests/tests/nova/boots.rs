@@ -10,6 +10,7 @@ use crate::{
     guest::Guest,
     host::{Host, MIB},
     prepared,
+    qcow2::to_qcow2,
 };
 
 /// Returns the Debian disk as an image of this format.
@@ -55,22 +56,32 @@ async fn boot_lazy(format: &str, force_raw_images: bool, kind: &str) {
     // That is enough for Nova's inspection, and far less than a boot reads.
     host.link.pause_after(8 * MIB as u64);
     let id = host.offer("lazy", format, &data).await;
-    let image = host.lazy_image(&id, &data);
     assert!(
         host.link.bytes_forwarded() < MIB as u64,
         "the offer fetched image data"
     );
     let disk = make_disk_like_stock_nova(&host, &id, force_raw_images).await;
     assert_eq!(disk.backing_format, format);
+    boot_before_completion(&mut host, &id, &disk, &data, kind).await;
+}
 
-    let (mut guest, mut has_waited) = (Guest::boot(&disk, &[kind]), false);
+/// Boots over a link that delivers little more than the guest waits for. `data` is what the entry must hold.
+async fn boot_before_completion(
+    host: &mut Host,
+    id: &str,
+    disk: &InstanceDisk,
+    data: &Bytes,
+    kind: &str,
+) {
+    let image = host.lazy_image(id, data);
+    let (mut guest, mut has_waited) = (Guest::boot(disk, &[kind]), false);
     while guest.is_running() {
         has_waited = has_waited || host.awaited_chunk(&guest, &image).is_some();
         host.feed(&guest).await;
     }
     guest.finish().await;
     assert!(has_waited, "the guest never waited for a missing chunk");
-    host.complete(&id, &data).await;
+    host.complete(id, data).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,4 +112,16 @@ async fn debian_boots_with_systemd_before_its_raw_image_has_arrived() {
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
 async fn debian_boots_before_its_qcow2_image_has_arrived() {
     boot_lazy("qcow2", false, "minimal").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
+async fn debian_boots_from_a_compressed_qcow2_image_that_is_shown_as_raw() {
+    let mut host = Host::start(true).await;
+    let data = debian("raw");
+    host.link.pause_after(8 * MIB as u64);
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let disk = make_disk_like_stock_nova(&host, &id, true).await;
+    assert_eq!(disk.backing_format, "raw");
+    boot_before_completion(&mut host, &id, &disk, &data, "minimal").await;
 }

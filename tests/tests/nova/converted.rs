@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const MIB: usize = 1 << 20;
 
-fn qemu_img(folder: &Path, arguments: &str) {
+pub(crate) fn qemu_img(folder: &Path, arguments: &str) {
     let output = Command::new("qemu-img")
         .args(arguments.split(' '))
         .current_dir(folder)

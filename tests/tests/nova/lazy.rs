@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::host::{Host, MIB};
 
 /// Where a chunk map has the kernel's boot ID.
-const BOOT_ID_OFFSET: u64 = 16;
+pub(crate) const BOOT_ID_OFFSET: u64 = 16;
 
 /// Returns 8 chunks of data, 8 of zeros, 8 of data and a short one.
 fn disk() -> Bytes {
@@ -29,13 +29,17 @@ fn disk() -> Bytes {
 }
 
 /// Opens on another thread, because the link's proxy runs on the test's thread.
-async fn open(path: PathBuf) -> io::Result<Arc<File>> {
+pub(crate) async fn open(path: PathBuf) -> io::Result<Arc<File>> {
     spawn_blocking(move || File::open(path).map(Arc::new))
         .await
         .unwrap()
 }
 
-fn read(file: &Arc<File>, offset: usize, length: usize) -> JoinHandle<io::Result<Vec<u8>>> {
+pub(crate) fn read(
+    file: &Arc<File>,
+    offset: usize,
+    length: usize,
+) -> JoinHandle<io::Result<Vec<u8>>> {
     let file = Arc::clone(file);
     spawn_blocking(move || {
         let mut bytes = vec![0; length];
@@ -44,7 +48,7 @@ fn read(file: &Arc<File>, offset: usize, length: usize) -> JoinHandle<io::Result
     })
 }
 
-async fn assert_block(file: &Arc<File>, data: &Bytes, offset: usize) {
+pub(crate) async fn assert_block(file: &Arc<File>, data: &Bytes, offset: usize) {
     let found = read(file, offset, 4096).await.unwrap().unwrap();
     assert!(
         found == data[offset..offset + 4096],
@@ -60,29 +64,29 @@ async fn begin_boot(host: &Host, id: &str, data: &Bytes) -> Arc<File> {
     file
 }
 
-fn backing_file(host: &Host, id: &str) -> PathBuf {
+pub(crate) fn backing_file(host: &Host, id: &str) -> PathBuf {
     let target = fs::read_link(host.nova.entry(id)).unwrap();
     host.own_directory("images")
         .join(target.file_name().unwrap())
 }
 
-fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
+pub(crate) fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
     let file = File::options().write(true).open(path).unwrap();
     file.write_all_at(bytes, offset).unwrap();
 }
 
-async fn chunks_fetched(host: &Host) -> usize {
+pub(crate) async fn chunks_fetched(host: &Host) -> usize {
     host.edge.metric("edge_link_bytes_total").await as usize / MIB
 }
 
-async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
+pub(crate) async fn reconfigure_edge(host: &mut Host, key: &str, value: &str) {
     host.edge.stop().await;
     host.edge.configure(key, value);
     host.edge.restart().await;
 }
 
 /// Starts a host whose upstream has no manifests, like Glance, and whose edge has a cache of 16 MiB.
-async fn host_without_manifests() -> Host {
+pub(crate) async fn host_without_manifests() -> Host {
     let mut host = Host::start(true).await;
     reconfigure_upstream(&mut host, "api.chunks", false).await;
     host.edge.configure("cache.memory", "8MiB");
@@ -104,7 +108,7 @@ async fn reconfigure_upstream(host: &mut Host, key: &str, value: impl Into<toml:
 }
 
 /// Waits until `glimpse edge status` shows `text` for the image.
-async fn wait_for_reason(host: &Host, id: &str, text: &str) {
+pub(crate) async fn wait_for_reason(host: &Host, id: &str, text: &str) {
     eventually(text, async || {
         let shown = host.edge.command(&["edge", "status"]).await.stdout;
         let has_text = |line: &str| line.contains(id) && line.contains(text);
@@ -114,7 +118,7 @@ async fn wait_for_reason(host: &Host, id: &str, text: &str) {
 }
 
 /// Waits until Nova's cache has no entry for the image, and checks that the edge's next updates make none.
-async fn assert_not_offered(host: &Host, id: &str) {
+pub(crate) async fn assert_not_offered(host: &Host, id: &str) {
     let is_absent = || host.nova.entry(id).symlink_metadata().is_err();
     eventually("the link is removed", async || is_absent().then_some(())).await;
     let before = host.edge.metric("edge_nova_updates_total").await;

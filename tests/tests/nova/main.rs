@@ -11,6 +11,7 @@ mod host;
 mod kills;
 mod lazy;
 mod mount;
+mod qcow2;
 mod upgrade;
 
 use std::path::{Path, PathBuf};

@@ -1,0 +1,297 @@
+//! Lazy qcow2 images with `force_raw_images = true`, which the edge shows as raw disks.
+
+use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
+
+use bytes::Bytes;
+use glimpse_tests::{eventually, random_bytes, samples};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::{
+    converted::qemu_img,
+    host::{Host, MIB},
+    lazy::{
+        BOOT_ID_OFFSET, assert_block, assert_not_offered, backing_file, chunks_fetched,
+        host_without_manifests, open, overwrite, read, reconfigure_edge, wait_for_reason,
+    },
+};
+
+/// Returns data that compresses to about half its size.
+fn compressible(length: usize, seed: u64) -> Vec<u8> {
+    let mut data = random_bytes(length, seed).to_vec();
+    data.chunks_mut(512)
+        .for_each(|sector| sector[256..].fill(0));
+    data
+}
+
+/// Returns 8 chunks of compressible data, 8 of zeros, one of random data, 7 more compressible ones and a short one.
+fn disk() -> Bytes {
+    let parts = [
+        compressible(8 * MIB, 1),
+        vec![0; 8 * MIB],
+        random_bytes(MIB, 2).to_vec(),
+        compressible(7 * MIB + 512, 3),
+    ];
+    parts.concat().into()
+}
+
+/// Converts a raw disk with these options of `qemu-img convert`.
+pub(crate) fn to_qcow2(disk: &[u8], options: &str) -> Bytes {
+    let folder = TempDir::new().unwrap();
+    fs::write(folder.path().join("raw"), disk).unwrap();
+    qemu_img(
+        folder.path(),
+        &format!("convert -f raw -O qcow2 {options} raw qcow2"),
+    );
+    fs::read(folder.path().join("qcow2")).unwrap().into()
+}
+
+fn number_at(image: &[u8], offset: usize) -> u64 {
+    u64::from_be_bytes(*image[offset..].first_chunk().unwrap())
+}
+
+/// Returns where the L2 entry for a disk's offset is, in a small image with clusters of 64 KiB.
+fn l2_entry(image: &[u8], offset: usize) -> usize {
+    let l1_table = number_at(image, 40) as usize;
+    number_at(image, l1_table) as u32 as usize + (offset >> 16) * 8
+}
+
+/// Starts a host that fetches only what is read, until its edge restarts.
+async fn host_without_completion() -> Host {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    host
+}
+
+async fn status(host: &Host) -> Value {
+    host.edge.admin().get("/status").await.json()["edge"]["nova"].clone()
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn every_encoding_reads_as_the_raw_disk_and_becomes_a_sparse_file() {
+    let mut host = Host::start(true).await;
+    let data = disk();
+    for options in [
+        "-c",
+        "-c -o compat=0.10,cluster_size=4k",
+        "-c -o compression_type=zstd,cluster_size=1M",
+        "-o preallocation=metadata",
+    ] {
+        let id = host.offer("lazy", "qcow2", &to_qcow2(&data, options)).await;
+        let file = open(host.nova.entry(&id)).await.unwrap();
+        assert!(
+            read(&file, 0, data.len()).await.unwrap().unwrap() == data,
+            "{options}"
+        );
+        host.complete(&id, &data).await;
+        let blocks = fs::metadata(host.nova.entry(&id)).unwrap().blocks();
+        assert_eq!(blocks as usize * 512 / MIB, 16, "{options}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn only_the_tables_and_the_clusters_that_are_read_cross_the_link() {
+    let host = host_without_completion().await;
+    let data = disk();
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert_block(&file, &data, 0).await;
+    assert_block(&file, &data, 12 * MIB).await;
+    assert!(chunks_fetched(&host).await <= 1);
+    assert_block(&file, &data, 20 * MIB).await;
+    assert!(chunks_fetched(&host).await <= 3);
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn the_budget_counts_the_mapped_size_and_the_copy_of_the_tables() {
+    let mut host = host_without_completion().await;
+    reconfigure_edge(&mut host, "edge.nova.budget", "12MiB").await;
+    let image = to_qcow2(&disk(), "-c");
+    assert!(image.len() < 11 * MIB);
+    let too_large = host.upload("lazy", "qcow2", &image).await;
+    wait_for_reason(&host, &too_large, "does not fit").await;
+
+    let data = disk().slice(..16 * MIB);
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let _file = open(host.nova.entry(&id)).await.unwrap();
+    wait_for_disk_usage(&host, 9).await;
+    host.edge.stop().await;
+    host.edge.restart().await;
+    host.complete(&id, &data).await;
+    wait_for_disk_usage(&host, 8).await;
+}
+
+async fn wait_for_disk_usage(host: &Host, mib: usize) {
+    eventually("the status shows the disk space", async || {
+        let bytes = status(host).await["disk_bytes"].as_u64()?;
+        (bytes as usize / MIB == mib).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn unsuitable_images_are_left_to_nova() {
+    let host = Host::start(true).await;
+    let data = compressible(4 * MIB, 1);
+    let mut bad_table = to_qcow2(&data, "-c").to_vec();
+    let entry = l2_entry(&bad_table, 3 * MIB);
+    bad_table[entry..entry + 8].copy_from_slice(&(1_u64 << 40).to_be_bytes());
+    for (image, reason) in [
+        (to_qcow2(&data, "-o extended_l2=on"), "extended L2"),
+        (to_qcow2(&data, "-o cluster_size=2M"), "above 1 MiB"),
+        (
+            to_qcow2(&samples::qcow2_with_backing_file(), "-c"),
+            "backing file",
+        ),
+        (Bytes::from(bad_table), "invalid L2 entry"),
+    ] {
+        let id = host.upload("lazy", "qcow2", &image).await;
+        wait_for_reason(&host, &id, reason).await;
+        wait_for_reason(&host, &id, "skipped").await;
+        assert!(host.nova.entry(&id).symlink_metadata().is_err());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn a_damaged_compressed_cluster_fails_its_read_and_withdraws_the_image() {
+    let host = host_without_completion().await;
+    let mut image = to_qcow2(&disk(), "-c").to_vec();
+    let stream = number_at(&image, l2_entry(&image, 20 * MIB)) as u32;
+    image[stream as usize] = 0xff;
+    let id = host.offer("lazy", "qcow2", &Bytes::from(image)).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert!(read(&file, 20 * MIB, 4096).await.unwrap().is_err());
+    host.edge.wait_for_log("invalid compressed cluster").await;
+    assert_not_offered(&host, &id).await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn a_deleted_image_is_read_through_its_hold_after_a_kill_of_the_edge() {
+    let mut host = host_without_completion().await;
+    let data = disk();
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    host.upstream.client().remove(&id).await.expect(204);
+    assert_not_offered(&host, &id).await;
+    assert_block(&file, &data, 22 * MIB).await;
+
+    host.edge.kill();
+    let reading = read(&file, 0, data.len());
+    host.edge.restart().await;
+    assert!(reading.await.unwrap().unwrap() == data);
+    drop(file);
+    eventually("the files are removed", async || {
+        let files = fs::read_dir(host.own_directory("images")).unwrap();
+        (files.count() == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn after_a_reboot_intact_chunks_need_no_upstream_and_wrong_bytes_are_replaced() {
+    let mut host = host_without_completion().await;
+    let data = disk();
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let backing = backing_file(&host, &id);
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    for chunk in [4, 20] {
+        assert_block(&file, &data, chunk * MIB).await;
+    }
+    drop(file);
+    host.edge.kill();
+    host.upstream.kill();
+    for chunk in [4, 10, 23] {
+        overwrite(&backing, (chunk * MIB) as u64, b"wrong bytes");
+    }
+    let map = format!("{}.map", backing.display());
+    overwrite(Path::new(&map), BOOT_ID_OFFSET, b"other boot");
+    fs::remove_dir_all(host.edge.folder().join("data/cache")).unwrap();
+
+    host.edge.restart().await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert_block(&file, &data, 21 * MIB - 512 * 1024).await;
+    assert_block(&file, &data, 10 * MIB).await;
+    host.upstream.restart().await;
+    host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn an_image_without_a_manifest_is_hashed_without_a_second_download() {
+    let mut host = host_without_manifests().await;
+    let data = Bytes::from(compressible(80 * MIB, 4));
+    let image = to_qcow2(&data, "-c -o compression_type=zstd");
+    let id = host.offer("lazy", "qcow2", &image).await;
+    let _file = open(host.nova.entry(&id)).await.unwrap();
+    host.complete(&id, &data).await;
+    host.edge.wait_for_log("verified an image").await;
+    assert!(chunks_fetched(&host).await < image.len() / MIB * 5 / 4);
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn an_image_without_a_manifest_is_repaired_and_completed_after_a_kill() {
+    let mut host = host_without_manifests().await;
+    reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
+    let data = disk();
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert_block(&file, &data, 20 * MIB).await;
+    host.edge.kill();
+    overwrite(&backing_file(&host, &id), 20 * MIB as u64, b"wrong bytes");
+    host.edge.restart().await;
+    host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn a_boot_set_lists_chunks_of_the_qcow2_file() {
+    let host = host_without_completion().await;
+    let data = disk();
+    let image = to_qcow2(&data, "-c");
+    let id = host.offer("lazy", "qcow2", &image).await;
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    for chunk in [0, 4, 22, 18] {
+        assert_block(&file, &data, chunk * MIB).await;
+    }
+    host.edge
+        .admin()
+        .call("POST", "/boot-sets/learn")
+        .send()
+        .await
+        .expect(200);
+    let path = format!("/v2/images/{id}/glimpse/v1/bootset");
+    let set = host.upstream.client().get(&path).await.json();
+    let source = number_at(&image, l2_entry(&image, 22 * MIB)) as u32 >> 20;
+    let chunks = set["boots"][0].as_array().unwrap();
+    assert!(chunks.contains(&Value::from(source)), "{set}");
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn the_raw_disk_and_the_qcow2_file_never_share_a_backing_file() {
+    let mut host = Host::start(false).await;
+    let data = disk();
+    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let entry = host.nova.entry(&id);
+    let before = fs::read_link(&entry).unwrap();
+    host.edge.stop().await;
+    host.edge.configure("edge.nova.force_raw_images", true);
+    host.edge.restart().await;
+    eventually("the link has another target", async || {
+        fs::read_link(&entry)
+            .ok()
+            .filter(|target| *target != before)
+    })
+    .await;
+    let _file = open(entry).await.unwrap();
+    host.complete(&id, &data).await;
+}
