@@ -168,7 +168,7 @@ impl Host {
         self.link.pause_after(u64::MAX);
         let entry = self.nova.entry(id);
         eventually("a file replaces the link", async || {
-            (!entry.is_symlink()).then_some(())
+            entry.symlink_metadata().ok().filter(fs::Metadata::is_file)
         })
         .await;
         assert!(

@@ -206,6 +206,13 @@ async fn after_a_reboot_intact_chunks_need_no_upstream_and_wrong_bytes_are_repla
         assert_block(&file, &data, chunk * MIB).await;
     }
     drop(file);
+    let instance = host.nova.instances().join("instance");
+    fs::create_dir(&instance).unwrap();
+    let entry = host.nova.entry(&id);
+    qemu_img(
+        &instance,
+        &format!("create -f qcow2 -u -F raw -b {} disk 32M", entry.display()),
+    );
     host.edge.kill();
     host.upstream.kill();
     for chunk in [4, 10, 23] {
@@ -216,7 +223,7 @@ async fn after_a_reboot_intact_chunks_need_no_upstream_and_wrong_bytes_are_repla
     fs::remove_dir_all(host.edge.folder().join("data/cache")).unwrap();
 
     host.edge.restart().await;
-    let file = open(host.nova.entry(&id)).await.unwrap();
+    let file = open(entry).await.unwrap();
     assert_block(&file, &data, 21 * MIB - 512 * 1024).await;
     assert_block(&file, &data, 10 * MIB).await;
     host.upstream.restart().await;
@@ -289,7 +296,7 @@ async fn the_raw_disk_and_the_qcow2_file_never_share_a_backing_file() {
     eventually("the link has another target", async || {
         fs::read_link(&entry)
             .ok()
-            .filter(|target| *target != before)
+            .filter(|target| target.file_name() != before.file_name())
     })
     .await;
     let _file = open(entry).await.unwrap();
