@@ -227,9 +227,6 @@ fn offer(nova: &Nova, id: ImageId, record: &Value, is_lazy: bool) -> Result<Offe
     if is_lazy && ![RAW, QCOW2].contains(&disk_format) {
         return Err("only raw and qcow2 images can be lazy");
     }
-    if is_lazy && format != source_format {
-        return Err("a qcow2 image can be lazy only with force_raw_images = false");
-    }
     let size = record["size"]
         .as_u64()
         .filter(|size| (1..=nova.plane.config.limits.image_size_cap).contains(size));

@@ -12,6 +12,7 @@
 //! | `catalog` | The upstream's images, and the rules that select them. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
 //! | `format` | The format checks that Nova skips for a cached file. |
+//! | `qcow2` | Reads a qcow2 image as a raw disk. |
 
 mod apply;
 mod base;
@@ -21,6 +22,7 @@ mod format;
 mod inventory;
 mod lazy;
 mod plan;
+mod qcow2;
 mod report;
 mod retries;
 mod seed;

@@ -134,9 +134,8 @@ fn matching_offer<'a>(
         .offer
         .as_ref()
         .map_err(|reason| *reason)?;
-    if offer.name != file.name {
-        Err("the image has other data now")
-    } else if offer.format != file.seeded_as.unwrap_or(offer.source_format) {
+    let format = file.format(offer).ok_or("the image has other data now")?;
+    if format != offer.format {
         Err("force_raw_images asks for another format")
     } else if !offer.is_lazy && !is_complete {
         Err("a rule now seeds it")

@@ -249,7 +249,7 @@ async fn offer_all(
 ) -> Vec<(ImageName, Result<(), OfferError>)> {
     let mut results = Vec::new();
     for offer in offers {
-        let result = lazy.offer(offer.name, offer.size, &offer.disk_format).await;
+        let result = lazy.offer(&offer).await;
         let is_unavailable = matches!(result, Err(OfferError::Unavailable(_)));
         results.push((offer.name, result));
         if is_unavailable {

@@ -182,7 +182,7 @@ impl ReadAhead {
         self.read.insert(index);
         while self.fetches.try_join_next().is_some() {}
         for next in chunks_ahead(&self.read, index) {
-            if next < filler.image.chunk_count()
+            if next < filler.backing.chunk_count()
                 && !filler.backing.has(next)
                 && self.fetches.len() < MAX_READ_AHEAD_FETCHES
                 && self.requested.insert(next)
