@@ -84,7 +84,7 @@ pub(crate) async fn serve_offline(
             };
             let (granted, record) = edge.authorizer.authorize_offline(caller, id).await?;
             age = granted.age;
-            record
+            record.ok_or(EdgeError::Offline)?
         }
         _ => {
             let document = edge.documents.get(path)?;
@@ -130,9 +130,10 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Byt
     for image in edge.images.all() {
         let grant = grants.cached_grant(image.id, caller, edge.grace(), is_verified);
         if grant.is_some()
-            && let Ok(known) = edge.authorizer.authorize_offline(caller, image.id).await
+            && let Ok((granted, Some(record))) =
+                edge.authorizer.authorize_offline(caller, image.id).await
         {
-            records.push(known);
+            records.push((granted, record));
         }
     }
     Some(records)

@@ -6,6 +6,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use glimpse_config::AuthMode;
 use glimpse_protocol::tickets::{MAX_TICKETS, SUBSCRIBER};
 use glimpse_registry::image::ImageId;
 use http::Method;
@@ -40,6 +41,21 @@ pub(crate) async fn listen(plane: Arc<DataPlane>) {
 async fn wait_for_new_tickets(plane: &DataPlane) {
     plane.authorizations.tickets_changed.notified().await;
     tokio::time::sleep(RESUBSCRIBE_DELAY).await;
+}
+
+/// Records that the images which the upstream has not reported are unchanged. For new tokens, `edge.offline_grace`
+/// therefore counts from the loss of the link, and not from an image's last download.
+fn confirm(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) {
+    if plane.config.auth.mode == AuthMode::Keystone {
+        let interval = plane.config.edge.right_ttl.min(plane.grace() / 2);
+        for (id, ticket) in tickets {
+            plane
+                .authorizations
+                .table
+                .lock()
+                .confirm(*id, ticket, interval);
+        }
+    }
 }
 
 /// Subscribes to the upstream's events for `tickets`, and invalidates the authorizations of each image that it reports.
@@ -81,6 +97,10 @@ async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Res
         for byte in piece {
             if byte != b'\n' && line.len() < MAX_LINE_BYTES {
                 line.push(byte.into());
+                continue;
+            }
+            if line.is_empty() {
+                confirm(plane, tickets);
                 continue;
             }
             let current = |id| plane.authorizations.table.lock().ticket(id);

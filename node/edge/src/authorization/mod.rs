@@ -5,6 +5,7 @@
 
 mod events;
 mod offline_auth;
+mod offline_record;
 mod upstream_check;
 
 use std::{sync::Arc, time::Duration};
@@ -110,36 +111,34 @@ impl Authorizer {
         Ok(authorization)
     }
 
-    /// Authorizes a client while the edge is offline. Also returns the image record, with the fields the client may
-    /// see.
+    /// Authorizes a client while the edge is offline. Also returns the image record, if the edge knows it as the
+    /// client would see it.
     pub(crate) async fn authorize_offline(
         &self,
         caller: &Caller,
         id: ImageId,
-    ) -> Result<(Authorization, Bytes), EdgeError> {
+    ) -> Result<(Authorization, Option<Bytes>), EdgeError> {
         let (plane, grace) = (&self.plane, self.plane.grace());
         // Read the invalidation token first. Paired with a newer token, an outdated authorization would look current.
         let ticket = plane.authorizations.table.lock().ticket(id);
         let mut grant = plane.authorizations.cached_grant(id, caller, grace, false);
+        let mut record = grant.as_ref().map(|grant| grant.record.clone());
         if let (None, Some(offline)) = (&grant, &self.offline)
             // Authenticate first, so that the response time does not reveal what is cached.
             && let Some(context) = offline.authenticate(caller, id).await
             && let Some(latest) = plane.authorizations.cached_grant(id, caller, grace, true)
         {
-            let record = offline.authorize(&context, id, &latest.record);
+            let grants = plane.authorizations.table.lock().latest_by_roles(id, grace);
+            record = offline.authorize(&context, id, &latest.record, &grants)?;
             let project = Some(context.project_id.as_deref().unwrap_or_default().into());
-            grant = record.map(|record| Grant {
-                record,
-                project,
-                ..latest
-            });
+            grant = Some(Grant { project, ..latest });
         }
         let grant = grant.ok_or(EdgeError::Offline)?;
         let image = plane.images.get(id, &grant.tag).ok_or(EdgeError::Offline)?;
         let age = grant.requested_at.elapsed();
         Ok((
             Authorization::cached(image, age, ticket, grant.project),
-            grant.record,
+            record,
         ))
     }
 
@@ -181,7 +180,7 @@ impl Authorizer {
 
     /// Asks the upstream for an authorization. Concurrent calls for the same client and image share one request, unless
     /// the image has changed in between.
-    async fn authorize_upstream(
+    pub(crate) async fn authorize_upstream(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
         id: ImageId,

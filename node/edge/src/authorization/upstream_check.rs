@@ -4,13 +4,14 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_auth::Context;
 use glimpse_client::header_text;
 use glimpse_protocol::tickets::{HEADER as TICKET, PROJECT, SUBSCRIBER};
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
-use super::{Authorization, Authorizer};
+use super::{Authorization, Authorizer, offline_record};
 use crate::{
     caller::{Caller, Project},
     data::{self, DataPlane, DownloadHeaders, FetchMethod},
@@ -25,8 +26,8 @@ const MAX_TICKET_BYTES: usize = 128;
 /// Maximum length in bytes of a project id. A longer one counts as unknown.
 const MAX_PROJECT_BYTES: usize = 255;
 
-/// How long an authorization waits for the site's Keystone to name the client's project.
-const PROJECT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an authorization waits for the site's Keystone to name the client's project and roles.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the upstream whether `caller` may download the image, and caches the answer. `changes` is the image's change
 /// counter from before the request. If the image has changed since, the authorization is returned but not cached.
@@ -74,10 +75,12 @@ async fn request_authorization(
     let table = &plane.authorizations.table;
     let previous = table.lock().grant(id, &caller.key).cloned();
     let known_project = previous.as_ref().and_then(|grant| grant.project.clone());
+    let known_roles = previous.as_ref().and_then(|grant| grant.roles.clone());
+    let known_ticket = table.lock().ticket(id);
     let previous = previous
         .filter(|grant| !grant.invalidated && authorizer.offline.is_none())
         .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
-    let (download, record, image) = match previous {
+    let (download, mut record, image) = match previous {
         Some((image, grant)) => match probe(plane, caller, id, image.fetch_method()).await? {
             download if data_fingerprint(&download.headers) == grant.fingerprint => {
                 (download, grant.record, Some(image))
@@ -103,6 +106,12 @@ async fn request_authorization(
             (download, record, None)
         }
     };
+    let ticket = header_text(&download.headers, TICKET.as_str())
+        .filter(|ticket| ticket.len() <= MAX_TICKET_BYTES);
+    // Other clients are authorized from the record while the invalidation token is current, so it must not be older.
+    if authorizer.offline.is_some() && ticket != known_ticket.as_deref() {
+        record = fetch_record(plane, caller, id).await?;
+    }
     let image = match image {
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
@@ -118,10 +127,15 @@ async fn request_authorization(
     let requested_at = requested_at.ok_or(EdgeError::Offline)?;
     // Prefer the project that the upstream names. It changes if the upstream treats an expired token as anonymous.
     let named = header_text(&download.headers, PROJECT.as_str()).map(Project::from);
-    let project = match named.or(known_project) {
-        Some(project) => Some(project),
-        None => look_up_project(authorizer, caller, id).await,
+    let context = match known_roles {
+        Some(_) => None,
+        None => look_up(authorizer, caller, id).await,
     };
+    let project = named.or(known_project).or_else(|| match &context {
+        Some(context) => Some(context.project_id.as_deref().unwrap_or_default().into()),
+        // The edge keeps this header only with `trusted-headers`.
+        None => header_text(&caller.headers(), "x-project-id").map(Project::from),
+    });
     let project = project.filter(|project| project.len() <= MAX_PROJECT_BYTES);
     if let Some(project) = &project {
         image.project.get_or_init(|| Arc::clone(project));
@@ -138,12 +152,11 @@ async fn request_authorization(
         fingerprint: data_fingerprint(&download.headers),
         record,
         project: project.clone(),
+        roles: known_roles.or_else(|| context.as_deref().map(offline_record::roles)),
         caller: Some(Arc::clone(caller)),
         invalidated: false,
         renewing: false,
     };
-    let ticket = header_text(&download.headers, TICKET.as_str())
-        .filter(|ticket| ticket.len() <= MAX_TICKET_BYTES);
     let max_bytes = plane.config.limits.json_body_bytes;
     plane
         .documents
@@ -159,15 +172,10 @@ async fn request_authorization(
     Ok((authorization, grant))
 }
 
-/// Finds the project of a client that the upstream has authorized without naming its project. Asks the site's Keystone
-/// if `auth.mode` is `keystone`. Otherwise reads `X-Project-Id`, which the edge keeps only with `trusted-headers`.
-async fn look_up_project(authorizer: &Authorizer, caller: &Caller, id: ImageId) -> Option<Project> {
-    let Some(keystone) = &authorizer.offline else {
-        return header_text(&caller.headers(), "x-project-id").map(Project::from);
-    };
-    let lookup = timeout(PROJECT_LOOKUP_TIMEOUT, keystone.authenticate(caller, id));
-    let context = lookup.await.ok()??;
-    Some(context.project_id.as_deref().unwrap_or_default().into())
+/// Asks the site's Keystone about a client, if `auth.mode` is `keystone`.
+async fn look_up(authorizer: &Authorizer, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
+    let lookup = authorizer.offline.as_ref()?.authenticate(caller, id);
+    timeout(LOOKUP_TIMEOUT, lookup).await.ok()?
 }
 
 /// Returns a hash of the response headers that identify the image's data.

@@ -4,7 +4,7 @@
 mod subscriber_keys;
 mod table;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
@@ -19,6 +19,9 @@ use crate::caller::Caller;
 
 /// An invalidation token, which identifies an image's state at the time of an authorization.
 pub(crate) type Ticket = Arc<str>;
+
+/// The roles of a client's token and of its service token.
+pub(crate) type Roles = Arc<BTreeSet<String>>;
 
 /// The cache of authorizations.
 pub(crate) struct AuthorizationCache {

@@ -14,7 +14,7 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::Ticket;
+use super::{Roles, Ticket};
 use crate::{
     caller::{Caller, CallerKey, Project},
     clock,
@@ -23,6 +23,9 @@ use crate::{
 
 /// Number of counters that track changes to images. Each image id is hashed to one of them.
 const CHANGE_COUNTERS: usize = 1024;
+
+/// Starts the key of an authorization that belongs to no client; see [`GrantTable::confirm`].
+const CONFIRMED_PREFIX: [u8; 16] = [0; 16];
 
 /// A cached authorization.
 #[derive(Clone)]
@@ -37,6 +40,8 @@ pub(crate) struct Grant {
     pub(crate) record: Bytes,
     /// The client's project, if it is known.
     pub(crate) project: Option<Project>,
+    /// The client's roles, if the site's Keystone has named them.
+    pub(crate) roles: Option<Roles>,
     /// The client's credentials, for revalidation. `None` after a restart.
     pub(crate) caller: Option<Arc<Caller>>,
     /// True if the authorization has been invalidated, for example because the image has changed.
@@ -53,6 +58,7 @@ impl Grant {
             fingerprint: [0; 32],
             record,
             project: None,
+            roles: None,
             caller: None,
             invalidated: false,
             renewing: false,
@@ -103,6 +109,8 @@ struct SavedGrant {
     record: usize,
     #[serde(default)]
     project: Option<Project>,
+    #[serde(default)]
+    roles: Option<Roles>,
 }
 
 impl GrantTable {
@@ -143,6 +151,61 @@ impl GrantTable {
         grants.max_by_key(|grant| grant.requested_at)
     }
 
+    /// Returns the image's newest valid authorization for each set of roles, newest first.
+    pub(crate) fn latest_by_roles(&self, id: ImageId, grace: Duration) -> Vec<Grant> {
+        let all = self
+            .images
+            .get(&id)
+            .into_iter()
+            .flat_map(|entry| entry.grants.values());
+        let mut grants: Vec<&Grant> = all.filter(|grant| grant.is_valid(grace)).collect();
+        grants.sort_by_key(|grant| Reverse(grant.requested_at));
+        let mut seen = HashSet::new();
+        grants.retain(|grant| seen.insert(grant.roles.clone()));
+        grants.into_iter().cloned().collect()
+    }
+
+    /// Records, at most once per `interval`, that the image still has the state of `ticket`. That says nothing about
+    /// the clients' tokens, so their authorizations keep their age. The records are instead kept under keys that no
+    /// client has, where they serve only the clients that an offline edge verifies itself.
+    pub(crate) fn confirm(&mut self, id: ImageId, ticket: &Ticket, interval: Duration) {
+        if self.ticket(id).as_ref() != Some(ticket) {
+            return;
+        }
+        for grant in self.latest_by_roles(id, Duration::MAX) {
+            let mut key: CallerKey = blake3::hash(format!("{:?}", grant.roles).as_bytes()).into();
+            key[..CONFIRMED_PREFIX.len()].copy_from_slice(&CONFIRMED_PREFIX);
+            if self
+                .grant(id, &key)
+                .is_none_or(|known| !known.is_valid(interval))
+            {
+                let confirmed = Grant {
+                    requested_at: Instant::now(),
+                    caller: None,
+                    ..grant
+                };
+                self.put(id, key, confirmed, Some(Arc::clone(ticket)));
+            }
+        }
+    }
+
+    /// Returns true if the upstream's change events have confirmed the image's state within this time.
+    pub(crate) fn is_confirmed(&self, id: ImageId, within: Duration) -> bool {
+        let mut grants = self
+            .images
+            .get(&id)
+            .into_iter()
+            .flat_map(|entry| &entry.grants);
+        grants.any(|(key, grant)| key.starts_with(&CONFIRMED_PREFIX) && grant.is_valid(within))
+    }
+
+    /// Returns when a client was last authorized for the image.
+    fn last_requested(&self, id: ImageId) -> Option<Instant> {
+        let grants = self.images.get(&id)?.grants.iter();
+        let of_clients = grants.filter(|(key, _)| !key.starts_with(&CONFIRMED_PREFIX));
+        of_clients.map(|(_, grant)| grant.requested_at).max()
+    }
+
     pub(crate) fn denial(&self, id: ImageId, caller: &CallerKey) -> Option<(EdgeError, Instant)> {
         self.denials.get(&(id, *caller)).cloned()
     }
@@ -156,7 +219,7 @@ impl GrantTable {
         let images = self.images.iter();
         let tickets = images.filter_map(|(id, entry)| Some((*id, entry.ticket.clone()?)));
         let mut all: Vec<_> = tickets.collect();
-        all.sort_by_cached_key(|(id, _)| Reverse(self.latest(*id).map(|grant| grant.requested_at)));
+        all.sort_by_cached_key(|(id, _)| Reverse(self.last_requested(*id)));
         all.truncate(limit);
         all
     }
@@ -325,6 +388,7 @@ impl GrantTable {
                     tag,
                     record,
                     project: grant.project.clone(),
+                    roles: grant.roles.clone(),
                 });
             }
         }
@@ -356,6 +420,7 @@ impl GrantTable {
             {
                 let grant = Grant {
                     project: stored.project,
+                    roles: stored.roles,
                     ..Grant::restored(requested_at, stored.tag, record.clone())
                 };
                 let ticket = tickets.get(&stored.image).cloned();

@@ -1,0 +1,110 @@
+//! Derives the image record for a client that an offline edge has authorized itself.
+//!
+//! The cached records are those that other clients saw, and the upstream may hide properties and locations by role. A
+//! record that lacks a property can start a server on the wrong host, and one with too many leaks them. The client
+//! therefore gets the whole record for its roles, or none.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use glimpse_auth::{
+    Context,
+    policy::{Policy, Target, protection::Action},
+};
+use glimpse_protocol::attribute::LAST_IMPORT_ERROR;
+use serde_json::{Map, Value};
+
+use crate::grants::{Grant, Roles};
+
+pub(super) type Record = Map<String, Value>;
+
+/// The fields that are not properties.
+const BASE_FIELDS: &str = "id name status visibility protected owner size virtual_size checksum disk_format \
+    container_format min_disk min_ram tags created_at updated_at self file schema stores os_hidden os_hash_algo \
+    os_hash_value locations direct_url";
+/// The properties that only the image's owner and admins see.
+const OWNER_PROPERTIES: [&str; 2] = [LAST_IMPORT_ERROR, "os_glance_data_error"];
+
+/// The properties that OpenStack defines. Without a protection file, they are taken to be no secret.
+const STANDARD_PROPERTIES: &str =
+    "architecture description hypervisor_type kernel_id ramdisk_id vm_mode";
+const STANDARD_PREFIXES: [&str; 5] = ["hw_", "img_", "os_", "trait:", "owner_specified.openstack."];
+
+/// Returns the roles by which property protections judge a client.
+pub(super) fn roles(user: &Context) -> Roles {
+    Arc::new(
+        user.roles
+            .iter()
+            .chain(&user.service_roles)
+            .cloned()
+            .collect(),
+    )
+}
+
+/// Returns the record that `user` would get from the upstream, if it follows from one of `grants`. `latest` is the
+/// newest record of any client, and `target` describes it.
+pub(super) fn derive(
+    policy: &Policy,
+    user: &Context,
+    target: &Target<'_>,
+    latest: &Record,
+    grants: &[Grant],
+) -> Option<Bytes> {
+    let mut views = Vec::new();
+    for grant in grants {
+        let record: Record = serde_json::from_slice(&grant.record).ok()?;
+        if record.get("updated_at") == latest.get("updated_at") {
+            views.push((grant.roles.as_deref(), record));
+        }
+    }
+    // Different views of one image show that the upstream has protections.
+    let views_agree = views
+        .iter()
+        .all(|(_, record)| properties(record).eq(properties(latest)));
+    let own_roles = roles(user);
+    views.sort_by_key(|(roles, _)| *roles != Some(&*own_roles));
+    let sees_locations = policy.allows("get_image_location", user, target);
+    let is_owner =
+        user.is_admin || (target.owner.is_some() && target.owner == user.project_id.as_deref());
+    views.into_iter().find_map(|(roles, mut record)| {
+        record.retain(|key, _| match key.as_str() {
+            "direct_url" => sees_locations,
+            key if OWNER_PROPERTIES.contains(&key) => is_owner,
+            key => !is_property(key) || policy.may(Action::Read, key, user),
+        });
+        if !sees_locations && let Some(Value::Array(locations)) = record.get_mut("locations") {
+            locations.clear();
+        }
+        let is_whole = roles.is_some_and(|roles| roles.is_superset(&own_roles))
+            || (views_agree && !policy.has_protections());
+        let may_have_secrets = has_locations(&record)
+            || !(policy.has_protections() || (views_agree && properties(&record).all(is_standard)));
+        let is_allowed =
+            !may_have_secrets || roles.is_some_and(|roles| roles.is_subset(&own_roles));
+        (is_whole && is_allowed).then(|| Bytes::from(Value::Object(record).to_string()))
+    })
+}
+
+fn has_locations(record: &Record) -> bool {
+    record.contains_key("direct_url")
+        || record.get("locations").is_some_and(|all| !all[0].is_null())
+}
+
+fn properties(record: &Record) -> impl Iterator<Item = &str> {
+    record
+        .keys()
+        .map(String::as_str)
+        .filter(|key| is_property(key))
+}
+
+/// Returns true for a property that protections can hide.
+fn is_property(key: &str) -> bool {
+    !(BASE_FIELDS.split(' ').any(|field| field == key) || key.starts_with("os_glance"))
+}
+
+fn is_standard(property: &str) -> bool {
+    STANDARD_PREFIXES
+        .into_iter()
+        .any(|prefix| property.starts_with(prefix))
+        || STANDARD_PROPERTIES.split(' ').any(|name| name == property)
+}
