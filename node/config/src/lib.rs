@@ -17,6 +17,8 @@ mod environment;
 mod live;
 mod load;
 mod network;
+#[doc(hidden)]
+pub mod nova_settings;
 pub mod peer_tls;
 mod problems;
 mod renamed;

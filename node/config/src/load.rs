@@ -111,6 +111,7 @@ impl Config {
         if !misnamed.is_empty() {
             return Err(misnamed);
         }
+        let nova_keys = table.get("edge").and_then(|edge| edge.get("nova")).cloned();
         let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
             .map_err(|error| {
                 let key = error.path().to_string();
@@ -120,6 +121,12 @@ impl Config {
         problems.extend(config.read_notification_secrets().0);
         problems.extend(config.read_properties().err());
         config.fill_derived_defaults();
+        if let Some(keys) = nova_keys.filter(|_| config.edge.is_on()) {
+            config
+                .edge
+                .nova
+                .fill_from_nova(|key| keys.get(key).is_some());
+        }
         problems.extend(config.problems());
         problems.retain(|problem| !is_ignored(problem));
         match problems.is_empty() {

@@ -134,7 +134,7 @@ impl RunningEdge {
         tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
         tasks.spawn(audit::run(Arc::clone(&edge)));
         if let Some(nova) = &edge.nova {
-            tasks.spawn(Arc::clone(nova).run());
+            tasks.spawn(Arc::clone(nova).run(stopping.clone()));
         }
         tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
         tracing::info!(
@@ -185,6 +185,9 @@ impl RunningEdge {
         }
         if let Some(admin) = self.admin {
             drop(admin.stop().await);
+        }
+        if let Some(nova) = &self.edge.nova {
+            nova.wait_for_link_removal().await;
         }
         self.tasks.shutdown().await;
         let (edge, state_saver) = (self.edge, self.state_saver);

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use glimpse_host::values;
 use serde::{Deserialize, Serialize};
 
-use crate::cloud::{self, Cloud};
+use crate::{
+    cloud::{self, Cloud},
+    nova_settings::NovaSettings,
+};
 
 /// The `[edge.nova]` section of the configuration: which images an edge puts into Nova's image cache.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,7 +21,8 @@ pub struct NovaConfig {
     pub base_directory: String,
     /// Nova's `force_raw_images`.
     pub force_raw_images: bool,
-    /// Nova's configuration file, which `glimpse doctor` compares with this section. `None` skips the comparison.
+    /// Nova's configuration file, which supplies the three keys above unless they are set. `None` assumes Nova's
+    /// defaults.
     #[serde(with = "values::optional_path")]
     pub nova_config: Option<PathBuf>,
     /// A credentials file in `clouds.yaml` format. `None` if the upstream needs no login.
@@ -85,6 +89,44 @@ impl NovaConfig {
     pub fn cloud(&self) -> Result<Cloud, String> {
         cloud::in_file(self.credentials.as_deref(), &self.cloud)
     }
+
+    /// Takes the keys that the operator has not set from Nova's configuration. A login, a rule or `nova_config` thereby
+    /// turns the section on. Files that cannot be read change nothing here: the warnings and the edge report them.
+    pub(crate) fn fill_from_nova(&mut self, is_set: impl Fn(&str) -> bool) {
+        let is_wanted = self.instances_path.is_some()
+            || self.credentials.is_some()
+            || !self.images.is_empty()
+            || is_set("nova_config");
+        let file = self.nova_config.as_deref().filter(|_| is_wanted);
+        let Some(Ok(nova)) = file.map(NovaSettings::read) else {
+            return;
+        };
+        let path = nova.instances_path;
+        if !is_set("instances_path") && path.starts_with('/') && !path.contains('$') {
+            self.instances_path = Some(path.into());
+        }
+        let base = nova.base_directory;
+        if !is_set("base_directory") && is_directory_name(&base) && !base.contains('$') {
+            self.base_directory = base;
+        }
+        if !is_set("force_raw_images") {
+            self.force_raw_images = nova.force_raw_images;
+        }
+    }
+
+    /// Explains why `instances_path` has no value.
+    pub(crate) fn explain_missing_path(&self) -> String {
+        match self.nova_config.as_deref().map(NovaSettings::read) {
+            Some(Ok(nova)) => format!("Nova's configuration has \"{}\"", nova.instances_path),
+            Some(Err(cause)) => format!("cannot read Nova's value from {cause}"),
+            None => "edge.nova.nova_config is empty".to_owned(),
+        }
+    }
+}
+
+/// Returns true if `name` is valid for `base_directory`.
+pub(crate) fn is_directory_name(name: &str) -> bool {
+    !(name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']))
 }
 
 impl Default for NovaConfig {

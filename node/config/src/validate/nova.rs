@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use glimpse_registry::image::Visibility;
 
-use crate::{Config, Problems, cloud::credentials};
+use crate::{Config, Problems, cloud::credentials, sections::nova::is_directory_name};
 
 /// The longest `completion_delay`. Guests depend on the upstream until their image is complete.
 const MAX_COMPLETION_DELAY: Duration = Duration::from_secs(3600);
@@ -18,7 +18,11 @@ impl Config {
         let mut refuse = |key: &str, message: &str| found.add(format!("edge.nova.{key}"), message);
         let Some(instances) = &nova.instances_path else {
             if !nova.images.is_empty() {
-                refuse("instances_path", "must be set if edge.nova.images is set");
+                let cause = nova.explain_missing_path();
+                refuse(
+                    "instances_path",
+                    &format!("must be set if edge.nova.images is set; {cause}"),
+                );
             }
             return;
         };
@@ -30,8 +34,7 @@ impl Config {
                 "must be an absolute path, such as \"/var/lib/nova/instances\"",
             );
         }
-        let base = &nova.base_directory;
-        if base.is_empty() || base.starts_with('.') || base.contains(['/', '\0']) {
+        if !is_directory_name(&nova.base_directory) {
             refuse(
                 "base_directory",
                 "must be the name of a directory in instances_path, such as \"_base\"",

@@ -3,21 +3,23 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     net::Ipv4Addr,
     sync::Arc,
 };
 
-use glimpse_config::{NovaMode, NovaRule};
+use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
 use http::Method;
 use serde::Deserialize as _;
 use serde_json::Value;
-use tokio::{sync::watch, time::sleep};
+use tokio::{sync::watch, time::timeout};
 
 use super::{
-    Nova,
+    Nova, blocking,
     format::{self, QCOW2, RAW},
+    settings::fallback,
 };
 use crate::{caller::Caller, data::DataAttributes};
 
@@ -55,29 +57,48 @@ pub(super) struct Offer {
 pub(super) struct Listing {
     pub(super) catalog: Option<Arc<Catalog>>,
     pub(super) failure: Option<String>,
+    /// Nova's settings rule out lazy images.
+    pub(super) has_fallback: bool,
 }
 
-/// Lists the upstream's images every `edge.nova.poll_interval`.
+/// What the pages of one listing contain.
+#[derive(Default)]
+struct Records {
+    /// The records that a `lazy` or `seed` rule matches, with that rule's mode.
+    selected: BTreeMap<ImageId, (Value, NovaMode)>,
+    /// The images that are named as a kernel or a ramdisk. Nova copies their entries, so these must not be links.
+    copied: BTreeSet<ImageId>,
+}
+
+/// Reads Nova's settings and lists the upstream's images, every `edge.nova.poll_interval` and after an outage.
 pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
+    let mut reachability = nova.plane.upstream.watch_reachability();
+    let mut settings = NovaSettings::default();
     loop {
+        if let Some(path) = nova.config.nova_config.clone() {
+            // `glimpse doctor` reports files that cannot be read. The last known settings apply meanwhile.
+            let read = blocking(move || NovaSettings::read(&path).map_err(io::Error::other));
+            settings = read.await.unwrap_or(settings);
+        }
         let before = listings.borrow().catalog.clone();
-        let mut listed = list(&nova).await;
+        let mut listed = list(&nova, &settings).await;
         // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
         if let (Some(before), Ok(now)) = (&before, &listed)
             && nova.config.credentials.is_some()
             && before.keys().any(|id| !now.contains_key(id))
         {
-            listed = list_with_new_token(&nova).await;
+            listed = list_with_new_token(&nova, &settings).await;
         }
         listings.send_replace(Listing {
             failure: listed.as_ref().err().cloned(),
             catalog: listed.ok().map(Arc::new).or(before),
+            has_fallback: fallback(&settings, &nova.config).is_some(),
         });
-        sleep(nova.config.poll_interval).await;
+        let _ = timeout(nova.config.poll_interval, reachability.changed()).await;
     }
 }
 
-async fn list_with_new_token(nova: &Nova) -> Result<Catalog, String> {
+async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> Result<Catalog, String> {
     let (account, client) = (&nova.account, Ipv4Addr::LOCALHOST.into());
     let old = account
         .session(client, None)
@@ -87,11 +108,11 @@ async fn list_with_new_token(nova: &Nova) -> Result<Catalog, String> {
         .session(client, Some(&old))
         .await
         .map_err(|cause| cause.to_string())?;
-    list(nova).await
+    list(nova, settings).await
 }
 
 /// Lists the images of every visibility that the rules select.
-async fn list(nova: &Nova) -> Result<Catalog, String> {
+async fn list(nova: &Nova, settings: &NovaSettings) -> Result<Catalog, String> {
     let default = [NovaRule::default()];
     let rules = match nova.config.images.as_slice() {
         [] => default.as_slice(),
@@ -101,9 +122,27 @@ async fn list(nova: &Nova) -> Result<Catalog, String> {
     for rule in rules.iter().filter(|rule| rule.mode != NovaMode::Skip) {
         visibilities.extend(rule.visibility.clone());
     }
-    let mut catalog = Catalog::new();
+    let mut found = Records::default();
     for visibility in visibilities {
-        list_visibility(nova, rules, &visibility, &mut catalog).await?;
+        list_visibility(nova, rules, &visibility, &mut found).await?;
+    }
+    for id in &settings.rescue_kernel_and_ramdisk {
+        found.copied.extend(id.parse::<ImageId>().ok());
+    }
+    let fallback = fallback(settings, &nova.config);
+    let mut catalog = Catalog::new();
+    for (id, (record, mode)) in found.selected {
+        let is_lazy = mode == NovaMode::Lazy;
+        let offer = match fallback.filter(|_| is_lazy) {
+            Some(instead) if instead.mode == NovaMode::Skip => Err(instead.reason),
+            Some(_) => offer(nova, id, &record, false),
+            None => offer(nova, id, &record, is_lazy && !found.copied.contains(&id)),
+        };
+        let title = text(&record, "name")
+            .chars()
+            .take(MAX_TITLE_CHARS)
+            .collect();
+        catalog.insert(id, Selected { title, offer });
     }
     Ok(catalog)
 }
@@ -112,7 +151,7 @@ async fn list_visibility(
     nova: &Nova,
     rules: &[NovaRule],
     visibility: &str,
-    catalog: &mut Catalog,
+    found: &mut Records,
 ) -> Result<(), String> {
     let (plane, mut marker) = (&nova.plane, String::new());
     for _ in 0..MAX_PAGES {
@@ -138,12 +177,15 @@ async fn list_visibility(
             };
             let rule = rules.iter().find(|rule| matches(rule, record));
             if let Some(rule) = rule.filter(|rule| rule.mode != NovaMode::Skip) {
-                let title = text(record, "name").chars().take(MAX_TITLE_CHARS).collect();
-                let offer = offer(nova, id, record, rule.mode == NovaMode::Lazy);
-                catalog.insert(id, Selected { title, offer });
+                found.selected.insert(id, (record.clone(), rule.mode));
+            }
+            for key in ["kernel_id", "ramdisk_id"] {
+                found
+                    .copied
+                    .extend(text(record, key).parse::<ImageId>().ok());
             }
         }
-        if catalog.len() > plane.config.edge.max_images {
+        if found.selected.len() > plane.config.edge.max_images {
             return Err("the rules select more images than edge.max_images".to_owned());
         }
         // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.

@@ -1,5 +1,6 @@
 //! Finds the entries of Nova's image cache that instances' disks name as their backing file. A guest that is stopped or
-//! rebooting has no open file, so only its disk shows that it needs the entry.
+//! rebooting has no open file, so only its disk shows that it needs the entry. Nova copies kernels, ramdisks and flat
+//! disks with `cp -r`, so an instance may also have its own copy of a link.
 
 use std::{
     collections::HashMap,
@@ -8,13 +9,16 @@ use std::{
     path::Path,
 };
 
-use super::base::if_exists;
+use glimpse_mount::layout::linked_image;
+
+use super::base::{entry_name, if_exists};
 
 /// How much of a disk is read. QEMU puts the backing file's name right after the header and its few extensions.
 const MAX_HEADER_BYTES: u64 = 8 << 10;
 const BACKING_FORMAT_EXTENSION: usize = 0xe279_2aca;
 
-/// The file names that disks have as their backing file, each with the formats that those disks expect.
+/// The file names that disks have as their backing file, each with the formats that those disks expect. A copied
+/// link adds the names of its entry and of its file in the view.
 pub(super) type BackingFiles = HashMap<String, Vec<String>>;
 
 /// Reads the header of every `disk*` file in the directories below `instances`. Fails if one cannot be read, because
@@ -31,6 +35,16 @@ pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
         for file in files.into_iter().flatten() {
             let file = file?;
             let path = file.path();
+            if file.file_type().is_ok_and(|kind| kind.is_symlink())
+                && let Some(name) = fs::read_link(&path).ok().as_deref().and_then(linked_image)
+            {
+                let entry = entry_name(name.id);
+                if !path.ends_with(&entry) {
+                    found.entry(entry).or_default();
+                    found.entry(name.to_string()).or_default();
+                }
+                continue;
+            }
             if !file.file_name().as_encoded_bytes().starts_with(b"disk") || !path.is_file() {
                 continue;
             }

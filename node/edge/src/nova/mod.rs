@@ -7,7 +7,9 @@
 //! | --- | --- |
 //! | `update_loop`, `retries` | The task that runs listings, updates, offers and seeds; the delays after failures. |
 //! | `update`, `survey`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
-//! | `report`, `settings` | Status, metrics and the checks of `glimpse doctor`. |
+//! | `report` | Status, metrics and the checks of `glimpse doctor`. |
+//! | `settings` | The modes that are safe with Nova's settings. |
+//! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
 //! | `catalog` | The upstream's images, and the rules that select them. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
@@ -23,6 +25,7 @@ mod inventory;
 mod lazy;
 mod plan;
 mod qcow2;
+mod renewal;
 mod report;
 mod retries;
 mod seed;

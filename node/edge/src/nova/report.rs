@@ -1,6 +1,6 @@
 //! The state of Nova's image cache after the latest update, as `/status`, the metrics and `glimpse doctor` show it.
 
-use std::{collections::BTreeMap, io, path::Path};
+use std::{collections::BTreeMap, io};
 
 use glimpse_host::metrics::{Metrics, StateLabel};
 use glimpse_registry::image::ImageId;
@@ -173,9 +173,7 @@ pub(super) fn check_host(nova: &Nova, found: &mut Vec<Finding>) {
     if !found.iter().any(|known| known.subject == INSTANCES_PATH) {
         found.extend(check_directories(nova));
     }
-    if let Some(path) = &nova.config.nova_config {
-        found.extend(check_settings(nova, path));
-    }
+    found.extend(settings::check(nova));
 }
 
 fn check_directories(nova: &Nova) -> Vec<Finding> {
@@ -195,16 +193,4 @@ fn check_directories(nova: &Nova) -> Vec<Finding> {
         }
     }
     found
-}
-
-fn check_settings(nova: &Nova, path: &Path) -> Vec<Finding> {
-    let text = glimpse_text::read(path).map_err(|cause| cause.to_string());
-    let compared =
-        text.and_then(|text| settings::compare(&text, &nova.config, &nova.base.instances));
-    let remedy =
-        "set edge.nova.nova_config to Nova's configuration file, or to \"\" to skip this check";
-    let found = compared.unwrap_or_else(|cause| vec![(format!("cannot be read: {cause}"), remedy)]);
-    let finding =
-        |(problem, remedy): settings::Mismatch| Finding::new(path.display(), problem, remedy);
-    found.into_iter().map(finding).collect()
 }

@@ -1,113 +1,155 @@
-//! Compares Nova's configuration file with `[edge.nova]`, for `glimpse doctor`. The file holds secrets, so only the
-//! options that are named here are ever quoted.
+//! Chooses the modes that are safe with Nova's settings, and finds the settings that `glimpse doctor` reports.
 
 use std::path::Path;
 
-use glimpse_config::{NovaConfig, NovaMode};
-use glimpse_text::ini::{self, Assignment, DEFAULT};
+use glimpse_config::{NovaConfig, NovaMode, nova_settings::NovaSettings};
 
-/// A problem and its remedy.
-pub(super) type Mismatch = (String, &'static str);
+use super::{Nova, report::Finding};
 
-const SAME_VALUE: &str = "give Nova and [edge.nova] the same value, and restart what you change";
+const SAME_VALUE: &str =
+    "restart the edge if Nova's value has changed; otherwise give [edge.nova] the same value";
+const USE_SEED: &str = "change that setting, or use only rules with mode = \"seed\"";
 
-struct Options<'a>(Vec<Assignment<'a>>);
+/// A setting of Nova with which images cannot be lazy.
+#[derive(Clone, Copy)]
+pub(super) struct Fallback {
+    /// The mode that replaces `lazy`.
+    pub(super) mode: NovaMode,
+    pub(super) reason: &'static str,
+}
 
-impl Options<'_> {
-    /// Returns the last value of an option.
-    fn get(&self, group: &str, name: &str) -> Option<&str> {
-        let is_option = |found: &&Assignment<'_>| {
-            found.name == name && ini::normalize_group(found.group) == group
-        };
-        self.0
-            .iter()
-            .rev()
-            .find(is_option)
-            .map(|found| found.value.as_str())
-    }
-
-    /// Returns an option of `[image_cache]`, which older releases of Nova had in another group.
-    fn of_image_cache(&self, name: &str, old_name: &str) -> Option<&str> {
-        self.get("image_cache", name)
-            .or(self.get(DEFAULT, old_name))
-    }
-
-    fn boolean(&self, group: &str, name: &str) -> Option<bool> {
-        self.get(group, name).and_then(ini::boolean)
+/// Returns what the edge does instead of making links, or `None` if links are safe or no rule asks for them.
+pub(super) fn fallback(settings: &NovaSettings, config: &NovaConfig) -> Option<Fallback> {
+    let instead = |mode, reason| Some(Fallback { mode, reason });
+    if !config.has_mode(NovaMode::Lazy) {
+        None
+    } else if settings.verifies_signatures && config.images.is_empty() {
+        instead(
+            NovaMode::Skip,
+            "with verify_glance_signatures = true, Nova must verify each image itself",
+        )
+    } else if settings.images_type == "rbd" {
+        instead(
+            NovaMode::Skip,
+            "with images_type = rbd, Nova would import a cached image instead of cloning it",
+        )
+    } else if settings.images_type != "qcow2" {
+        instead(
+            NovaMode::Seed,
+            "with this images_type or use_cow_images, Nova copies each image before the boot",
+        )
+    } else if settings.preallocates {
+        instead(
+            NovaMode::Seed,
+            "with preallocate_images = space, a read that waits for data would stall QEMU",
+        )
+    } else if settings.uses_rsync {
+        instead(
+            NovaMode::Seed,
+            "with remote_filesystem_transport = rsync, a migration cannot copy a link",
+        )
+    } else {
+        None
     }
 }
 
-/// Returns the settings in `text`, the content of `nova.conf`, that do not work with `config`.
-pub(super) fn compare(
-    text: &str,
-    config: &NovaConfig,
-    instances: &Path,
-) -> Result<Vec<Mismatch>, String> {
-    let options = Options(ini::parse(text).map_err(|cause| cause.to_string())?);
+/// Returns the settings of Nova and SELinux that do not work with `[edge.nova]`. Blocks on disk I/O.
+pub(super) fn check(nova: &Nova) -> Vec<Finding> {
     let mut found = Vec::new();
-    let path = options
-        .get(DEFAULT, "instances_path")
-        .unwrap_or("$state_path/instances");
-    let path = match options.get(DEFAULT, "state_path") {
-        Some(state) => path
-            .replace("$state_path", state)
-            .replace("${state_path}", state),
-        None => path.to_owned(),
-    };
-    // A path that does not exist here is one inside Nova's container, which cannot be compared.
-    if let (Ok(novas), Ok(ours)) = (Path::new(&path).canonicalize(), instances.canonicalize())
-        && novas != ours
-    {
-        found.push((format!("has instances_path = {path}"), SAME_VALUE));
+    let mut makes_links = nova.config.has_mode(NovaMode::Lazy);
+    if let Some(path) = &nova.config.nova_config {
+        let mut add = |problem: String, remedy: &'static str| {
+            found.push(Finding::new(path.display(), problem, remedy))
+        };
+        match NovaSettings::read(path) {
+            Ok(settings) => {
+                makes_links &= fallback(&settings, &nova.config).is_none();
+                compare(&settings, nova, add);
+            }
+            Err(cause) => add(
+                format!("cannot be read: {cause}"),
+                "set edge.nova.nova_config to Nova's configuration file, or to \"\" to assume Nova's defaults",
+            ),
+        }
     }
-    let base = options
-        .of_image_cache("subdirectory_name", "image_cache_subdirectory_name")
-        .unwrap_or("_base");
-    if base != config.base_directory {
-        found.push((
+    if makes_links && selinux_denies_fuse() {
+        found.push(Finding::new(
+            "SELinux",
+            "virt_use_fusefs is off, so QEMU cannot read lazy images",
+            "run `setsebool -P virt_use_fusefs on`",
+        ));
+    }
+    found
+}
+
+fn selinux_denies_fuse() -> bool {
+    // A boolean's file has its current value, and then its pending one.
+    let has_value = |file: &str, value: char| {
+        glimpse_text::read(Path::new("/sys/fs/selinux").join(file))
+            .is_ok_and(|text| text.starts_with(value))
+    };
+    has_value("enforce", '1') && has_value("booleans/virt_use_fusefs", '0')
+}
+
+/// Calls `add` with each problem and its remedy.
+fn compare(settings: &NovaSettings, nova: &Nova, mut add: impl FnMut(String, &'static str)) {
+    let config = &nova.config;
+    let path = &settings.instances_path;
+    // A path that does not exist here is one inside Nova's container, which cannot be compared.
+    if let Ok(novas) = Path::new(path).canonicalize()
+        && nova
+            .base
+            .instances
+            .canonicalize()
+            .is_ok_and(|ours| ours != novas)
+    {
+        add(format!("has instances_path = {path}"), SAME_VALUE);
+    }
+    let base = &settings.base_directory;
+    // Only the text before an unresolved reference can be compared.
+    let is_same_base = match base.split_once('$') {
+        Some((prefix, _)) => config.base_directory.starts_with(prefix),
+        None => *base == config.base_directory,
+    };
+    if !is_same_base {
+        add(
             format!("has [image_cache] subdirectory_name = {base}"),
             SAME_VALUE,
-        ));
-    }
-    let force_raw = options.boolean(DEFAULT, "force_raw_images").unwrap_or(true);
-    if force_raw != config.force_raw_images {
-        found.push((format!("has force_raw_images = {force_raw}"), SAME_VALUE));
-    }
-    let images_type = match options.get("libvirt", "images_type").unwrap_or("default") {
-        "default" if options.boolean(DEFAULT, "use_cow_images") == Some(false) => "flat",
-        "default" => "qcow2",
-        other => other,
-    };
-    if config.has_mode(NovaMode::Lazy) && images_type != "qcow2" {
-        let problem = format!(
-            "has [libvirt] images_type = {images_type}, which copies a lazy image before the boot"
         );
-        found.push((
-            problem,
-            "use images_type = qcow2, or only rules with mode = \"seed\"",
-        ));
     }
-    let name = "remove_unused_original_minimum_age_seconds";
-    let age = options
-        .of_image_cache(name, name)
-        .and_then(|age| age.parse::<u64>().ok());
-    let removes = options.of_image_cache("remove_unused_base_images", "remove_unused_base_images");
-    if let Some(age) = age.filter(|age| *age < config.poll_interval.as_secs().saturating_mul(2))
-        && removes.and_then(ini::boolean) != Some(false)
+    if settings.force_raw_images != config.force_raw_images {
+        add(
+            format!("has force_raw_images = {}", settings.force_raw_images),
+            SAME_VALUE,
+        );
+    }
+    if let Some(Fallback { mode, reason }) = fallback(settings, config) {
+        if mode == NovaMode::Seed {
+            add(
+                format!("makes the edge seed its lazy images: {reason}"),
+                USE_SEED,
+            );
+        } else {
+            add(
+                format!("makes the edge leave its lazy images to Nova: {reason}"),
+                "remove [edge.nova] from this host",
+            );
+        }
+    }
+    if let Some(age) = settings.max_unused_seconds
+        && age < config.poll_interval.as_secs().saturating_mul(2)
     {
-        let problem =
-            format!("has [image_cache] {name} = {age}, so Nova removes the edge's unused files");
-        found.push((
-            problem,
+        let name = "remove_unused_original_minimum_age_seconds";
+        add(
+            format!("has [image_cache] {name} = {age}, so Nova removes the edge's unused files"),
             "raise it to at least twice edge.nova.poll_interval",
-        ));
+        );
     }
-    if options.boolean("glance", "verify_glance_signatures") == Some(true) {
+    if settings.verifies_signatures && !config.images.is_empty() {
         let problem = "has [glance] verify_glance_signatures = true, but Nova does not verify the edge's files";
-        found.push((
+        add(
             problem.to_owned(),
             "remove [edge.nova] from hosts that must boot only verified images",
-        ));
+        );
     }
-    Ok(found)
 }

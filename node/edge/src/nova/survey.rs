@@ -3,6 +3,7 @@
 
 use std::{collections::HashSet, io};
 
+use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
 
 use super::{
@@ -29,6 +30,13 @@ impl Disks {
             .as_ref()
             .ok()
             .is_none_or(|disks| disks.contains_key(&entry_name(id)))
+    }
+
+    /// Returns true if an instance has its own link to the file, which it needs whatever becomes of the entry.
+    fn link_to(&self, name: ImageName) -> bool {
+        self.0
+            .as_ref()
+            .is_ok_and(|disks| disks.contains_key(&name.to_string()))
     }
 
     /// Returns true if no disk can expect the image's entry in another format than `offer` has.
@@ -98,7 +106,7 @@ pub(super) fn survey<'a>(
                 is_wanted: catalog.map(|_| offer.is_ok()),
                 attachment: file.attachment(nova.base.entry(file.name.id)?),
                 is_complete,
-                is_open: !is_seed && lazy.is_in_use(file.name),
+                is_open: !is_seed && (lazy.is_in_use(file.name) || disks.link_to(file.name)),
                 has_disks: disks.need(file.name.id),
                 suits_disks: offer.is_ok_and(|offer| disks.accept(offer)),
                 can_link: can_link && status.is_some(),
@@ -138,7 +146,7 @@ fn matching_offer<'a>(
     if format != offer.format {
         Err("force_raw_images asks for another format")
     } else if !offer.is_lazy && !is_complete {
-        Err("a rule now seeds it")
+        Err("it must be seeded instead")
     } else {
         Ok(offer)
     }

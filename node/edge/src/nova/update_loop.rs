@@ -17,12 +17,14 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Nova, blocking,
     catalog::{self, Listing, Offer},
     inventory,
     lazy::{LazyImages, OfferError},
+    renewal,
     report::{self, Finding, Report},
     seed::{self, SeedError},
     update::{Outcome, Updater},
@@ -33,7 +35,11 @@ use crate::{authorization::Authorizer, data::DataPlane};
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait before the edge tries again to open Nova's directories. Guests may be waiting for it.
 const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for the removal of the unused links.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
+const STOPPING: &str = "the edge is stopping";
+const NO_UPSTREAM: &str = "the upstream is unreachable, or the edge cannot list its images";
 const NOT_MOUNTED: &str = "the view is not mounted";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
@@ -43,6 +49,8 @@ pub(crate) struct NovaCache {
     nova: Arc<Nova>,
     lazy: OnceLock<Arc<LazyImages>>,
     report: Mutex<Report>,
+    /// Cancelled once the unused links have been removed for a shutdown.
+    links_removed: CancellationToken,
 }
 
 impl NovaCache {
@@ -54,6 +62,7 @@ impl NovaCache {
             nova,
             lazy: OnceLock::new(),
             report: Mutex::new(report),
+            links_removed: CancellationToken::new(),
         }))
     }
 
@@ -72,13 +81,25 @@ impl NovaCache {
         found
     }
 
-    /// Runs until the future is dropped.
-    pub(crate) async fn run(self: Arc<Self>) {
+    /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.
+    pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
         let (_lock, lazy, is_on_network) = self.open().await;
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let (mut tasks, (listings, listing)) = (JoinSet::new(), watch::channel(Listing::default()));
         tasks.spawn(catalog::follow(Arc::clone(&self.nova), listings));
-        self.update_loop(&lazy, listing, is_on_network).await;
+        if self.nova.authorizer.offline.is_some() {
+            tasks.spawn(renewal::run(Arc::clone(&self.nova), listing.clone()));
+        }
+        self.update_loop(&lazy, listing, is_on_network, &stopping)
+            .await;
+    }
+
+    /// Waits during a shutdown until the links that no disk uses are gone, so that Nova does not open one in vain.
+    pub(crate) async fn wait_for_link_removal(&self) {
+        let removed = self.links_removed.cancelled();
+        if self.lazy.get().is_some() && timeout(STOP_TIMEOUT, removed).await.is_err() {
+            tracing::warn!("stopping before all unused links are removed from Nova's image cache");
+        }
     }
 
     /// Waits until the edge has its directories to itself. They may appear only after the edge has started.
@@ -106,8 +127,10 @@ impl NovaCache {
         lazy: &Arc<LazyImages>,
         mut listing: watch::Receiver<Listing>,
         is_on_network: bool,
+        stopping: &CancellationToken,
     ) {
         let nova = &self.nova;
+        let mut reachability = nova.plane.upstream.watch_reachability();
         let updater = Arc::new(Mutex::new(Updater::new(nova, lazy)));
         let mut serving = JoinSet::<()>::new();
         let mut seeding = JoinSet::<Result<(), SeedError>>::new();
@@ -119,9 +142,18 @@ impl NovaCache {
                 true => Some(ON_NETWORK),
                 false => (!self.listen(lazy, &mut serving)).then_some(NO_SOCKET),
             };
-            let Listing { catalog, failure } = listing.borrow_and_update().clone();
+            let Listing {
+                catalog,
+                failure,
+                has_fallback,
+            } = listing.borrow_and_update().clone();
             let is_mounted = is_mounted(nova, &mut mount_check).await;
-            let no_links = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
+            let no_view = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
+            let is_stopping = stopping.is_cancelled();
+            let cannot_fetch = failure.is_some() || nova.plane.upstream.is_offline();
+            let no_links = no_view
+                .or(is_stopping.then_some(STOPPING))
+                .or(cannot_fetch.then_some(NO_UPSTREAM));
             let shared = Arc::clone(&updater);
             let updated =
                 blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
@@ -130,7 +162,7 @@ impl NovaCache {
             outcome
                 .report
                 .problems
-                .extend(self.other_problems(no_links, failure));
+                .extend(self.other_problems(no_view.filter(|_| !has_fallback), failure));
             // Stop a seed that is no longer needed, as when Nova has downloaded the image itself.
             let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
             let state = running
@@ -152,7 +184,12 @@ impl NovaCache {
             if outcome.has_removed {
                 continue;
             }
+            if is_stopping {
+                self.links_removed.cancel();
+            }
             tokio::select! {
+                () = stopping.cancelled(), if !is_stopping => {}
+                Ok(()) = reachability.changed() => {}
                 Some(ended) = seeding.join_next() => {
                     let result = ended.unwrap_or_else(|cause| Err(SeedError::Refused(cause.to_string())));
                     updater.lock().end_seed(result);
@@ -180,17 +217,17 @@ impl NovaCache {
 
     fn other_problems(
         &self,
-        no_links: Option<&str>,
+        no_view: Option<&str>,
         listing_failure: Option<String>,
     ) -> Vec<Finding> {
         let mut found = Vec::new();
-        if let Some(reason) = no_links.filter(|_| self.nova.config.has_mode(NovaMode::Lazy)) {
+        if let Some(reason) = no_view.filter(|_| self.nova.config.has_mode(NovaMode::Lazy)) {
             let remedy = "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\"";
             found.push(Finding::new("lazy images", reason, remedy));
         }
         if let Some(cause) = listing_failure {
             let remedy =
-                "check the upstream and edge.nova.credentials; until then nothing is withdrawn";
+                "check the upstream and edge.nova.credentials; until then no new image is offered";
             found.push(Finding::new("cannot list the images", cause, remedy));
         }
         found

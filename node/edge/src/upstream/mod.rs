@@ -68,6 +68,11 @@ impl Upstream {
         *self.reachability.borrow()
     }
 
+    /// Returns a receiver that is notified when the edge goes offline or online.
+    pub(crate) fn watch_reachability(&self) -> watch::Receiver<Reachability> {
+        self.reachability.subscribe()
+    }
+
     /// Returns true if the edge is offline, which means that no upstream address is reachable.
     pub(crate) fn is_offline(&self) -> bool {
         self.reachability().offline_since.is_some()

@@ -1,6 +1,9 @@
 //! Tests for seeding Nova's image cache, which needs neither FUSE nor qemu-img. Stage `nova` covers lazy and converted
 //! images.
 
+mod new_tokens;
+mod settings;
+
 use std::{
     fs::{self, File},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink},
@@ -519,11 +522,13 @@ async fn without_the_mount_no_link_is_made_and_doctor_names_each_problem() {
         Instances::new(),
     );
     let conf = nova.path("nova.conf");
-    let text = "[DEFAULT]\nforce_raw_images = False\ntransport_url = hunter2\n[libvirt]\nimages_type = lvm\n\
+    let text = "[DEFAULT]\nforce_raw_images = False\ntransport_url = hunter2\n\
                 [glance]\nverify_glance_signatures = true\n[image_cache]\nsubdirectory_name = cache\n";
     fs::write(&conf, text).unwrap();
     let edge = nova
-        .edge(&url, "")
+        .edge(&url, "{ mode = 'lazy' }")
+        .set("edge.nova.force_raw_images", true)
+        .set("edge.nova.base_directory", "_base")
         .set("edge.nova.nova_config", conf.to_str().unwrap());
     let edge = edge.start().await;
     wait_for_state(&edge, &id, "skipped", "not mounted").await;
@@ -533,7 +538,6 @@ async fn without_the_mount_no_link_is_made_and_doctor_names_each_problem() {
     for expected in [
         "not mounted",
         "force_raw_images",
-        "images_type",
         "verify_glance_signatures",
         "subdirectory_name",
     ] {

@@ -1,0 +1,81 @@
+//! Keeps the authorizations of the images in Nova's cache fresh. Nova downloads an image at most once, but reads its
+//! record for every boot, and an offline edge serves a record only within `edge.offline_grace` of an authorization.
+
+use std::{collections::BTreeSet, io, sync::Arc};
+
+use glimpse_registry::image::ImageId;
+use tokio::sync::watch;
+
+use super::{Nova, base::Entry, blocking, catalog::Listing, survey::Disks};
+use crate::{account::AccountError, caller::Caller};
+
+/// Authorizes the edge's login for the cached images after each successful listing.
+pub(super) async fn run(nova: Arc<Nova>, mut listings: watch::Receiver<Listing>) {
+    let mut authorized = BTreeSet::new();
+    while listings.changed().await.is_ok() {
+        let listing = listings.borrow_and_update().clone();
+        let (Some(catalog), None) = (listing.catalog, listing.failure) else {
+            continue;
+        };
+        let mut known: BTreeSet<ImageId> = catalog.keys().copied().collect();
+        known.extend(nova.plane.images.all().iter().map(|image| image.id));
+        let shared = Arc::clone(&nova);
+        let Ok(cached) = blocking(move || cached_images(&shared, known)).await else {
+            continue;
+        };
+        // An image that has left the cache is checked once more, because it may have been deleted.
+        for id in &cached | &authorized {
+            let max_age = 2 * nova.config.poll_interval;
+            if nova
+                .plane
+                .authorizations
+                .table
+                .lock()
+                .is_confirmed(id, max_age)
+            {
+                authorized.remove(&id);
+                continue;
+            }
+            match renew(&nova, id).await {
+                Ok(()) if cached.contains(&id) => {
+                    authorized.insert(id);
+                }
+                Ok(()) => {
+                    authorized.remove(&id);
+                }
+                Err(AccountError::Edge(cause)) => {
+                    // The denial must also end the authorizations of the login's earlier tokens.
+                    if cause.is_lasting() && authorized.remove(&id) {
+                        nova.plane.authorizations.invalidate_image(id);
+                    }
+                }
+                Err(AccountError::Login) => break,
+            }
+        }
+    }
+}
+
+/// Returns the images of `known` whose entries would stay in Nova's cache during an outage. Blocks on disk I/O.
+fn cached_images(nova: &Nova, known: BTreeSet<ImageId>) -> io::Result<BTreeSet<ImageId>> {
+    let disks = Disks::scan(nova);
+    let mut cached = BTreeSet::new();
+    for id in known {
+        let stays = match nova.base.entry(id)? {
+            Entry::Absent => false,
+            Entry::Link(_) => disks.need(id),
+            Entry::File(_) => true,
+        };
+        cached.extend(stays.then_some(id));
+    }
+    Ok(cached)
+}
+
+async fn renew(nova: &Nova, id: ImageId) -> Result<(), AccountError> {
+    let authorize = |caller: Arc<Caller>| async move {
+        nova.authorizer
+            .authorize_upstream(&caller, id)
+            .await
+            .map(drop)
+    };
+    nova.with_login(authorize).await
+}

@@ -1,0 +1,136 @@
+//! Tests how an edge reads Nova's configuration and chooses its modes. No mount runs here, so a lazy image is skipped
+//! as "not mounted".
+
+use std::{fs, os::unix::fs::PermissionsExt as _};
+
+use glimpse_tests::{Setup, samples};
+use serde_json::json;
+
+use super::{Instances, edge_setup, entry_name, public, start_upstream, wait_for_state};
+
+/// Writes `nova.conf`, and returns an edge that takes all of Nova's settings from there.
+fn configured_by_nova(nova: &Instances, upstream: &str, text: &str) -> Setup {
+    let conf = nova.path("etc/nova.conf");
+    fs::create_dir(nova.path("instances")).unwrap();
+    fs::set_permissions(nova.path("instances"), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(
+        &conf,
+        format!(
+            "[DEFAULT]\nstate_path = {}\n{text}\n",
+            nova.0.path().display()
+        ),
+    )
+    .unwrap();
+    edge_setup(upstream)
+        .set("edge.nova.nova_config", conf.to_str().unwrap())
+        .set("edge.nova.poll_interval", "50ms")
+        .set("edge.nova.min_free_space", 0)
+}
+
+#[tokio::test]
+async fn later_files_override_earlier_ones_and_explicit_keys_override_all() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let attributes = json!({"visibility": "public", "disk_format": "qcow2"});
+    let data = samples::qcow2(1 << 20);
+    let id = client.create_active(attributes, data.clone()).await;
+    let nova = Instances::new();
+    let setup = configured_by_nova(&nova, &url, "host = a\nforce_raw_images = true");
+    for (file, text) in [
+        (
+            "nova-compute.conf",
+            "[DEFAULT]\nforce_raw_images = No\nhost = b",
+        ),
+        (
+            "nova.conf.d/1.conf",
+            "[image_cache]\nsubdirectory_name = wrong\n[DEFAULT]\nhost = c",
+        ),
+        (
+            "nova.conf.d/2.conf",
+            "[DEFAULT]\nimage_cache_subdirectory_name = base-${host}",
+        ),
+        ("nova.conf.d/3.conf.old", "not a configuration"),
+        (
+            "nova-compute.conf.d/1.conf",
+            "[LIBVIRT]\nimages_type = 'flat'",
+        ),
+    ] {
+        fs::write(nova.path(&format!("etc/{file}")), text).unwrap();
+    }
+    let cached =
+        |base: &str| fs::read(nova.path(&format!("instances/{base}/{}", entry_name(&id)))).unwrap();
+    let mut edge = setup.start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    assert!(cached("base-c") == data);
+
+    edge.stop().await;
+    edge.configure("edge.nova.base_directory", "_base");
+    edge.restart().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    assert!(cached("_base") == data);
+}
+
+#[tokio::test]
+async fn settings_that_rule_out_links_change_the_mode_and_doctor_names_them() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let id = client.create_active(public(), "data").await;
+    for (group, name, value, state) in [
+        ("libvirt", "images_type", "flat", "seeded"),
+        ("libvirt", "images_type", "raw", "seeded"),
+        ("DEFAULT", "use_cow_images", "false", "seeded"),
+        ("DEFAULT", "preallocate_images", "space", "seeded"),
+        ("libvirt", "remote_filesystem_transport", "rsync", "seeded"),
+        ("libvirt", "images_type", "rbd", "skipped"),
+        ("glance", "verify_glance_signatures", "true", "skipped"),
+    ] {
+        let nova = Instances::new();
+        let edge = configured_by_nova(&nova, &url, "").start().await;
+        wait_for_state(&edge, &id, "skipped", "not mounted").await;
+        fs::write(
+            nova.path("etc/nova-compute.conf"),
+            format!("[{group}]\n{name} = {value}\n"),
+        )
+        .unwrap();
+        let reason = if state == "skipped" { name } else { "" };
+        wait_for_state(&edge, &id, state, reason).await;
+        let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
+        assert!(
+            found.contains(name) && !found.contains("not mounted"),
+            "{found}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn kernels_and_ramdisks_are_seeded() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let kernel = client.create_active(public(), "kernel").await;
+    let ramdisk = client.create_active(public(), "ramdisk").await;
+    let rescue = client.create_active(public(), "rescue").await;
+    let attributes = json!({"visibility": "public", "kernel_id": kernel, "ramdisk_id": ramdisk});
+    let root = client.create_active(attributes, "root").await;
+    let nova = Instances::new();
+    let text = format!("[libvirt]\nrescue_kernel_id = {rescue}");
+    let edge = configured_by_nova(&nova, &url, &text).start().await;
+    for id in [&kernel, &ramdisk, &rescue] {
+        wait_for_state(&edge, id, "seeded", "").await;
+    }
+    wait_for_state(&edge, &root, "skipped", "not mounted").await;
+}
+
+#[tokio::test]
+async fn an_unusable_nova_conf_is_reported_without_its_secrets() {
+    let (_upstream, _client, url) = start_upstream(Setup::new()).await;
+    for (text, problem) in [
+        ("hunter2", "nova.conf: line 3"),
+        ("instances_path = $instances_path", "$instances_path"),
+    ] {
+        let nova = Instances::new();
+        let setup =
+            configured_by_nova(&nova, &url, text).set("edge.nova.images", vec![toml::Table::new()]);
+        let output = setup.start_expecting_failure().await.output;
+        assert!(
+            output.contains(problem) && !output.contains("hunter2"),
+            "{output}"
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! Tests that Nova finds a link only while it can use one, and that its copies of links keep working.
+
+use std::{fs, os::unix::fs::symlink, path::PathBuf};
+
+use glimpse_tests::{Fault, Node, Setup, eventually, random_bytes};
+use tokio::task::spawn_blocking;
+
+use crate::{
+    compute::Compute,
+    host::{Host, MIB, edge_setup},
+};
+
+/// Copies an image's link into an instance's directory, as `cp -r` does.
+fn copy_link(host: &Host, id: &str) -> PathBuf {
+    let directory = host.nova.instances().join("guest");
+    fs::create_dir(&directory).unwrap();
+    let copy = directory.join("kernel");
+    symlink(fs::read_link(host.nova.entry(id)).unwrap(), &copy).unwrap();
+    copy
+}
+
+async fn wait_for_link(host: &Host, id: &str, exists: bool) {
+    eventually("the link is made or removed", async || {
+        (host.nova.entry(id).is_symlink() == exists).then_some(())
+    })
+    .await;
+}
+
+async fn wait_for_updates(host: &Host) {
+    let updates = async || host.edge.metric("edge_nova_updates_total").await;
+    let before = updates().await;
+    eventually("further updates", async || {
+        (updates().await >= before + 10.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn unused_links_are_absent_during_a_shutdown_an_outage_and_a_rejected_login() {
+    let mut host = Host::start(true).await;
+    let unused = host.offer("lazy", "raw", &random_bytes(MIB, 1)).await;
+    let used = host.offer("lazy", "raw", &random_bytes(MIB, 2)).await;
+    copy_link(&host, &used);
+
+    assert!(host.edge.stop().await.success());
+    assert!(!host.nova.entry(&unused).is_symlink());
+    assert!(host.nova.entry(&used).is_symlink());
+    host.edge.restart().await;
+    wait_for_link(&host, &unused, true).await;
+
+    host.link.fail_after(Fault::Cut, 0);
+    wait_for_link(&host, &unused, false).await;
+    wait_for_updates(&host).await;
+    assert!(host.nova.entry(&used).is_symlink());
+    host.link.end_outage();
+    wait_for_link(&host, &unused, true).await;
+
+    host.edge.kill();
+    host.upstream.stop().await;
+    host.upstream.configure("auth.mode", "trusted-headers");
+    host.upstream.restart().await;
+    host.edge.restart().await;
+    host.edge.wait_for_log("401 Unauthorized").await;
+    wait_for_link(&host, &unused, false).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn a_copied_link_keeps_its_data_after_the_image_is_deleted_and_its_entry_replaced() {
+    let mut host = Host::start(true).await;
+    let data = random_bytes(MIB, 1);
+    let id = host.offer("lazy", "raw", &data).await;
+    let copy = copy_link(&host, &id);
+    let read = async || {
+        let path = copy.clone();
+        spawn_blocking(move || fs::read(path))
+            .await
+            .unwrap()
+            .unwrap()
+    };
+    assert!(read().await == data);
+    host.complete(&id, &data).await;
+    host.upstream.client().remove(&id).await.expect(204);
+    wait_for_updates(&host).await;
+    assert!(read().await == data);
+
+    let download = host.nova.instances().join("download");
+    fs::write(&download, &data).unwrap();
+    fs::rename(download, host.nova.entry(&id)).unwrap();
+    wait_for_updates(&host).await;
+    assert!(read().await == data);
+
+    fs::remove_file(&copy).unwrap();
+    eventually("the edge's files are removed", async || {
+        (fs::read_dir(host.own_directory("images")).unwrap().count() == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn doctor_reports_that_selinux_keeps_qemu_from_the_mount() {
+    let upstream = Node::start().await;
+    for (enforce, boolean, is_reported) in [(1, 0, true), (1, 1, false), (0, 0, false)] {
+        // The edge sees these files in a mount namespace of its own.
+        let script = format!(
+            "mount -t tmpfs tmpfs /sys/fs; mkdir -p /sys/fs/selinux/booleans; \
+             printf {enforce} >/sys/fs/selinux/enforce; \
+             printf '{boolean} {boolean}' >/sys/fs/selinux/booleans/virt_use_fusefs; exec \"$@\""
+        );
+        let nova = Compute::new(true);
+        let edge = edge_setup(Setup::new(), &nova, "rules = []")
+            .set("edge.upstream", format!("http://{}", upstream.address()))
+            .wrapped_in(&["unshare", "--mount", "sh", "-ec", &script, "sh"])
+            .start()
+            .await;
+        let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
+        assert_eq!(found.contains("virt_use_fusefs"), is_reported, "{found}");
+    }
+}
