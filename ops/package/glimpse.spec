@@ -39,14 +39,14 @@ getent passwd glimpse >/dev/null ||
 
 %preun
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
-    systemctl disable --now glimpse.service glimpse-edge.service glimpse-mount.service || :
+    systemctl disable --now glimpse.service glimpse-edge.service glimpse-edge-nova.service glimpse-mount.service || :
 fi
 
 # An upgrade does not restart the mount, through which running guests read their disks.
 %postun
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
-    [ "$1" = 0 ] || systemctl try-restart glimpse.service glimpse-edge.service || :
+    [ "$1" = 0 ] || systemctl try-restart glimpse.service glimpse-edge.service glimpse-edge-nova.service || :
 fi
 
 %files

@@ -11,6 +11,7 @@ CONTENTS = [
     "/usr/bin/glimpse",
     "/lib/systemd/system/glimpse.service",
     "/lib/systemd/system/glimpse-edge.service",
+    "/lib/systemd/system/glimpse-edge-nova.service",
     "/lib/systemd/system/glimpse-mount.service",
     "/usr/share/man/man1/glimpse.1.gz",
     "/usr/share/man/man1/glimpse-mount.1.gz",

@@ -28,6 +28,8 @@ instances_path = "/var/lib/nova/instances"
 credentials = "/etc/clouds.yaml"
 cloud = "host"
 """
+# Release a56125f0 has no unit that runs the edge as Nova's user.
+DROP_IN = "[Service]\nUser=nova\nGroup=nova\nUMask=0022\nRemoveIPC=no\nReadWritePaths=/var/lib/nova/instances\n"
 CLOUDS = json.dumps({"clouds": {"host": {"auth_type": "none", "auth": {"endpoint": "http://127.0.0.1:9292"}}}})
 READ_CACHE = "cmp /var/lib/nova/instances/_base/*[0-9a-f] disk.raw"
 CONVERSION = '[import]\nplugins = ["image_conversion"]\n'
@@ -133,7 +135,7 @@ def start_edge_and_mount(debian: Debian) -> None:
     (debian.root / "etc/clouds.yaml").write_text(CLOUDS)
     drop_in = debian.root / "etc/systemd/system/glimpse-edge.service.d/override.conf"
     drop_in.parent.mkdir()
-    drop_in.write_text(read_page("docs/mount.md").block("Mount for Nova", language="ini").text)
+    drop_in.write_text(DROP_IN)
     debian.run("""
         useradd --system --user-group nova
         install -d -o nova -g nova /var/lib/nova/instances
@@ -170,6 +172,20 @@ def upgrade(debian: Debian, deb: Path) -> None:
     wait_until(lambda: debian.run(READ_CACHE) == "", "the mount from before the upgrade works with the new edge")
 
 
+def configure_from_nova(debian: Debian) -> None:
+    debian.run("""
+        systemctl disable --now glimpse-edge glimpse-mount
+        chgrp glimpse /etc/glimpse/edge.toml
+        sed -i /^instances_path/d /etc/glimpse/edge.toml
+        install -d -o nova -g nova /srv/nova/instances
+        install -d -g nova -m 0750 /etc/nova
+        printf '[DEFAULT]\\nstate_path = /srv/nova\\n' > /etc/nova/nova.conf
+        systemctl enable --now glimpse-edge-nova
+    """)
+    read_cache = READ_CACHE.replace("/var/lib", "/srv")
+    wait_until(lambda: debian.run(read_cache) == "", "the edge and the mount find Nova's directory in nova.conf")
+
+
 def remove(debian: Debian) -> None:
     debian.run(f"apt remove -y glimpse; test ! -e /usr/bin/glimpse; grep -q image_conversion {CONFIG}")
     debian.run("pgrep -x glimpse", code=1)
@@ -196,6 +212,7 @@ def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> N
         # This runs the scripts of this package as the old one of an upgrade.
         packages.build("--format", "deb", "--revision", "2", output="newer")
         upgrade(debian, packages.find("*.deb", "newer"))
+        configure_from_nova(debian)
         remove(debian)
 
 
