@@ -132,7 +132,7 @@ impl MountCommand {
                 )
             }
             (None, None) => {
-                let message = "--nova needs edge.nova.instances_path: pass the edge's configuration with --config";
+                let message = "--nova needs edge.nova.instances_path, or a login and a readable nova.conf: pass the edge's configuration with --config";
                 return Err(CommandError::Usage(message.to_owned()));
             }
             (None, Some(instances)) => (

@@ -110,6 +110,22 @@ pub fn unquote(text: &str) -> Option<&str> {
     Some(text)
 }
 
+/// Splits the text after a `$` into the reference and the rest. Dots belong to the reference, with or without braces.
+#[doc(hidden)]
+pub fn split_reference(text: &str) -> Option<(&str, &str)> {
+    let braced = text.strip_prefix('{');
+    let text = braced.unwrap_or(text);
+    if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
+        return None;
+    }
+    let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'));
+    let (key, rest) = text.split_at(end.unwrap_or(text.len()));
+    match braced {
+        Some(_) => Some((key, rest.strip_prefix('}')?)),
+        None => Some((key, rest)),
+    }
+}
+
 /// Parses a `BoolOpt`.
 pub fn boolean(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().as_str() {

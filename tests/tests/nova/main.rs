@@ -12,6 +12,7 @@ mod kills;
 mod lazy;
 mod mount;
 mod qcow2;
+mod settings;
 mod upgrade;
 
 use std::path::{Path, PathBuf};

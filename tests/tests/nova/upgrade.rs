@@ -153,7 +153,7 @@ async fn old_mounts_serve_open_disks_through_an_upgrade() {
     let entry = nova.entry(&lazy_id);
     eventually("a file replaces the link", async || {
         lazy.read(0).await;
-        (!entry.is_symlink()).then_some(())
+        entry.symlink_metadata().ok()?.is_file().then_some(())
     })
     .await;
     assert!(fs::read(&entry).unwrap() == lazy.data);

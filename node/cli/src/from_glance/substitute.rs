@@ -5,7 +5,7 @@
 
 use super::{
     account::AUTHTOKEN_GROUP,
-    ini::DEFAULT,
+    ini::{DEFAULT, split_reference},
     options::Options,
     store_table, stores,
     table::{self, Conversion, OptionRow},
@@ -110,21 +110,6 @@ impl Expansion<'_> {
             false => self.expand(group, raw)?,
         };
         format_as_python(name, default.unwrap_or_default(), value).ok_or(Error::Invalid)
-    }
-}
-
-/// Splits the text after a `$` into the reference and the rest. Dots belong to the reference, with or without braces.
-fn split_reference(text: &str) -> Option<(&str, &str)> {
-    let braced = text.strip_prefix('{');
-    let text = braced.unwrap_or(text);
-    if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
-        return None;
-    }
-    let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'));
-    let (key, rest) = text.split_at(end.unwrap_or(text.len()));
-    match braced {
-        Some(_) => Some((key, rest.strip_prefix('}')?)),
-        None => Some((key, rest)),
     }
 }
 
