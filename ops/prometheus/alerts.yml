@@ -259,6 +259,13 @@ groups:
           summary: The edge {{ $labels.instance }} received data that does not match the image's hash.
           runbook: docs/runbooks.md#glimpseedgehashmismatch
 
+      - alert: GlimpseGuestWaiting
+        expr: edge_nova_longest_read_wait_seconds{job="glimpse-edge"} > 30
+        labels: {severity: critical}
+        annotations:
+          summary: A guest on {{ $labels.instance }} has waited for its disk for more than 30 seconds.
+          runbook: docs/runbooks.md#glimpseguestwaiting
+
       - alert: GlimpseEdgeNovaProblem
         expr: edge_nova_problems{job="glimpse-edge"} > 0
         for: 15m

@@ -325,6 +325,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: GlimpseGuestWaiting
+    interval: 1m
+    input_series:
+      - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="bad"}', values: 0+60x10}
+      - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="good"}', values: 2x10}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseGuestWaiting", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: GlimpseEdgeNovaProblem
     interval: 1m
     input_series:

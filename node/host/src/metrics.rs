@@ -433,6 +433,9 @@ metrics! {
         "Boots from lazy images. Boots of one image within two minutes count as one";
     pub nova_read_wait: Counter<f64> = "edge_nova_read_wait_seconds_total",
         "Time that reads of lazy images waited for the edge";
+    #[doc(hidden)]
+    pub nova_longest_read_wait: Gauge = "edge_nova_longest_read_wait_seconds",
+        "How long the oldest waiting read of a lazy image has waited for this edge";
     pub nova_read_wait_bytes: Counter = "edge_nova_read_wait_bytes_total",
         "Bytes of the chunks that reads of lazy images waited for";
 }

@@ -117,9 +117,12 @@ pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
         "kills::",
         "lazy::",
         "mount::",
+        "outages::",
         "qcow2::",
+        "settings::",
+        "standby::",
     ];
-    command::run_tests(&mut tests, 40, &modules)?;
+    command::run_tests(&mut tests, 52, &modules)?;
     let mut fuzz = workspace.cargo();
     fuzz.args(["test", "--workspace", "--lib", "qcow2::tests::fuzz::"])
         .args(["--", "--ignored", "--nocapture"])

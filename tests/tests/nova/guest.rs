@@ -77,7 +77,7 @@ impl Guest {
         assert!(!console.contains("I/O error"), "the guest had an I/O error");
     }
 
-    /// Returns the byte ranges of the reads in which QEMU's threads are blocked now, on files below `directory`.
+    /// Returns the byte ranges of the reads in which QEMU's threads are blocked now, on images in `directory`.
     pub(crate) fn blocked_reads(&self, directory: &Path) -> Vec<Range<u64>> {
         let threads = fs::read_dir(self.process.join("task"))
             .into_iter()
@@ -98,7 +98,8 @@ impl Guest {
         let (descriptor, buffer, count, offset) =
             (argument()?, argument()?, argument()?, argument()?);
         let file = fs::read_link(self.process.join(format!("fd/{descriptor}"))).ok()?;
-        if !file.starts_with(directory) {
+        // Only the name is compared, because the path in a mount changes when it is unmounted.
+        if !directory.join(file.file_name()?).exists() {
             return None;
         }
         let length = match number {

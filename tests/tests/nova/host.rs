@@ -9,7 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, command, eventually};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, command, eventually};
+use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::process::Child;
 
@@ -30,7 +31,7 @@ const RULES: &str =
 
 /// The fields are dropped in this order, so the instances directory is removed last.
 pub(crate) struct Host {
-    mount: Child,
+    mounts: Vec<Child>,
     pub(crate) edge: Node,
     pub(crate) link: FaultProxy,
     pub(crate) upstream: Node,
@@ -73,30 +74,56 @@ impl Host {
             .set("edge.nova.poll_interval", "500ms")
             .set("edge.nova.completion_delay", "0s")
             .prepare();
-        let log = File::create(edge.folder().join("mount.log")).unwrap();
-        let mount = command(
-            edge.folder(),
-            &["mount", "--nova", "--config", "glimpse.toml"],
-            &[],
-        )
-        .stdout(log.try_clone().unwrap())
-        .stderr(log)
-        .spawn()
-        .unwrap();
         let mut host = Self {
-            mount,
+            mounts: Vec::new(),
             edge,
             link,
             upstream,
             nova,
             last_step: Instant::now(),
         };
-        eventually("the view is mounted", async || {
-            host.mount_log().contains("Mounted ").then_some(())
-        })
-        .await;
+        host.start_mount().await;
         host.edge.restart().await;
         host
+    }
+
+    /// Starts a mount. Earlier ones keep running.
+    pub(crate) async fn start_mount(&mut self) {
+        let folder = self.edge.folder();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(folder.join("mount.log"))
+            .unwrap();
+        let mount = command(
+            folder,
+            &["mount", "--nova", "--config", "glimpse.toml"],
+            &[],
+        )
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn();
+        self.mounts.push(mount.unwrap());
+        eventually("the view is mounted", async || {
+            (self.mount_log().matches("Mounted ").count() == self.mounts.len()).then_some(())
+        })
+        .await;
+    }
+
+    /// Stops the mount and starts another, as `systemctl restart` does.
+    pub(crate) async fn restart_mount(&mut self) {
+        kill_process(self.mount_pid(), Signal::TERM).unwrap();
+        eventually("the view is unmounted", async || {
+            self.mount_log().contains("unmounted;").then_some(())
+        })
+        .await;
+        self.start_mount().await;
+    }
+
+    /// Returns the process of the latest mount.
+    pub(crate) fn mount_pid(&self) -> Pid {
+        let id = self.mounts.last().unwrap().id().unwrap();
+        Pid::from_raw(id.cast_signed()).unwrap()
     }
 
     fn mount_log(&self) -> String {
@@ -144,7 +171,9 @@ impl Host {
     /// Lets a little data cross the link, and then pauses it. Called in a loop, it makes the link fast while the guest
     /// waits for the view and very slow otherwise, so the edge cannot run far ahead of a guest on any machine.
     pub(crate) async fn feed(&mut self, guest: &Guest) {
-        let is_waiting = !guest.blocked_reads(&self.own_directory("view")).is_empty();
+        let is_waiting = !guest
+            .blocked_reads(&self.own_directory("images"))
+            .is_empty();
         if is_waiting || self.last_step.elapsed() >= IDLE_STEP_INTERVAL {
             self.link.pause_after(STEP_BYTES);
             self.last_step = Instant::now();
@@ -154,7 +183,7 @@ impl Host {
 
     /// Returns a chunk that the guest is blocked on, and that is not in the backing file.
     pub(crate) fn awaited_chunk(&self, guest: &Guest, image: &LazyImage) -> Option<usize> {
-        let reads = guest.blocked_reads(&self.own_directory("view"));
+        let reads = guest.blocked_reads(&self.own_directory("images"));
         let chunks = image.data.len().div_ceil(MIB);
         (reads.into_iter())
             .flat_map(|read| {
@@ -176,7 +205,12 @@ impl Host {
             "the file has wrong data"
         );
         assert!(
-            self.mount.try_wait().unwrap().is_none(),
+            self.mounts
+                .last_mut()
+                .unwrap()
+                .try_wait()
+                .unwrap()
+                .is_none(),
             "the mount has ended"
         );
     }
@@ -188,7 +222,10 @@ impl Drop for Host {
             eprintln!("--- the mount's log\n{}\n---", self.mount_log());
         }
         let mut umount = std::process::Command::new("umount");
-        umount.arg("--lazy").arg(self.own_directory("view"));
+        // `--force` ends the connection, so that no standby goes on serving a read that a failed test has left.
+        umount
+            .args(["--force", "--lazy"])
+            .arg(self.own_directory("view"));
         umount.stderr(Stdio::null()).status().ok();
     }
 }

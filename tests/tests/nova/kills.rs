@@ -1,4 +1,4 @@
-//! The edge is killed again and again under a guest that compares its whole lazy disk with the original.
+//! The edge and the mount are killed again and again under a guest that compares its whole lazy disk with the original.
 //!
 //! A kill counts only if QEMU is blocked on a chunk that the backing file lacks, before and after the kill. The next
 //! kill comes after the restarted edge has delivered that chunk, so each one interrupts a different read.
@@ -7,11 +7,13 @@ use std::fs;
 
 use bytes::Bytes;
 use glimpse_tests::Random;
+use rustix::process::Pid;
 
 use crate::{
     guest::Guest,
     host::{Host, LazyImage, MIB},
     prepared,
+    standby::kill_mount,
 };
 
 const KILLS: usize = 50;
@@ -26,6 +28,8 @@ struct Comparison {
     guest: Guest,
     image: LazyImage,
     host: Host,
+    /// The process that serves the guest's disk.
+    mount: Pid,
 }
 
 impl Comparison {
@@ -48,7 +52,7 @@ impl Comparison {
         self.host.awaited_chunk(&self.guest, &self.image)
     }
 
-    /// Kills the edge while the guest waits for a chunk, and starts it again. Returns false if the chunk arrived first.
+    /// Kills the edge and then the mount while the guest waits for a chunk. Returns false if the chunk arrived first.
     async fn kill_and_recover(&mut self, bytes_before_kill: usize) -> bool {
         let total = self.host.link.bytes_forwarded() + bytes_before_kill as u64;
         let awaited = |this: &Self| {
@@ -57,6 +61,7 @@ impl Comparison {
         };
         let chunk = self.feed_until(awaited).await;
         self.host.edge.kill();
+        self.mount = kill_mount(self.mount).await;
         let was_hit = !self.image.has_chunk(chunk) && self.awaited_chunk().is_some();
         self.host.edge.spawn();
         self.feed_until(|this| this.image.has_chunk(chunk).then_some(()))
@@ -67,7 +72,7 @@ impl Comparison {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn a_guest_reads_every_byte_correctly_while_the_edge_is_killed_50_times() {
+async fn a_guest_survives_50_kills_of_the_edge_and_of_the_mount() {
     let mut random = Random::from_env("GLIMPSE_NOVA_SEED");
     let mut data = fs::read(prepared("GLIMPSE_DEBIAN")).unwrap();
     data.extend_from_slice(&random.bytes(EXTRA_BYTES));
@@ -81,7 +86,13 @@ async fn a_guest_reads_every_byte_correctly_while_the_edge_is_killed_50_times() 
     let disk = host.nova.make_disk(&host.upstream, &id).await;
     assert!(!disk.was_downloaded);
     let guest = Guest::boot(&disk, &["compare", original.to_str().unwrap()]);
-    let mut run = Comparison { guest, image, host };
+    let mount = host.mount_pid();
+    let mut run = Comparison {
+        guest,
+        image,
+        host,
+        mount,
+    };
     run.feed_until(|run| {
         run.guest
             .console()
@@ -89,6 +100,11 @@ async fn a_guest_reads_every_byte_correctly_while_the_edge_is_killed_50_times() 
             .then_some(())
     })
     .await;
+
+    // The steps of an upgrade come first. The guest stays with the old mount.
+    run.host.edge.stop().await;
+    run.host.restart_mount().await;
+    run.host.edge.spawn();
 
     let (mut hits, mut kills) = (0, 0);
     while hits < KILLS {

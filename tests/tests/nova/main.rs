@@ -11,8 +11,10 @@ mod host;
 mod kills;
 mod lazy;
 mod mount;
+mod outages;
 mod qcow2;
 mod settings;
+mod standby;
 mod upgrade;
 
 use std::path::{Path, PathBuf};

@@ -119,7 +119,7 @@ impl Drop for Mount {
 }
 
 /// Opens a file so that each read reaches the mount.
-fn open_direct(path: &Path) -> Arc<File> {
+pub(crate) fn open_direct(path: &Path) -> Arc<File> {
     let flags = OFlags::DIRECT.bits() as i32;
     Arc::new(
         File::options()

@@ -18,6 +18,7 @@ use tokio::{process::Child, task::spawn_blocking};
 use crate::{
     compute::Compute,
     host::{MIB, edge_setup},
+    qcow2::to_qcow2,
 };
 
 /// A `glimpse mount` of the release. Dropping it unmounts the directory and kills the process.
@@ -147,6 +148,15 @@ async fn old_mounts_serve_open_disks_through_an_upgrade() {
     // The new edge offers a new image through the old mount, and completes the image that the old edge began.
     let (id, data) = upload(&nodes[2], "lazy", 3).await;
     Disk::open(&nova.entry(&id), data).await.read(0).await;
+    let data = random_bytes(4 * MIB, 4);
+    let attributes = json!({"name": "lazy", "visibility": "public", "disk_format": "qcow2"});
+    let id = nodes[2]
+        .client()
+        .create_active(attributes, to_qcow2(&data, "-c"))
+        .await;
+    Disk::open(&nova.entry(&id), data).await.read(0).await;
+    let doctor = edge.command(&["doctor"]).await.stdout;
+    assert!(doctor.contains("has no standby"), "{doctor}");
     edge.stop().await;
     edge.configure("edge.nova.completion_delay", "0s");
     edge.restart().await;

@@ -99,6 +99,8 @@ pub(super) struct Report {
     pub(super) problems: Vec<Finding>,
     pub(super) disk_bytes: u64,
     pub(super) is_mounted: bool,
+    /// The view is mounted, but its open files would not survive the mount's process.
+    pub(super) lacks_standby: bool,
 }
 
 impl Report {
@@ -163,7 +165,19 @@ impl Report {
         let failed = failed.map(|(id, image)| {
             Finding::new(id, image.reason.as_deref().unwrap_or_default(), remedy)
         });
-        self.problems.iter().cloned().chain(failed).collect()
+        let standby = self.lacks_standby.then(|| {
+            Finding::new(
+                "the mount",
+                "has no standby, so its guests get I/O errors if it is killed",
+                "use Linux 6.9 or later, which can resend FUSE requests, and restart glimpse-mount",
+            )
+        });
+        self.problems
+            .iter()
+            .cloned()
+            .chain(failed)
+            .chain(standby)
+            .collect()
     }
 }
 

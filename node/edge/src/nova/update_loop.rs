@@ -147,7 +147,10 @@ impl NovaCache {
                 failure,
                 has_fallback,
             } = listing.borrow_and_update().clone();
-            let is_mounted = is_mounted(nova, &mut mount_check).await;
+            let MountState {
+                is_mounted,
+                has_standby,
+            } = check_mount(nova, &mut mount_check).await;
             let no_view = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
             let is_stopping = stopping.is_cancelled();
             let cannot_fetch = failure.is_some() || nova.plane.upstream.is_offline();
@@ -159,6 +162,7 @@ impl NovaCache {
                 blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
             let mut outcome = updated.unwrap_or_else(|cause| failed(&cause));
             outcome.report.is_mounted = is_mounted;
+            outcome.report.lacks_standby = is_mounted && !has_standby;
             outcome
                 .report
                 .problems
@@ -263,17 +267,31 @@ fn failed(cause: &io::Error) -> Outcome {
     outcome
 }
 
-/// Returns true if the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
+#[derive(Default)]
+struct MountState {
+    is_mounted: bool,
+    has_standby: bool,
+}
+
+/// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
 /// its own that a shutdown does not wait for. `pending` keeps a check that has not ended yet.
-async fn is_mounted(nova: &Nova, pending: &mut Option<oneshot::Receiver<bool>>) -> bool {
+async fn check_mount(
+    nova: &Nova,
+    pending: &mut Option<oneshot::Receiver<MountState>>,
+) -> MountState {
     let mut check = pending.take().unwrap_or_else(|| {
         let ((sender, receiver), layout) = (oneshot::channel(), nova.layout.clone());
-        drop(std::thread::Builder::new().spawn(move || sender.send(layout.is_view_mounted())));
+        drop(std::thread::Builder::new().spawn(move || {
+            sender.send(MountState {
+                is_mounted: layout.is_view_mounted(),
+                has_standby: layout.has_standby(),
+            })
+        }));
         receiver
     });
     let ended = timeout(MOUNT_TIMEOUT, &mut check).await;
     *pending = ended.is_err().then_some(check);
-    matches!(ended, Ok(Ok(true)))
+    ended.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Gives lazy images their backing files, and returns the results.

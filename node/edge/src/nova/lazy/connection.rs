@@ -1,12 +1,16 @@
 //! Serves the socket on which the mount asks for chunks. Each connection belongs to one open image, and reports every
 //! chunk's first read. Those reports are recorded for the boot set, and start read-ahead where they are sequential.
 
-use std::{collections::HashSet, io, ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet, convert::Infallible, io, ops::Range, pin::pin, sync::Arc, time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::chunk_len;
+use glimpse_config::Unverified;
 use glimpse_http::serve::SocketFile;
 use glimpse_mount::{
+    chunk_map::ChunkMap,
     layout::ImageName,
     wire::{self, Answer, MESSAGE_LEN, OPEN_LEN, Request},
 };
@@ -22,11 +26,18 @@ use super::{
     filler::Filler,
     image::LazyImage,
 };
-use crate::upstream::Priority;
+use crate::{nova::blocking, upstream::Priority};
 
 /// How long a new connection may take to name its image.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often the edge checks whether a waiting open makes progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The bytes from the upstream in one interval that count as progress. Health checks and errors are smaller.
+const MIN_PROGRESS_BYTES: u64 = 16 << 10;
+/// For how long progress extends an open. With the mount's own timeout, it stays below Nova's `service_down_time`.
+const MAX_OPEN_EXTENSION: Duration = Duration::from_secs(35);
 
 /// Maximum number of chunks that one connection fetches for waiting reads. Further requests stay in the socket.
 const MAX_NEEDED_CHUNKS: usize = 256;
@@ -85,32 +96,52 @@ pub(super) async fn serve(
     };
     let opened = tokio::select! {
         opened = image.open() => opened,
+        never = report_progress(&image) => match never {},
         // During an outage, abandoned opens would otherwise use up the connections.
-        () = closed_without_request(&stream) => return Ok(()),
+        () = closed_without_request(&stream, &image) => return Ok(()),
     };
     let Ok(filler) = opened else {
         return stream.write_all(&Answer::Refused.encode()).await;
     };
     boot.add_wait(began.elapsed(), bytes);
     stream.write_all(&Answer::Opened.encode()).await?;
-    answer_requests(stream, image.size(), filler, &boot).await
+    answer_requests(stream, &image, filler, &boot).await
+}
+
+/// Keeps the mount from failing an open while data arrives over a slow link.
+async fn report_progress(image: &LazyImage) -> Infallible {
+    let nova = &image.shared.nova;
+    let began = Instant::now();
+    let waits_for_hash = nova.plane.config.edge.unverified == Unverified::Hold;
+    while waits_for_hash || began.elapsed() < MAX_OPEN_EXTENSION {
+        let before = nova.plane.metrics.edge_link.get();
+        sleep(PROGRESS_INTERVAL).await;
+        if nova.plane.metrics.edge_link.get() - before >= MIN_PROGRESS_BYTES {
+            let layout = nova.layout.clone();
+            let name = image.name;
+            // If this fails, the open times out and the mount logs that.
+            drop(blocking(move || ChunkMap::open(&layout, name)?.report_progress()).await);
+        }
+    }
+    std::future::pending().await
 }
 
 /// Returns when the mount closes the connection, unless it has sent a request before that.
-async fn closed_without_request(stream: &TcpStream) {
+async fn closed_without_request(stream: &TcpStream, image: &LazyImage) {
     let mut byte = [0];
     if matches!(stream.peek(&mut byte).await, Ok(1)) {
-        std::future::pending::<()>().await;
+        image.shared.waits.track(std::future::pending::<()>()).await;
     }
 }
 
-/// Answers requests for the chunks of an image of `size` bytes. `filler` is `None` if the image is complete.
+/// Answers requests for the chunks of an image. `filler` is `None` if the image is complete.
 async fn answer_requests(
     stream: TcpStream,
-    size: u64,
+    image: &LazyImage,
     filler: Option<Arc<Filler>>,
     boot: &Boot,
 ) -> io::Result<()> {
+    let size = image.size();
     let (input, mut output) = stream.into_split();
     // As a stream, a partly read request survives when `select!` takes the other branch.
     let mut requests = pin!(stream::unfold(
@@ -138,7 +169,7 @@ async fn answer_requests(
                     if needed.is_empty() {
                         waiting_since = Instant::now();
                     }
-                    needed.spawn(supply(filler.clone(), index));
+                    needed.spawn(image.shared.waits.track(supply(filler.clone(), index)));
                 }
                 if let Some(filler) = &filler {
                     filler.record_read(index);

@@ -28,6 +28,7 @@ use super::{
     filler::{Filler, retry_on_disk},
     hold,
     pacing::Pacer,
+    waits::Waits,
 };
 use crate::{
     data::FetchMethod,
@@ -40,6 +41,7 @@ pub(super) struct Shared {
     pub(super) pacer: Arc<Pacer>,
     /// Held from the check of the room to the reservation, so that two images cannot count on the same space.
     pub(super) reserving: Mutex<()>,
+    pub(super) waits: Waits,
     pub(super) stopping: CancellationToken,
 }
 

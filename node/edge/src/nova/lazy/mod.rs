@@ -9,7 +9,7 @@
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
 //! | `measure`, `translation` | The sizes and checks before an offer; the digests and tables of a qcow2 image shown as raw. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
-//! | `boots`, `error` | Statistics of recent boots; the failures that are final. |
+//! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the failures that are final. |
 
 mod backing;
 mod boots;
@@ -22,6 +22,7 @@ mod login;
 mod measure;
 mod pacing;
 mod translation;
+mod waits;
 
 use std::{collections::HashMap, fs, io, sync::Arc, time::Duration};
 
@@ -114,6 +115,7 @@ impl LazyImages {
             nova: Arc::clone(nova),
             pacer: Arc::new(Pacer::new()),
             reserving: Mutex::new(()),
+            waits: waits::Waits::default(),
             stopping: CancellationToken::new(),
         });
         let files = fs::read_dir(nova.layout.images())
@@ -248,6 +250,8 @@ impl LazyImages {
         loop {
             let lazy = Arc::clone(self);
             drop(tokio::task::spawn_blocking(move || lazy.clean_up()).await);
+            let gauge = &self.shared.nova.plane.metrics.nova_longest_read_wait;
+            gauge.set(self.shared.waits.longest().as_secs().cast_signed());
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
     }
