@@ -39,6 +39,7 @@ pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Ou
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
             return Ok(Outcome::gap("nova", "the mount needs root and FUSE"));
         }
+        crate::tools::ensure_program("qemu-img", "qemu-utils")?;
         run_tests(workspace, before, "nova", &["upgrade::"])?;
         Ok(Outcome::Passed)
     })
