@@ -3,6 +3,7 @@
 
 mod ci;
 mod clients;
+mod cloud;
 mod command;
 mod console;
 mod consumers;

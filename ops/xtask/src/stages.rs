@@ -523,6 +523,22 @@ pub(crate) const STAGES: &[Stage] = &[
         run: servers::nova,
     },
     Stage {
+        name: "cloud",
+        description: "Nova, libvirt and Cinder on two compute hosts with edges: Tempest, a server's life, outages",
+        kind: Kind::Servers,
+        seconds: 1200,
+        setup_seconds: 200,
+        paths: &[
+            "node/edge/src/",
+            "node/mount/",
+            "node/src/cli/mount.rs",
+            "node/config/src/sections/nova",
+            "ops/xtask/src/cloud.rs",
+            "tests/cloud/",
+        ],
+        run: crate::cloud::run,
+    },
+    Stage {
         name: "database-mariadb",
         description: "nodes on SQLite and MariaDB, also alongside Glance on one database",
         kind: Kind::Servers,

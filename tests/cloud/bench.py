@@ -1,0 +1,127 @@
+"""Measures the time from `server create` until Debian's init starts on a cold host, with an edge and with Glance."""
+
+import argparse
+import os
+import shutil
+import statistics
+import sys
+import time
+from typing import NamedTuple
+
+import controller
+from api import EDGE, GLANCE, NODE, Client
+from machines import EVENTLET, STATE, THREADING, eventually
+
+DEBIAN = STATE / "tools/debian.qcow2"
+HOST = THREADING
+# The first line that systemd prints.
+INIT_STARTED = "Welcome to"
+# The edge's time as a share of Glance's, by the link's Mbit/s.
+MAX_TIME_RATIOS = {100: 0.33, 1000: 0.75}
+MAX_SHARE_OF_FILE = 0.25
+
+
+class Boot(NamedTuple):
+    seconds: float
+    # The part of the time before QEMU was started.
+    nova_seconds: float
+    link_bytes: float
+
+    def __str__(self) -> str:
+        return f"{self.seconds:5.1f} s ({self.nova_seconds:4.1f} s before QEMU), {self.link_bytes / 2**20:5.1f} MiB"
+
+
+def reset_host(admin: Client) -> None:
+    admin.delete_servers()
+    admin.delete_images()
+    HOST.stop("edge")
+    HOST.stop_mount()
+    for path in (HOST.instances / "_base", HOST.instances / ".glimpse", HOST.root / "lib/glimpse/edge"):
+        if path.exists():
+            shutil.rmtree(path)
+
+
+def measure(image: str, mbit: int, earlier_bytes: int) -> Boot:
+    user = Client()
+    user.compute.get("/flavors")
+    HOST.limit_link(mbit)
+    os.sync()
+    start = time.monotonic()
+    server = user.create_server(image, "debian")
+    eventually("QEMU has started", (HOST.instances / server.id / "console.log").exists, 600, 0.05)
+    nova_seconds = time.monotonic() - start
+    eventually("init has started", lambda: INIT_STARTED in server.console(HOST), 600, 0.05)
+    return Boot(time.monotonic() - start, nova_seconds, HOST.link_bytes() - earlier_bytes)
+
+
+def boot_with_glance(admin: Client, image: str, mbit: int) -> Boot:
+    reset_host(admin)
+    admin.set_catalog(GLANCE)
+    return measure(image, mbit, HOST.link_bytes())
+
+
+def boot_with_edge(admin: Client, mbit: int) -> Boot:
+    reset_host(admin)
+    admin.set_catalog(EDGE)
+    # A new image has no boot set.
+    image = admin.upload(DEBIAN, "qcow2")
+    # What the edge fetches to offer the image counts too.
+    earlier_bytes = HOST.link_bytes()
+    HOST.configure(edge_nova="")
+    HOST.wait_for_state(image, "lazy", "skipped")
+    return measure(image, mbit, earlier_bytes)
+
+
+def median(boots: list[Boot]) -> Boot:
+    return Boot(*map(statistics.median, zip(*boots, strict=True)))
+
+
+def report(what: str, ratio: float, limit: float) -> bool:
+    print(f"  {what}: {ratio:.3f} (at most {limit}: {'met' if ratio <= limit else 'MISSED'})")
+    return ratio <= limit
+
+
+def compare(admin: Client, glance_image: str, mbit: int, rounds: int) -> bool:
+    """Alternates between Glance and the edge, and returns whether the medians meet the targets."""
+    print(f"{mbit} Mbit/s")
+    glance: list[Boot] = []
+    edge: list[Boot] = []
+    for _ in range(rounds):
+        glance.append(boot_with_glance(admin, glance_image, mbit))
+        edge.append(boot_with_edge(admin, mbit))
+        print(f"          Glance {glance[-1]}   edge {edge[-1]}")
+    print(f"  median: Glance {median(glance)}   edge {median(edge)}")
+    is_fast = report("time, edge / Glance", median(edge).seconds / median(glance).seconds, MAX_TIME_RATIOS[mbit])
+    is_small = report("bytes, edge / file", median(edge).link_bytes / DEBIAN.stat().st_size, MAX_SHARE_OF_FILE)
+    return is_fast and is_small
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--mbit", type=int, nargs="+", choices=MAX_TIME_RATIOS, default=list(MAX_TIME_RATIOS))
+    options = parser.parse_args()
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+
+    controller.start()
+    controller.start_glance()
+    HOST.configure(edge_nova="")
+    EVENTLET.stop("edge")
+    admin = Client("admin")
+    admin.schedule_on(HOST)
+    glance = Client("admin", GLANCE)
+    glance.delete_images()
+    glance_image = glance.upload(DEBIAN, "qcow2")
+    # Nova's first boot loads code and starts helpers, which neither side should pay for.
+    admin.set_catalog(NODE)
+    Client().create_server(admin.upload_guest("qcow2", visibility="community")).wait_for_boot(HOST)
+
+    print(f"Debian as compressed qcow2: {DEBIAN.stat().st_size / 2**20:.0f} MiB")
+    results = [compare(admin, glance_image, mbit, options.rounds) for mbit in options.mbit]
+    reset_host(admin)
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
