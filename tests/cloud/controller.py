@@ -86,6 +86,8 @@ def start_nova():
     CONTROL.wait_for_port("placement", 8778)
     CONTROL.start("nova-conductor", "nova-scheduler", "nova-api")
     CONTROL.wait_for_port("nova-api", 8774)
+    for service in ("nova-conductor", "nova-scheduler"):
+        CONTROL.wait_for(service, functools.partial(sql, "select id from nova.services where `binary` = %s", service))
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda host: host.configure(), (THREADING, EVENTLET)))
     CONTROL.run("nova-manage cell_v2 discover_hosts")

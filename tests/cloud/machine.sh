@@ -34,6 +34,8 @@ prepare_controller() {
     cp -R --no-preserve=mode "$here/etc/." /etc
     cp -Rn /srv/tools/venv/etc/{nova,cinder,glance} /etc
     install "$here/mount.nfs" /usr/sbin
+    # Cinder's rootwrap searches only the system's directories.
+    ln -sf /srv/tools/venv/bin/privsep-helper /usr/sbin
     install "$here"/{serve,no_network}.py /srv/bin
     for user in nova libvirt-qemu sshd; do
         id $user &>/dev/null || useradd --system --user-group $user
@@ -77,6 +79,8 @@ prepare_compute_host() {
     install -d -o nova -g nova /var/lib/nova{,/instances,/.ssh} /var/lib/glimpse /run/volumes
     install -o nova -m 600 /srv/ssh-key /var/lib/nova/.ssh/id_ed25519
 
+    # A compute host has no access to the databases.
+    sed -i '/^connection = /d' /etc/nova/nova.conf
     mkdir -p /etc/nova/nova.conf.d
     printf '[DEFAULT]\nmy_ip = 192.0.2.%s\nconcurrency_backend = %s\n' "$1" "$name" >/etc/nova/nova.conf.d/host.conf
     echo "host_uuid = \"$(</proc/sys/kernel/random/uuid)\"" >>/etc/libvirt/libvirtd.conf
