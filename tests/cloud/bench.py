@@ -68,7 +68,7 @@ def boot_with_edge(admin: Client, mbit: int) -> Boot:
     # What the edge fetches to offer the image counts too.
     earlier_bytes = HOST.link_bytes()
     HOST.configure(edge_nova="")
-    HOST.wait_for_state(image, "lazy", "skipped")
+    HOST.wait_for_state(image, "lazy")
     return measure(image, mbit, earlier_bytes)
 
 

@@ -24,6 +24,8 @@ def pytest_make_parametrize_id(val):
 @pytest.fixture(scope="session")
 def cloud():
     controller.start()
+    # Nova asks Cinder for attachments at every reboot, also for a server without volumes.
+    controller.start_cinder()
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Sets up and starts the controller's services. Cinder and Glance start only for the runs that need them."""
+"""Sets up and starts the controller's services. Only the tests need Cinder, and only the benchmark needs Glance."""
 
 import functools
 from concurrent.futures import ThreadPoolExecutor

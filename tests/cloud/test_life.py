@@ -1,6 +1,5 @@
 """A server's life on seeded and lazy images, with all requests for images going through an edge."""
 
-import controller
 import pytest
 from api import Client
 from machines import EVENTLET, SEED, SKIP, STAY_LAZY, THREADING, eventually
@@ -79,7 +78,6 @@ def test_a_server_keeps_its_disk(admin, mode, disk_format, host):
     ],
 )
 def test_a_server_boots_from_a_volume_of_an_image(admin, mode, disk_format, host):
-    controller.start_cinder()
     image = offer(admin, mode, disk_format, host)
     user = Client()
     volume = user.volume.post("/volumes", json={"volume": {"size": 1, "imageRef": image}}).json()["volume"]["id"]

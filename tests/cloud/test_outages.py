@@ -17,7 +17,6 @@ from machines import EVENTLET, SEED, SKIP, STATE, STAY_LAZY, THREADING, eventual
 # Nova's default for report_interval.
 HEARTBEAT_SECONDS = 10
 KILLS = 50
-DISK_FORMAT = "raw"
 
 # With eventlet, one blocked call stops the whole of nova-compute.
 on_each_backend = pytest.mark.parametrize("host", [EVENTLET, pytest.param(THREADING, marks=pytest.mark.full)])
@@ -55,10 +54,10 @@ def steady_heartbeat(host):
     assert gap < 2 * HEARTBEAT_SECONDS, "nova-compute missed a heartbeat"
 
 
-def offer_lazily(admin, host, disk_format=DISK_FORMAT):
+def offer_lazily(admin, host):
     host.configure()
     admin.schedule_on(host)
-    image = admin.upload_guest(disk_format)
+    image = admin.upload_guest("qcow2")
     host.wait_for_state(image, "lazy")
     return image
 
@@ -159,7 +158,7 @@ def install(host, binary):
 @on_each_backend
 def test_a_reading_guest_survives_an_upgrade(admin, host, pytestconfig, tmp_path):
     # Older releases need this key, and a raw image.
-    host.configure(edge_nova=f'{STAY_LAZY}\n#instances_path = "/var/lib/nova/instances"')
+    host.configure(edge_nova=f'{STAY_LAZY}\ninstances_path = "/var/lib/nova/instances"')
     admin.schedule_on(host)
     current = shutil.copy(STATE / "bin/glimpse", tmp_path)
     install(host, pytestconfig.getoption("--upgrade-from"))
@@ -176,7 +175,7 @@ def test_a_reading_guest_survives_an_upgrade(admin, host, pytestconfig, tmp_path
 @on_each_backend
 def test_caching_an_image_in_an_aggregate_fills_it(admin, host):
     host.configure(edge_nova='completion_delay = "0s"')
-    image = admin.upload_guest(DISK_FORMAT)
+    image = admin.upload_guest("qcow2")
     host.wait_for_state(image, "lazy")
     created = admin.compute.post("/os-aggregates", json={"aggregate": {"name": str(uuid.uuid4())}})
     aggregate = f"/os-aggregates/{created.json()['aggregate']['id']}"
@@ -193,7 +192,11 @@ def test_a_server_reboots_after_its_kernel_and_ramdisk_were_deleted(admin, host)
     host.configure()
     admin.schedule_on(host)
     with guest_files() as folder:
-        parts = {f"{part}_id": admin.upload(folder / part, "raw") for part in ("kernel", "ramdisk")}
+        # Only the reference to it tells that the raw image is a ramdisk.
+        parts = {
+            "kernel_id": admin.upload(folder / "kernel", "aki", container_format="aki"),
+            "ramdisk_id": admin.upload(folder / "ramdisk", "raw"),
+        }
         image = admin.upload(folder / "disk.raw", "raw", os_command_line="console=ttyS0 quiet no_timer_check", **parts)
     host.wait_for_state(image, "lazy")
     entries = [host.cache_entry(part) for part in parts.values()]
@@ -212,7 +215,8 @@ def test_images_cached_for_longer_than_the_grace_boot_offline_with_a_new_token(a
     # Nova's API uses this host's edge too.
     host = THREADING
     grace_heartbeats = 4
-    host.configure(edge=f'offline_grace = "{grace_heartbeats * HEARTBEAT_SECONDS}s"', edge_nova=SEED)
+    settings = f'authorization_ttl = "5s"\noffline_grace = "{grace_heartbeats * HEARTBEAT_SECONDS}s"'
+    host.configure(edge=settings, edge_nova=SEED)
     admin.schedule_on(host)
     seeded = admin.upload_guest("raw")
     downloaded = admin.upload_guest("raw", visibility="community")
@@ -258,7 +262,7 @@ def test_flat_disks_are_copies_of_the_data(admin, host):
 def test_preallocated_disks_get_a_seeded_image(admin, host):
     host.configure(nova="[DEFAULT]\npreallocate_images = space\n")
     admin.schedule_on(host)
-    image = admin.upload_guest(DISK_FORMAT)
+    image = admin.upload_guest("qcow2")
     host.wait_for_state(image, "seeded")
     assert "preallocate_images" in host.run("glimpse doctor -c /etc/glimpse/edge.toml", check=False)
     with steady_heartbeat(host):

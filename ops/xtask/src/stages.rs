@@ -526,7 +526,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "cloud",
         description: "Nova, libvirt and Cinder on two compute hosts with edges: Tempest, a server's life, outages",
         kind: Kind::Servers,
-        seconds: 1200,
+        seconds: 1000,
         setup_seconds: 200,
         paths: &[
             "node/edge/src/",
