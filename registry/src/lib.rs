@@ -53,6 +53,8 @@ mod registry;
 mod repair;
 mod replicated;
 mod rescue;
+#[doc(hidden)]
+pub mod shares;
 pub mod snapshot;
 mod state;
 pub mod status;

@@ -14,6 +14,7 @@ use crate::{
     encoding::encode_envelope,
     home::Home,
     outcome::Outcome,
+    shares,
     store::Reader,
 };
 
@@ -101,9 +102,13 @@ impl Home for RaftBackend {
         let encoded = encode_envelope(&envelope)?;
         let rewritten = self.rewritten_bytes(&envelope.command);
         let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
-        let _permit = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
-            let permit = tokio::time::timeout(self.timeout, self.large_writes.acquire()).await;
-            Some(permit.map_err(|_| Unavailable::Overloaded)?)
+        let _permits = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
+            let acquire = async {
+                let share = shares::acquire_large_write().await;
+                (share, self.large_writes.acquire().await)
+            };
+            let permits = tokio::time::timeout(self.timeout, acquire).await;
+            Some(permits.map_err(|_| Unavailable::Overloaded)?)
         } else {
             None
         };

@@ -5,14 +5,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_replication::{
-    Config, Fault, LogIndex, StartError, Unavailable,
+    Committed, Config, Fault, LogIndex, StartError, StateMachine, Unavailable,
     core::{Core, Parts},
     testing::{Durable, ListMachine, Random, SimDisk, config, crash_points, seed},
-    transport::NoPeers,
+    transport::{NoPeers, Snapshot},
 };
 use tokio::sync::oneshot;
 
@@ -288,4 +288,67 @@ fn a_full_disk_refuses_writes_and_is_read_and_started_again() {
     core.step().unwrap();
     assert!(!core.status().tight);
     propose(&mut core).unwrap();
+}
+
+/// A state machine whose checkpoints fit on no disk.
+struct OversizedMachine {
+    inner: ListMachine,
+    attempts: usize,
+}
+
+impl StateMachine for OversizedMachine {
+    type Outcome = LogIndex;
+
+    fn apply(&mut self, entries: &[Committed]) -> Result<Vec<LogIndex>, Fault> {
+        self.inner.apply(entries)
+    }
+
+    fn room(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn applied_index(&self) -> LogIndex {
+        self.inner.applied_index()
+    }
+
+    fn durable_index(&self) -> LogIndex {
+        self.inner.durable_index()
+    }
+
+    fn checkpoint(&mut self) -> Result<LogIndex, Fault> {
+        self.attempts += 1;
+        Ok(self.durable_index())
+    }
+
+    fn snapshot(&mut self) -> Result<Arc<dyn Snapshot>, Fault> {
+        self.inner.snapshot()
+    }
+
+    fn restore(&mut self, index: LogIndex, snapshot: &dyn Snapshot) -> Result<(), Fault> {
+        self.inner.restore(index, snapshot)
+    }
+}
+
+#[test]
+fn a_checkpoint_that_does_not_fit_is_retried_after_a_pause() {
+    let mut core = Core::new(Parts {
+        config: Config {
+            checkpoint_interval: Duration::from_secs(3600),
+            ..small_config()
+        },
+        disk: Arc::new(SimDisk::default()),
+        transport: Box::new(NoPeers),
+        machine: OversizedMachine {
+            inner: ListMachine::open(&Durable::default()),
+            attempts: 0,
+        },
+        seed: 1,
+    })
+    .unwrap();
+    for _ in 0..200 {
+        core.tick();
+        core.step().unwrap();
+    }
+    let attempts = core.machine().attempts;
+    assert!((3..=6).contains(&attempts), "{attempts}");
 }

@@ -39,7 +39,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     ApiResult, authorize,
-    concurrency::{RetryLocks, acquire_with_timeout, run_blocking},
+    concurrency::{acquire_with_timeout, run_blocking},
     create_rate::CreateRateLimiter,
     discovery::info,
     images::{
@@ -239,12 +239,12 @@ pub(crate) async fn show(
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
 /// update is lost. The client's preconditions are checked again on each attempt.
 pub(crate) async fn update(
-    app: &ApiState,
-    locks: &RetryLocks,
+    api: &Api,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
+    let app: &ApiState = &api.app;
     let headers = request.headers().clone();
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
     let (document, _reserved) = body::json(request, app).await?;
@@ -255,7 +255,7 @@ pub(crate) async fn update(
         return show_response(app, context, &image, app.memory.reservation());
     }
     let mut queued = None;
-    let mut patcher = LocationPatcher::default();
+    let mut patcher = LocationPatcher::new(&api.shares, context);
     for _ in 0..MAX_ATTEMPTS {
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
@@ -293,7 +293,7 @@ pub(crate) async fn update(
         match updated {
             Err(Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
-                    let lock = locks.lock_for(image.id).lock();
+                    let lock = api.retry_locks.lock_for(image.id).lock();
                     queued = Some(acquire_with_timeout(app, lock).await?);
                 }
             }
@@ -410,7 +410,7 @@ async fn apply_changes(
     headers: &HeaderMap,
     image: &Image,
     changes: &[Change],
-    patcher: &mut LocationPatcher,
+    patcher: &mut LocationPatcher<'_>,
 ) -> ApiResult<(Attributes, ImageData, MemoryReservation)> {
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has

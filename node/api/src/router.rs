@@ -72,17 +72,13 @@ pub(crate) async fn route_request(
         let headers = request.headers();
         Box::pin(ensure_location_trusts(&api.app, &context, headers, id)).await;
     }
-    let caller = Arc::clone(&context);
-    let limited = shares::limited_project(&api.app, &caller)
-        .and_then(|project| Some((project, shares::Write::of(&api.app, resource, &request)?)));
+    let limited = shares::Write::of(&api.app, &context, resource, &request);
     let handler = pin!(memory::on_behalf_of(
-        Arc::clone(&caller),
+        Arc::clone(&context),
         dispatch_request(api, context, resource, method, request)
     ));
     match limited {
-        Some((project, write)) => {
-            Box::pin(api.shares.limit_write(&api.app, project, write, handler)).await
-        }
+        Some(write) => Box::pin(api.shares.limit_write(&api.app, write, handler)).await,
         None => handler.await,
     }
 }
@@ -115,9 +111,7 @@ async fn dispatch_request(
             Box::pin(images::create(app, caller, request, &base)).await
         }
         (R::Image(id), GET) => images::show(app, caller, id, headers).await,
-        (R::Image(id), PATCH) => {
-            Box::pin(images::update(app, &api.retry_locks, caller, id, request)).await
-        }
+        (R::Image(id), PATCH) => Box::pin(images::update(api, caller, id, request)).await,
         (R::Image(id), DELETE) => Box::pin(images::delete(app, caller, id, headers)).await,
         (R::File(id), PUT) if resumable::is_requested(headers) => {
             let base = api.base_url(headers);

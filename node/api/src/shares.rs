@@ -1,16 +1,16 @@
 //! The share of one project in resources of the API that have no slots of their own. `docs/sizing.md` lists all shares.
 
-use std::{
-    collections::HashMap,
-    time::{Duration, Instant},
-};
-
 use axum::body::Body;
 use glimpse_auth::Context;
-use glimpse_config::{AuthMode, Config};
+use glimpse_config::Config;
+use glimpse_data::upload::{UploadError, pipeline::TransferError};
 use glimpse_host::{disk_space::DiskSpace, fair_share::ProjectSemaphores};
 use glimpse_http::error::ApiError;
-use glimpse_registry::image::ImageId;
+use glimpse_registry::{
+    image::ImageId,
+    shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, limit_large_writes},
+};
+use glimpse_store::StoreError;
 use http::{Method, Request};
 use http_body::Body as _;
 use parking_lot::Mutex;
@@ -30,10 +30,7 @@ const WRITE_OVERHEAD_BYTES: u64 = 2 << 10;
 /// The number of events that an upload or an import is assumed to cause.
 const EVENTS_PER_TRANSFER: u64 = 4;
 
-/// The period over which a project's writes to the registry are added up.
-const WRITE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// Up to this many bytes per period, a project's writes are not compared with the free space.
+/// Up to this many bytes per day, a project's writes are not compared with the free space.
 const UNCHECKED_WRITE_BYTES: u64 = 16 << 20;
 
 /// The per-project limits of one node.
@@ -44,28 +41,31 @@ pub(crate) struct Shares {
     pub(crate) lookups: ProjectSemaphores,
     /// Permits to create a task.
     pub(crate) task_creations: ProjectSemaphores,
-    /// When the current period began, and the registry space that each project has used in it.
-    written: Mutex<(Instant, HashMap<String, u64>)>,
+    /// Permits to write a large record to a replicated registry.
+    pub(crate) large_writes: ProjectSemaphores,
+    /// The registry space that each project has used today.
+    written: Mutex<DailyCounters<u64>>,
 }
 
 impl Shares {
     pub(crate) fn new(config: &Config) -> Self {
-        let semaphores = |permits| match config.auth.mode {
-            AuthMode::None => ProjectSemaphores::new(usize::MAX),
-            AuthMode::Keystone | AuthMode::TrustedHeaders => ProjectSemaphores::new(permits),
+        let semaphores = |permits| {
+            let has_shares = config.auth.has_project_shares();
+            ProjectSemaphores::new(if has_shares { permits } else { usize::MAX })
         };
         Self {
             pages: semaphores(config.limits.concurrent_pages.div_ceil(2)),
             lookups: semaphores(LOOKUPS_PER_PROJECT),
             task_creations: semaphores(TASK_CREATIONS_PER_PROJECT),
-            written: Mutex::new((Instant::now(), HashMap::new())),
+            large_writes: semaphores(LARGE_WRITES_PER_PROJECT),
+            written: Mutex::default(),
         }
     }
 
-    /// Fails if the project's writes of this period exceed the space that the registry's disk has left. So a project
+    /// Fails if the project's writes of today exceed the space that the registry's disk has left. So a project
     /// gets about half of the free space.
     async fn check_registry_space(&self, app: &ApiState, project: &str) -> ApiResult<()> {
-        let used = self.add_written(project, 0);
+        let used = self.add_written(app, project, 0);
         if used <= UNCHECKED_WRITE_BYTES || app.config.registry.kind != "replicated" {
             return Ok(());
         }
@@ -88,15 +88,15 @@ impl Shares {
     pub(crate) async fn limit_write(
         &self,
         app: &ApiState,
-        project: &str,
         write: Write,
         handler: impl Future<Output = ApiResult>,
     ) -> ApiResult {
-        // Count the events first, because an upload that fails has some too. Each contains the whole record.
+        let project = write.project.as_str();
         let registry = &app.registry;
-        let image = write.image.and_then(|id| registry.image_local(id).ok()?);
-        let bytes = write.length.unwrap_or(0) + image.map_or(0, |image| image.weight() as u64);
-        if !registry.admit_change_events(project, write.events, bytes) {
+        // Count the events first, because an upload that fails has some too.
+        if registry.may_store_events()
+            && !registry.admit_change_events(project, write.events, write.event_bytes(app))
+        {
             return Err(ApiError::unavailable(
                 "Too many notifications about this project's changes are waiting for delivery. Try again later.",
             ));
@@ -104,7 +104,7 @@ impl Shares {
         if write.adds_data {
             self.check_registry_space(app, project).await?;
         }
-        let response = handler.await?;
+        let response = limit_large_writes(self.large_writes.of(Some(project)), handler).await?;
         // A response repeats the JSON body, so its length stands in for a length that the client has not announced.
         let length = write.length.unwrap_or_else(|| {
             let length = response.body().size_hint().lower();
@@ -113,18 +113,15 @@ impl Shares {
         });
         if write.adds_data {
             // redb rounds the size of a large record up to a power of two.
-            self.add_written(project, 2 * length + WRITE_OVERHEAD_BYTES);
+            self.add_written(app, project, 2 * length + WRITE_OVERHEAD_BYTES);
         }
         Ok(response)
     }
 
-    /// Adds `bytes` to the space that a project has used in this period, and returns the sum.
-    fn add_written(&self, project: &str, bytes: u64) -> u64 {
+    /// Adds `bytes` to the space that a project has used today, and returns the sum.
+    fn add_written(&self, app: &ApiState, project: &str, bytes: u64) -> u64 {
         let mut written = self.written.lock();
-        if written.0.elapsed() > WRITE_PERIOD {
-            *written = (Instant::now(), HashMap::new());
-        }
-        let used = written.1.entry(project.to_owned()).or_default();
+        let used = written.get_mut(project, app.registry.clock());
         *used = used.saturating_add(bytes);
         *used
     }
@@ -132,6 +129,7 @@ impl Shares {
 
 /// What a request adds to the registry and to the notification backlog.
 pub(crate) struct Write {
+    project: String,
     image: Option<ImageId>,
     /// The length of the JSON body in bytes, or `None` if the client has not announced it.
     length: Option<u64>,
@@ -144,9 +142,11 @@ impl Write {
     /// Returns `None` for a request that no share limits. Deleting an image must always be possible.
     pub(crate) fn of(
         app: &ApiState,
+        context: &Context,
         resource: Resource<'_>,
         request: &Request<Body>,
     ) -> Option<Self> {
+        let project = limited_project(app, context)?;
         let is_deletion = request.method() == Method::DELETE;
         let is_upload = matches!(
             resource,
@@ -178,18 +178,39 @@ impl Write {
             request.body().size_hint().upper()
         };
         Some(Self {
+            project: project.to_owned(),
             image: resource.image(),
             length: announced.map(|length| length.min(app.config.limits.json_body_bytes as u64)),
             events: if is_change { 1 } else { EVENTS_PER_TRANSFER },
             adds_data: !is_deletion,
         })
     }
+
+    /// Estimates the size of one event, which contains the image's whole record.
+    fn event_bytes(&self, app: &ApiState) -> u64 {
+        let image = self.image.and_then(|id| app.registry.image_local(id).ok()?);
+        self.length.unwrap_or(0) + image.map_or(0, |image| image.weight() as u64)
+    }
 }
 
 /// Returns the project whose shares of tasks, registry space and events limit the caller. They do not limit admins.
 pub(crate) fn limited_project<'a>(app: &ApiState, context: &'a Context) -> Option<&'a str> {
-    let is_exempt = context.is_admin || app.config.auth.mode == AuthMode::None;
+    let is_exempt = context.is_admin || !app.config.auth.has_project_shares();
     context.project_id.as_deref().filter(|_| !is_exempt)
+}
+
+/// Converts the error of an upload that goes through staging, which reports a used-up share as a full store.
+pub(crate) fn staging_error(app: &ApiState, error: UploadError, id: &str) -> ApiError {
+    let is_full = matches!(
+        error,
+        UploadError::Broken(TransferError::Store(StoreError::Full))
+    );
+    if is_full && app.config.auth.has_project_shares() {
+        return ApiError::too_large(
+            "The data exceeds this project's share of the staging area (three quarters of import.staging_size), or the store is full.",
+        );
+    }
+    ApiError::of_upload(error, id)
 }
 
 /// Waits for a permit of the caller's project, or fails with 503 after `limits.queue_timeout`.
@@ -212,9 +233,9 @@ pub(crate) async fn check_url<T: Send + 'static>(
     check: impl Future<Output = T> + Send + 'static,
 ) -> ApiResult<T> {
     let permit = acquire(app, &shares.lookups, context).await?;
-    let task = tokio::spawn(async move {
+    let task = tokio::spawn(glimpse_trace::propagate(async move {
         let _permit = permit;
         check.await
-    });
+    }));
     concurrency::join(task).await
 }

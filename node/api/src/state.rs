@@ -2,7 +2,6 @@
 
 use std::{ops::Deref, sync::Arc};
 
-use glimpse_config::AuthMode;
 use glimpse_data::services::Services;
 
 use crate::{create_rate::CreateRateLimiter, memory::MemoryBudget};
@@ -21,9 +20,10 @@ impl ApiState {
     /// Sets up the API's limits from the configuration in `services`.
     pub fn new(services: Arc<Services>) -> Self {
         let memory = services.config.limits.json_memory;
-        let per_project = match services.config.auth.mode {
-            AuthMode::None => memory,
-            AuthMode::Keystone | AuthMode::TrustedHeaders => memory / 2,
+        let per_project = if services.config.auth.has_project_shares() {
+            memory / 2
+        } else {
+            memory
         };
         Self {
             creates: CreateRateLimiter::default(),

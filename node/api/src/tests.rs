@@ -6,11 +6,13 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::policy::Sources;
 use glimpse_config::Config;
 use glimpse_data::testing::{Fixture, attributes};
+use glimpse_host::fair_share::ProjectSemaphores;
 use glimpse_http::serve::Service as _;
 use glimpse_registry::image::{ImageId, Visibility};
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::service::Api;
 use crate::state::ApiState;
@@ -31,14 +33,30 @@ impl Node {
 
     /// Sends a request as a member of project "p".
     async fn send(&self, method: Method, path: &str, body: &str) -> Response {
+        self.send_as("p", "member,reader", method, path, body).await
+    }
+
+    async fn send_as(
+        &self,
+        project: &str,
+        roles: &str,
+        method: Method,
+        path: &str,
+        body: &str,
+    ) -> Response {
+        let content_type = if method == Method::POST {
+            "application/json"
+        } else {
+            V21
+        };
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, "images.example.org")
             .header("x-identity-status", "Confirmed")
-            .header("x-project-id", "p")
-            .header("x-roles", "member,reader")
-            .header(header::CONTENT_TYPE, V21)
+            .header("x-project-id", project)
+            .header("x-roles", roles)
+            .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_LENGTH, body.len())
             .body(Body::from(body.to_owned()))
             .unwrap();
@@ -153,29 +171,58 @@ async fn expensive_lists_and_name_lookups_are_shared() {
         config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
         config.limits.turn_timeout = Duration::from_millis(10);
     });
-    let id = node.image(10).await;
     let shares = &node.api.shares;
+    let _all = [&shares.pages, &shares.lookups].map(take_all_permits);
     let import = r#"{"method": {"name": "web-download", "uri": "http://127.0.0.1/"}}"#;
-    let properties = r#"[{"op": "add", "path": "/disk_format", "value": "raw"},
-        {"op": "add", "path": "/container_format", "value": "bare"}]"#;
-    let path = format!("/v2/images/{id}");
-    assert_eq!(
-        node.send(Method::PATCH, &path, properties).await.status(),
-        200
-    );
+    let formats = r#"{"disk_format": "raw", "container_format": "bare"}"#;
     // The filter refuses the import's address with 400.
-    for (greedy, expected) in [("p", [503, 503]), ("another", [200, 400])] {
-        let _all = [&shares.pages, &shares.lookups].map(|semaphores| {
-            let semaphore = semaphores.of(Some(greedy));
-            let permits = semaphore.available_permits() as u32;
-            semaphore.try_acquire_many_owned(permits).unwrap()
-        });
-        let listed = node.get("/v2/images?sort_key=name").await;
-        let imported = node
-            .send(Method::POST, &format!("{path}/import"), import)
+    for (project, roles, expected) in [
+        ("p", "member,reader", [503, 503]),
+        ("modest", "member,reader", [200, 400]),
+        ("operators", "admin,member,reader", [200, 400]),
+    ] {
+        let created = node
+            .send_as(project, roles, Method::POST, "/v2/images", formats)
             .await;
-        assert_eq!([listed.status(), imported.status()], expected);
+        let image = value(created).await;
+        let path = format!("/v2/images/{}/import", image["id"].as_str().unwrap());
+        let listed = node
+            .send_as(project, roles, Method::GET, "/v2/images?sort_key=name", "")
+            .await;
+        let imported = node
+            .send_as(project, roles, Method::POST, &path, import)
+            .await;
+        assert_eq!([listed.status(), imported.status()], expected, "{project}");
     }
+}
+
+/// Takes the whole share of project "p".
+fn take_all_permits(semaphores: &ProjectSemaphores) -> OwnedSemaphorePermit {
+    let semaphore = semaphores.of(Some("p"));
+    let permits = semaphore.available_permits() as u32;
+    semaphore.try_acquire_many_owned(permits).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_registry_writes_are_shared() {
+    let node = Node::with(|config| config.auth.mode = glimpse_config::AuthMode::TrustedHeaders);
+    let all = take_all_permits(&node.api.shares.large_writes);
+    let large = json!({"text": "x".repeat(20_000)}).to_string();
+    let mut waiting = Box::pin(node.send(Method::POST, "/v2/images", &large));
+    for (project, roles, body) in [
+        ("modest", "member,reader", large.as_str()),
+        ("operators", "admin,member,reader", large.as_str()),
+        ("p", "member,reader", "{}"),
+    ] {
+        let create = node.send_as(project, roles, Method::POST, "/v2/images", body);
+        tokio::select! {
+            biased;
+            response = &mut waiting => panic!("a write beyond the share got {}", response.status()),
+            response = create => assert_eq!(response.status(), 201),
+        }
+    }
+    drop(all);
+    assert_eq!(waiting.await.status(), 201);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,7 @@ pub(super) fn build(
         data_dir.keep_store_roots(&roots)?;
     }
     stores.attach(&registry);
-    if config.auth.mode != glimpse_config::AuthMode::None {
+    if config.auth.has_project_shares() {
         staging.space.share_among_projects(registry.clone());
     }
     registry_slot.get_or_init(|| registry.clone());

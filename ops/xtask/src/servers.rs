@@ -32,7 +32,7 @@ pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome
         "--nocapture",
     ]);
     full.env("FULL_DISK_ROUNDS", budget.select(("2", "200")));
-    command::run_tests(&mut full, 11, &[])?;
+    command::run_tests(&mut full, 13, &[])?;
     Ok(Outcome::Passed)
 }
 

@@ -2,28 +2,25 @@
 //!
 //! Each node counts what each project has added through it. The counts are estimates, and are not stored.
 
-use std::{collections::HashMap, time::Duration};
-
 use super::Registry;
 use crate::{
     events::{
         Report,
         stored::{CHANGES, DOWNLOADS},
     },
-    image::Timestamp,
+    shares::DailyCounters,
 };
 
-/// The counts start again after this time, so that a destination that stays down locks no project out.
-const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// The number and the size in bytes of the events that each project has added to each log in this period.
-#[derive(Default)]
-pub(super) struct EventShares {
-    began: Timestamp,
-    added: [HashMap<String, (u64, u64)>; 2],
-}
+/// The number and the size in bytes of the events that each project has added to each log today.
+pub(super) type EventShares = DailyCounters<[(u64, u64); 2]>;
 
 impl Registry {
+    /// Returns false if no events are stored, so that none need to be counted.
+    #[doc(hidden)]
+    pub fn may_store_events(&self) -> bool {
+        self.reader.event_signals().is_active()
+    }
+
     /// Counts the `count` events of a change that a project is about to make, of about `bytes` each. Returns false
     /// instead if the project has filled half of the backlog.
     #[doc(hidden)]
@@ -51,13 +48,7 @@ impl Registry {
         let nodes = || self.status().members.len().max(1) as u64;
         let now = self.clock();
         let mut shares = self.unwritten.shares.lock();
-        if Duration::from_micros(now.0.abs_diff(shares.began.0)) > PERIOD {
-            *shares = EventShares {
-                began: now,
-                ..EventShares::default()
-            };
-        }
-        let own = shares.added[log].entry(project.to_owned()).or_default();
+        let own = &mut shares.get_mut(project, now)[log];
         // Delivered events no longer count.
         *own = (own.0.min(span.events()), own.1.min(span.bytes));
         let is_over = |own: u64, total: u64, limit: u64| {

@@ -13,6 +13,9 @@ use crate::{Fault, StateMachine};
 /// The fewest ticks between two checkpoints that a lack of space starts.
 const MIN_CHECKPOINT_TICKS: u64 = 2;
 
+/// The ticks before a checkpoint that did not fit is tried again. Each attempt may free and reallocate a log segment.
+const CHECKPOINT_RETRY_TICKS: u64 = 50;
+
 /// How much space a member's disk has. The numbers are part of the peer protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Space {
@@ -32,6 +35,8 @@ pub(super) struct DiskWatch {
     pub(super) is_check_due: bool,
     /// The state machine's [`StateMachine::room`] at the last check.
     checked_need: u64,
+    /// The tick at which a checkpoint that did not fit is tried again, unless `own` changes first.
+    retry_tick: u64,
     /// The last report of each peer that is short of space. A leader reports on the whole group.
     peers: BTreeMap<u64, Space>,
     /// Bytes of the messages that were accepted since the last step.
@@ -161,13 +166,21 @@ impl<M: StateMachine> Core<M> {
             // A leader with free space can accept the commands that this node could not write.
             self.hand_over(None);
         }
-        if self.machine.applied_index() <= self.checkpoint.durable {
+        if has_changed {
+            self.disk.retry_tick = 0;
+        }
+        if self.machine.applied_index() <= self.checkpoint.durable
+            || self.now < self.disk.retry_tick
+        {
             return Ok(());
         }
         // Write changes before they outgrow the free space. Deletions, too, free space only once they are written.
         let may_begin = self.now >= self.checkpoint.tick + MIN_CHECKPOINT_TICKS;
         if self.is_disk_low() && (has_changed || needed > reserve / 4) {
             self.checkpoint()?;
+            if self.machine.durable_index() < self.machine.applied_index() {
+                self.disk.retry_tick = self.now + CHECKPOINT_RETRY_TICKS;
+            }
         } else if !is_full && needed > headroom / 2 && may_begin {
             self.begin_checkpoint()?;
         }

@@ -360,6 +360,11 @@ async fn an_address_beyond_loopback_needs_a_ca_which_init_and_restore_create() {
     tokens(&new, "init").await;
     let checked = assert_succeeds(new.command(&["check"]).await);
     assert!(!checked.stdout.contains("cluster.tls"), "{checked:?}");
+    // The CA is lost with the disk, so the node refuses to start even though no peer calls it.
+    std::fs::remove_dir_all(new.data()).unwrap();
+    let refused = new.command(&["serve"]).await;
+    assert_eq!(refused.code, Some(2), "{refused:?}");
+    assert!(refused.stderr.contains("join --replace"), "{refused:?}");
 
     let old = named_setup(Setup::new(), "one").0.start().await;
     assert_succeeds(old.command(&["cluster", "snapshot", "save", "saved"]).await);

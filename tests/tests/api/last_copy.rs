@@ -180,3 +180,31 @@ async fn images_in_a_store_that_is_gone_can_be_deleted() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_that_was_given_up_blocks_only_the_drain_of_a_node_with_its_file() {
+    let mut nodes = start_each(3, || crate::node_local_stores::with_one_copy(Setup::new())).await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
+    let removed = nodes[0]
+        .command(&["cluster", "remove", "node-2", "--lose-data"])
+        .await;
+    assert_eq!(removed.code, Some(0), "{removed:?}");
+    nodes[2].kill();
+    let wait_for_message = async |message: &str| {
+        for asked in &nodes[..2] {
+            eventually(message, async || {
+                let drain = asked
+                    .command(&["cluster", "drain", "node-1", "--no-wait"])
+                    .await;
+                drain.stdout.contains(message).then_some(())
+            })
+            .await;
+        }
+    };
+    wait_for_message("node-1 holds no copies").await;
+    // The file is damaged, so the replicator never records it.
+    fs::write(nodes[1].images().join(&id), "dada").unwrap();
+    wait_for_message(&format!("image {id} was only on a removed node")).await;
+    nodes[0].client().remove(&id).await.expect(204);
+    wait_for_message("node-1 holds no copies").await;
+}

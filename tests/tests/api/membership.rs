@@ -374,6 +374,48 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     assert_eq!(health.json()["reasons"], json!(["DATA DIRECTORY LOST"]));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_node_in_a_bootstrap_list_founds_no_second_cluster() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut first = setup(shared.path()).member(&[free_port()], 0).start().await;
+    let address = member(&first, "node-0").await;
+    let second = join(named_setup(setup(shared.path()), "two").0, &address, &[]).await;
+    let _third = join(named_setup(setup(shared.path()), "three").0, &address, &[]).await;
+    wait_for_voters(&second, &["node-0", "two", "three"]).await;
+    first.kill();
+    std::fs::remove_dir_all(first.data()).unwrap();
+    first.spawn();
+    assert!(!first.wait_for_exit().await.success());
+    assert!(
+        first.log().contains("cluster join --replace"),
+        "{}",
+        first.log()
+    );
+    assert!(!first.data().exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joined_node_with_a_bootstrap_list_founds_no_cluster_while_its_peers_are_down() {
+    let shared = tempfile::tempdir().unwrap();
+    let (first, one) = named_setup(setup(shared.path()), "one");
+    let mut first = first.start().await;
+    let id = first.client().create_queued(json!({})).await;
+    let (second, two) = named_setup(setup(shared.path()), "two");
+    let mut second = join(second, &one, &[]).await;
+    for node in [&mut first, &mut second] {
+        node.kill();
+        node.configure("cluster.bootstrap", vec![one.clone(), two.clone()]);
+    }
+    std::fs::remove_dir_all(second.data()).unwrap();
+    second.restart_until(503).await;
+    let ready = second.admin().get("/ready").await.expect(503);
+    assert!(ready.text().contains("waiting for a quorum"), "{ready:?}");
+    // The list has no effect on a node that still has its disk.
+    first.restart().await;
+    first.client().show(&id).await.expect(200);
+    second.client().get("/v2/images").await.expect(503);
+}
+
 fn copy(from: &Path, to: &Path) {
     let copied = std::process::Command::new("cp")
         .args(["-a", "--sparse=always"])

@@ -133,7 +133,18 @@ async fn staging_is_shared_also_after_a_restart() {
         .expect(201);
     let refused = client.create_queued(json!({})).await;
     for _ in 0..2 {
-        client.stage(&refused, "data").await.expect(413);
+        let response = client.stage(&refused, "data").await.expect(413);
+        assert!(
+            response.text().contains("share of the staging"),
+            "{response:?}"
+        );
+        let id = client.create_queued(json!({})).await;
+        let upload = client.file(&id).header("upload-complete", "?0");
+        let response = upload.header("upload-length", "4").send().await.expect(413);
+        assert!(
+            response.text().contains("share of the staging"),
+            "{response:?}"
+        );
         for other in others(&node) {
             let id = other.create_queued(json!({})).await;
             other.stage(&id, random_bytes(MIB / 8, 2)).await.expect(204);
@@ -253,4 +264,41 @@ async fn store_space_is_shared_if_a_quota_is_set() {
             .map(|other| other.create_active(json!({}), "data")),
     )
     .await;
+}
+
+#[tokio::test]
+async fn name_lookups_are_shared_also_by_patches_that_add_a_location() {
+    let origin = Origin::start().await;
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent_url = format!("http://{}/image", silent.local_addr().unwrap());
+    let node = Setup::trusted()
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+        .set("outbound.idle_timeout", "10m")
+        .set("limits.queue_timeout", "100ms")
+        .start()
+        .await;
+    let add = async |client: &Client, url: &str| {
+        let id = client.create_queued(json!({})).await;
+        let location = json!({"url": url, "metadata": {}});
+        let patch = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+        client.patch(&id, patch).await.status
+    };
+    let client = greedy(&node);
+    let mut stalled = Vec::new();
+    // Each request is abandoned once the node has connected, which must not free its permit.
+    for _ in 0..4 {
+        tokio::select! {
+            status = add(&client, &silent_url) => panic!("the patch got {status}"),
+            accepted = silent.accept() => stalled.push(accepted.unwrap()),
+        }
+    }
+    assert_eq!(add(&client, &silent_url).await, 503);
+    assert_eq!(import_from(&client, &silent_url).await.1, 503);
+    for (number, other) in others(&node).iter().enumerate() {
+        origin.put(&number.to_string(), "data");
+        let url = origin.url(&number.to_string());
+        assert_eq!(add(other, &url).await, 200);
+        assert_eq!(import_from(other, &url).await.1, 202);
+    }
 }

@@ -19,16 +19,21 @@ async fn start_with_cached_image() -> (Node, SmallDisk) {
         .set("registry.segment_size", "4MiB")
         .start()
         .await;
+    cache_an_image(&node).await;
+    (node, disk)
+}
+
+/// Uploads an image of 24 MiB, and downloads it until it is in the disk cache.
+async fn cache_an_image(node: &Node) {
     let id = node
         .client()
         .create_active(json!({}), random_bytes(24 * MIB, 1))
         .await;
     eventually("the image is cached", async || {
         node.client().download(&id).await.expect(200);
-        (cache_bytes(&node) >= 24 * MIB).then_some(())
+        (cache_bytes(node) >= 24 * MIB).then_some(())
     })
     .await;
-    (node, disk)
 }
 
 fn cache_bytes(node: &Node) -> usize {
@@ -77,4 +82,35 @@ async fn clearing_the_cache_frees_the_disk() {
         (cache_bytes(&node) == 0).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn the_cache_makes_room_for_a_resumable_upload_without_keep_free() {
+    let setup = Setup::new();
+    let root = setup.folder().join("disk");
+    let _disk = SmallDisk::mount(root.clone(), "64m");
+    std::fs::create_dir(root.join("cache")).unwrap();
+    std::fs::create_dir_all(setup.folder().join("data")).unwrap();
+    std::os::unix::fs::symlink(root.join("cache"), setup.folder().join("data/cache")).unwrap();
+    let node = setup
+        .set("import.staging_dir", root.join("staging").to_str().unwrap())
+        .set("node.keep_free", "0")
+        .set("cache.keep_free", "16MiB")
+        .set("cache.size", "32MiB")
+        .set("cache.memory", "0")
+        .start()
+        .await;
+    cache_an_image(&node).await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    client
+        .file(&id)
+        .header("upload-complete", "?0")
+        .header("upload-length", &(48 * MIB).to_string())
+        .body(random_bytes(44 * MIB, 2))
+        .send()
+        .await
+        .expect(201);
+    assert!(cache_bytes(&node) < 24 * MIB);
 }

@@ -170,3 +170,38 @@ async fn registry_space_is_shared() {
             .expect(201);
     }
 }
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn a_snapshot_that_does_not_fit_is_refused_until_there_is_room() {
+    let port = free_port();
+    let setup = Setup::new().set("registry.checkpoint_size", "1MiB");
+    let mut first = setup.member(&[port], 0).start().await;
+    let mut last = String::new();
+    for _ in 0..100 {
+        last = first
+            .client()
+            .create_queued(json!({"text": "x".repeat(60_000)}))
+            .await;
+    }
+    // A clean stop compacts the log, so that a new member needs a snapshot.
+    first.stop().await;
+    first.restart().await;
+    let (setup, _disk) = on_small_disk(Setup::new());
+    let mut second = setup
+        .set("node.name", "second")
+        .set("cluster.listen", format!("127.0.0.1:{}", free_port()))
+        .prepare();
+    let member = format!("node-0@127.0.0.1:{port}");
+    let joined = second.command(&["cluster", "join", &member]).await;
+    assert_eq!(joined.code, Some(0), "{joined:?}");
+    // This leaves room for the log and for receiving 6 MB, but not for installing them.
+    let filler = second.data().join("filler");
+    std::fs::write(&filler, vec![1_u8; 42 * crate::MIB]).unwrap();
+    second.spawn();
+    second.wait_for_log("installing the snapshot needs").await;
+    assert!(second.is_running(), "{}", second.log());
+    std::fs::remove_file(filler).unwrap();
+    let client = second.client();
+    wait_for_status("a read", 200, async || client.show(&last).await).await;
+}

@@ -5,12 +5,16 @@
 //! are spelled (OSSA-2014-041, OSSA-2015-002). Before a URL is accepted, its size is queried through the outbound
 //! request filter, and every failure of that query gives the same message (OSSN-0078).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use glimpse_auth::Context;
 use glimpse_data::{
     copies::proof::{self, Unproven},
     manifests::external,
-    stores::{objects, references},
+    stores::{named::NamedStore, objects, references},
 };
 use glimpse_http::{error::ApiError, outbound::without_credentials};
 use glimpse_protocol::{attribute, hashes::Algorithm};
@@ -18,7 +22,12 @@ use glimpse_registry::{command::ImageData, copies::is_internal, image::Location,
 use http::StatusCode;
 use serde_json::{Map, Value};
 
-use crate::{images::location_access::LocationAuthorizer, state::ApiState};
+use crate::{
+    ApiResult,
+    images::location_access::LocationAuthorizer,
+    shares::{self, Shares},
+    state::ApiState,
+};
 
 /// The reason a location change is rejected. The messages never contain a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -206,12 +215,21 @@ fn string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> 
 
 /// Applies the location changes of one PATCH request. It remembers the size of the data at each new URL, so that a
 /// retry after a version conflict does not ask the store again.
-#[derive(Default)]
-pub(crate) struct LocationPatcher {
+pub(crate) struct LocationPatcher<'a> {
+    shares: &'a Shares,
+    caller: &'a Context,
     sizes: BTreeMap<String, u64>,
 }
 
-impl LocationPatcher {
+impl<'a> LocationPatcher<'a> {
+    pub(crate) fn new(shares: &'a Shares, caller: &'a Context) -> Self {
+        Self {
+            shares,
+            caller,
+            sizes: BTreeMap::new(),
+        }
+    }
+
     /// Adds, replaces or removes locations in `data`, which is the request's working copy of the image's locations,
     /// size, hashes and status.
     pub(crate) async fn apply(
@@ -220,9 +238,9 @@ impl LocationPatcher {
         authorizer: LocationAuthorizer<'_>,
         change: &LocationChange,
         data: &mut ImageData,
-    ) -> Result<(), BadLocation> {
+    ) -> ApiResult<()> {
         if !app.config.api.show_multiple_locations {
-            return Err(BadLocation::Hidden);
+            return Err(BadLocation::Hidden.into());
         }
         let status = data.status;
         let is_active_or_queued = matches!(status, Status::Active | Status::Queued);
@@ -232,26 +250,27 @@ impl LocationPatcher {
             LocationChange::Remove(_) => ("remove", status == Status::Active),
         };
         if !allowed {
-            return Err(BadLocation::Status { what, status });
+            return Err(BadLocation::Status { what, status }.into());
         }
         let algorithm = app.config.api.hashing_algorithm;
         match change {
             LocationChange::Remove(at) => {
                 let last = match data.locations.len() {
-                    0 | 1 => return Err(BadLocation::Last),
+                    0 | 1 => return Err(BadLocation::Last.into()),
                     count => count - 1,
                 };
                 let at = at.unwrap_or(last);
                 // Reject an index past the end, so that a client with a stale list does not remove a different copy.
                 if at > last {
-                    return Err(BadLocation::Position);
+                    return Err(BadLocation::Position.into());
                 }
                 let removed = [data.locations.remove(at)];
                 objects::refuse_cloned(app, &removed)
                     .await
                     .map_err(|_| BadLocation::InUse)?;
                 proof::prove_before_removal(&app.stores, data.size, &data.locations, &removed[0])
-                    .await?;
+                    .await
+                    .map_err(BadLocation::from)?;
             }
             LocationChange::Add(at, wanted) => {
                 apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
@@ -276,6 +295,21 @@ impl LocationPatcher {
         Ok(())
     }
 
+    /// Asks a store for the size of the data at `url`. If the caller chooses the host, the whole query counts as one of
+    /// the project's name lookups, because each redirect needs another.
+    async fn query_size(&self, app: &ApiState, store: &NamedStore, url: &str) -> ApiResult<u64> {
+        let size = if store.store.capabilities().one_server {
+            external::size_at(app, store, url).await
+        } else {
+            let plane = Arc::clone(&app.plane);
+            let store = store.clone();
+            let url = url.to_owned();
+            let query = async move { external::size_at(&plane, &store, &url).await };
+            shares::check_url(app, self.shares, self.caller, query).await?
+        };
+        Ok(size.ok_or(BadLocation::Invalid)?)
+    }
+
     /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
     async fn validate_new(
         &mut self,
@@ -283,34 +317,32 @@ impl LocationPatcher {
         authorizer: LocationAuthorizer<'_>,
         wanted: &RequestedLocation,
         data: &mut ImageData,
-    ) -> Result<Location, BadLocation> {
+    ) -> ApiResult<Location> {
         let found = authorizer.find_store(app, &wanted.url, wanted.metadata.get("store"));
         let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
-            return Err(BadLocation::Duplicate);
+            return Err(BadLocation::Duplicate.into());
         }
         let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
         // Allow only one location per writable store. Different URLs can name the same object, and removing either
         // would delete it.
         let is_in_store = Location::any_in(&data.locations, &store.name);
         if is_in_store && store.store.capabilities().writable {
-            return Err(BadLocation::Duplicate);
+            return Err(BadLocation::Duplicate.into());
         }
         let view = app.registry.read_local();
         let is_taken = references::is_taken(&view, store, url, authorizer.image_id()).await;
         drop(view);
         if is_taken.map_err(|_| BadLocation::Invalid)? {
-            return Err(BadLocation::InUse);
+            return Err(BadLocation::InUse.into());
         }
         let size = match self.sizes.get(url) {
             Some(size) => *size,
-            None => external::size_at(app, store, url)
-                .await
-                .ok_or(BadLocation::Invalid)?,
+            None => self.query_size(app, store, url).await?,
         };
         self.sizes.insert(url.clone(), size);
         if data.size.is_some_and(|known| known != size) {
-            return Err(BadLocation::Invalid);
+            return Err(BadLocation::Invalid.into());
         }
         data.size = Some(size);
         Ok(Location {

@@ -33,6 +33,7 @@ use crate::{
     ApiResult, authorize,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
+    shares::staging_error,
     state::ApiState,
     transfer::{
         cache_status,
@@ -95,6 +96,7 @@ pub(crate) async fn store_upload(
     body: Body,
     expects_continue: bool,
 ) -> ApiResult {
+    let is_staged = accepted.store.name == app.staging.named.name;
     let job = UploadJob {
         image: accepted.image,
         registry: accepted.registry,
@@ -108,6 +110,7 @@ pub(crate) async fn store_upload(
     };
     match upload::run(Arc::clone(app), job, accepted.slot).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
+        Err(error) if is_staged => Err(with_connection_close(staging_error(app, error, id))),
         Err(error) => Err(with_connection_close(ApiError::of_upload(error, id))),
     }
 }

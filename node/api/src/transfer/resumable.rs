@@ -32,6 +32,7 @@ use crate::{
     ApiResult, authorize,
     request::{body, precondition},
     responses::{self, with_connection_close},
+    shares::staging_error,
     state::ApiState,
     transfer::{
         chunks::Expansion,
@@ -82,7 +83,7 @@ pub(crate) async fn create(
     send_interim_response(&app.config, &head, &url).await;
     let append = part.append(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
-    let outcome = outcome.map_err(|error| with_connection_close(ApiError::of_upload(error, id)))?;
+    let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
     append_response(&app.config, outcome, 0, Some(&url))
 }
 
@@ -135,7 +136,7 @@ async fn begin(
     }
     let (registry, image, store) = (accepted.registry, accepted.image, accepted.store.name);
     let begun = resumable::begin(Arc::clone(app), registry, image, store, accepted.declared).await;
-    let upload = begun.map_err(|error| ApiError::of_upload(error, id))?;
+    let upload = begun.map_err(|error| staging_error(app, error, id))?;
     Ok((upload, accepted.signature, accepted.slot))
 }
 
@@ -255,7 +256,7 @@ async fn append(
             Ok(resumable::outcome_for_retry(&append, &state))
         }
     };
-    let outcome = outcome.map_err(|error| with_connection_close(ApiError::of_upload(error, id)))?;
+    let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
     append_response(&app.config, outcome, offset, None)
 }
 

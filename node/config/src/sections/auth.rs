@@ -38,6 +38,14 @@ pub struct AuthConfig {
     pub keystone: KeystoneConfig,
 }
 
+impl AuthConfig {
+    /// Returns true if each project gets only a share of a resource. Without authentication, there is only one project.
+    #[doc(hidden)]
+    pub fn has_project_shares(&self) -> bool {
+        self.mode != AuthMode::None
+    }
+}
+
 impl Default for AuthConfig {
     fn default() -> Self {
         Self {

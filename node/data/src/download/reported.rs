@@ -69,7 +69,7 @@ impl<B> Drop for ReportedBody<B> {
         let (project, user) = (event.project.as_deref(), event.user.as_deref());
         let is_complete = self.sent == event.requested;
         let report = Report::download(&event.image, project, user, self.sent, is_complete);
-        let has_projects = event.plane.config.auth.mode != glimpse_config::AuthMode::None;
+        let has_projects = event.plane.config.auth.has_project_shares();
         event
             .plane
             .registry

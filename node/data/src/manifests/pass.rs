@@ -72,19 +72,18 @@ impl ManifestPass {
             Some(_) => &manifests.rebuilds.permits,
             None => &manifests.rebuilds.first_read_permits,
         };
-        let _share =
-            if reference.is_none() && plane.config.auth.mode != glimpse_config::AuthMode::None {
-                let owner = image.attributes.owner.as_deref();
-                manifests
-                    .rebuilds
-                    .first_read_shares
-                    .of(owner)
-                    .acquire_owned()
-                    .await
-                    .ok()
-            } else {
-                None
-            };
+        let _share = if reference.is_none() && plane.config.auth.has_project_shares() {
+            let owner = image.attributes.owner.as_deref();
+            manifests
+                .rebuilds
+                .first_read_shares
+                .of(owner)
+                .acquire_owned()
+                .await
+                .ok()
+        } else {
+            None
+        };
         let permit = permits.acquire().await;
         // While this task waited for the permit, the manifest may have been computed for an image with identical data.
         if let Some(known) = reference.and_then(|reference| manifests.in_memory(&reference)) {

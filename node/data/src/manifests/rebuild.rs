@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 
-use glimpse_config::AuthMode;
 use glimpse_registry::image::{Image, ImageId};
 use tokio::time::Instant;
 
@@ -57,7 +56,7 @@ impl Rebuilds {
                 && rebuild.image.attributes.owner == image.attributes.owner
         };
         if reference.is_none()
-            && plane.config.auth.mode != AuthMode::None
+            && plane.config.auth.has_project_shares()
             && table.values().filter(is_own_first_read).count() >= max_queued.div_ceil(2)
         {
             return Err(ManifestError::Busy);

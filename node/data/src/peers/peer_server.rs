@@ -19,7 +19,7 @@ use crate::{
     copies::{protocol::CopyRequest, writer},
     plane::DataPlane,
     stores::{
-        clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status},
+        clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status, has_key},
         named::NamedStore,
         objects,
     },
@@ -130,6 +130,11 @@ pub async fn serve_store(
             headers.insert(FOREIGN_HEADER, u64::from(stat.foreign).into());
         }
         ("objects", &Method::DELETE) => store.delete(what).await?,
+        // This cannot be a `HEAD` of "keys", because a request there may quarantine the object, whatever its method.
+        ("stored-keys", &Method::HEAD) => {
+            let is_stored = has_key(store.as_ref(), what).await?;
+            is_stored.then_some(()).ok_or(StoreError::NotFound)?;
+        }
         ("keys", &Method::DELETE) => drop(objects::remove_key(named, what).await?),
         _ => return Err(unknown()),
     }

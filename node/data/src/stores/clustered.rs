@@ -182,11 +182,25 @@ impl ClusteredFileStore {
 
     /// Returns whether the object at `url` would still be available without `node`.
     pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
-        match self.without(node).stat(url).await {
-            Ok(_) => Ok(true),
-            Err(StoreError::NotFound | StoreError::BadLocation) => Ok(false),
-            Err(error) => Err(error),
+        is_found(self.without(node).stat(url).await)
+    }
+
+    /// Returns whether `node` has an object at `url`, or under `key` in any of its directories.
+    #[doc(hidden)]
+    pub async fn is_on_node(&self, node: &str, url: &str, key: &str) -> Result<bool> {
+        if is_found(self.part_of(node).stat(url).await)? {
+            return Ok(true);
         }
+        if node == self.node() {
+            return has_key(self.local.as_ref(), key).await;
+        }
+        let peers = self.cluster.peers(None);
+        let peer = peers.iter().find(|peer| peer.name == node);
+        let peer = peer.ok_or_else(|| StoreError::unavailable("the node is not a member"))?;
+        is_found(
+            self.send_request(peer.raft_id, Method::HEAD, "stored-keys", key, None)
+                .await,
+        )
     }
 
     /// Deletes the objects under `key` on all reachable peers. Any that cannot be deleted become orphans there.
@@ -272,6 +286,24 @@ impl ClusteredFileStore {
             StatusCode::OK => Ok(response),
             other => Err(status_to_error(other)),
         }
+    }
+}
+
+/// Returns whether any directory of `store` has an object under `key`.
+pub(crate) async fn has_key(store: &dyn Store, key: &str) -> Result<bool> {
+    for url in store.urls(key)? {
+        if is_found(store.stat(&url).await)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn is_found<T>(result: Result<T>) -> Result<bool> {
+    match result {
+        Ok(_) => Ok(true),
+        Err(StoreError::NotFound | StoreError::BadLocation) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

@@ -48,6 +48,8 @@ const STATE_SUFFIX: &str = ".json";
 const CHECKSUM_PREFIX: &str = r#"{"checksum":"#;
 /// Size of the write buffer in bytes.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
+/// How many bytes of disk space the cache gives up ahead of the data that has arrived.
+const RECLAIM_AHEAD_BYTES: u64 = 4 << 20;
 
 /// The persistent state of a resumable upload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -272,10 +274,9 @@ impl ResumableUploads {
         }
         let dir = self.dir.clone();
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
-        // The cache gives up the rest as the data arrives, because it keeps `keep_free` bytes free.
-        let needed_now = needed.min(self.keep_free.saturating_mul(2));
+        // The cache keeps its space until the data arrives: see `reclaim_ahead`.
         let (disk, reclaimable) = blocking(move || {
-            let reclaimable = glimpse_store::file::reclaim_space(&dir, needed_now);
+            let reclaimable = glimpse_store::file::reclaim_space(&dir, 0);
             Ok((DiskSpace::of(&dir)?, reclaimable))
         })
         .await?;
@@ -284,6 +285,16 @@ impl ResumableUploads {
             true => Ok(()),
             false => Err(StoreError::KeptFree),
         }
+    }
+
+    /// Takes disk space from the cache, if necessary, for a write of `bytes` and the next few. Returns how many bytes
+    /// may be written before the next call.
+    pub(super) async fn reclaim_ahead(&self, bytes: u64) -> Result<u64, StoreError> {
+        let ahead = bytes.max(RECLAIM_AHEAD_BYTES);
+        let needed = self.keep_free.saturating_add(ahead);
+        let dir = self.dir.clone();
+        blocking(move || Ok(file::reclaim_space(&dir, needed))).await?;
+        Ok(ahead)
     }
 
     /// Opens an upload's data file for writing at `offset`, truncating anything beyond it.

@@ -400,6 +400,7 @@ impl AppendTask {
         let mut wanted = self.upload.wanted.subscribe();
         // `saved` is the last durable offset and checksum, and `room` the number of bytes reserved in staging.
         let (mut saved, mut room) = ((begun, state.crc32), begun);
+        let mut reclaimed_until = begun;
         let copied = async {
             loop {
                 let received = state.offset.saturating_sub(begun);
@@ -429,6 +430,10 @@ impl AppendTask {
                     lease.renew().await?;
                 }
                 lease.reserve(end).await?;
+                if end > reclaimed_until {
+                    let ahead = parts.reclaim_ahead(bytes).await?;
+                    reclaimed_until = state.offset.saturating_add(ahead);
+                }
                 let written = file.write_all(&data).await;
                 written.map_err(|error| StoreError::from_io(&error))?;
                 state.advance(&data);

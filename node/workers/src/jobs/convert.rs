@@ -58,7 +58,9 @@ pub(super) async fn run(
         ));
     }
     if !staging.space.take(&key, image.max_output()) {
-        return Err("The staging area is full.".to_owned());
+        return Err(
+            "The staging area is full, or the project has used its share of it.".to_owned(),
+        );
     }
     let out = folder.path().join("out");
     qemu_img

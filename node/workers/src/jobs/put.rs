@@ -101,7 +101,7 @@ impl ImportJob {
 /// Converts a failed write to staging into a message for the user.
 pub(super) fn staging_failure(error: TransferError) -> JobFailure {
     if let TransferError::Store(StoreError::Full) = error {
-        return failed("The staging area is full.");
+        return failed("The staging area is full, or the project has used its share of it.");
     }
     transfer_failure(error)
 }

@@ -8,7 +8,11 @@ use glimpse_data::{
     copies::{requirements::choose_holders, roster::read_heartbeat},
     services::Services,
 };
-use glimpse_registry::{Error, image::Location};
+use glimpse_registry::{
+    Error,
+    image::{Image, Location},
+};
+use glimpse_store::StoreError;
 
 use crate::{
     Worker as _, copies::storage_context::StorageContext, framework::notes, replicator::Replicator,
@@ -23,6 +27,20 @@ pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<Drai
     backlog.map_err(|error| error.to_string())
 }
 
+/// Returns whether `node` has a file that the replicator could record as a copy of `image`.
+async fn has_data(storage: &StorageContext, node: &str, image: &Image) -> Result<bool, StoreError> {
+    let key = image.id.to_string();
+    for location in &image.locations {
+        if let Some(named) = storage.stores.get(&location.store)
+            && let Some(store) = &named.elsewhere
+            && store.is_on_node(node, &location.url, &key).await?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
     let view = storage.registry.read().await?;
     let roster = storage.roster(&view)?;
@@ -35,11 +53,25 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
     };
     let mut left = DrainBacklog::default();
     let is_suspended = notes::is_suspended(&storage.registry, Replicator::NAME);
+    let mut can_ask = roster.is_up(node);
     for page in view.pages(PAGE) {
         for image in &page? {
-            let Some(Location { store, .. }) = image.copies().find(may_be_here) else {
+            let Some(copy) = image.copies().find(may_be_here) else {
                 continue;
             };
+            // Such an image was given up, unless `node` has the removed node's directory.
+            let have_holders_left = image.copies().all(|copy| roster.has_holder_left(&copy));
+            if have_holders_left && can_ask {
+                match has_data(storage, node, image).await {
+                    Ok(true) => {}
+                    Ok(false) => continue,
+                    Err(error) => {
+                        tracing::info!(peer.name = node, %error, "cannot ask a draining node for its data");
+                        can_ask = false;
+                    }
+                }
+            }
+            let store = copy.store;
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
             let id = image.id;
@@ -61,9 +93,9 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
                 )
             } else if image.is_lost() {
                 format!("image {id} has no healthy copy")
-            } else if image.copies().all(|copy| roster.has_holder_left(&copy)) {
+            } else if have_holders_left {
                 format!(
-                    "image {id} was only on a removed node: delete the image, unless a member has its data"
+                    "image {id} was only on a removed node, but {node} may have its data: wait until it is verified, or delete the image"
                 )
             } else if takers < wanted {
                 format!(

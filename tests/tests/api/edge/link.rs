@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, random_bytes};
+use glimpse_tests::{
+    Fault, FaultProxy, Node, Persona, Setup, TestAuthority, eventually, random_bytes,
+};
 use parking_lot::Mutex;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
@@ -163,6 +165,43 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
         upstream.waiting.lock().clear();
     });
     assert!(downloads.into_iter().all(|body| body.unwrap() == data[1..]));
+}
+
+#[tokio::test]
+async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
+    let data = random_bytes(2 * MIB, 4);
+    let upstream = StallingUpstream::start(&data, |head| {
+        range(head).is_some_and(|(first, _)| first > 0)
+    })
+    .await;
+    let edge = edge_with_long_timeouts(&upstream.liar.url)
+        .set("edge.link.max_parallel", 1)
+        .start()
+        .await;
+    let greedy = std::iter::repeat_with(|| Persona::member("greedy")).take(6);
+    let personas = greedy.chain([Persona::member("modest"), Persona::admin()]);
+    let mut reads = Vec::new();
+    for (number, persona) in personas.enumerate() {
+        let client = edge.client_of(&persona).with_header("priority", "u=5");
+        reads.push(tokio::spawn(async move {
+            client.range(&id(number), &chunk_start_range(1)).await
+        }));
+        eventually("the read waits for the link", async || {
+            (link_queue_counts(&edge).await == [1, number]).then_some(())
+        })
+        .await;
+    }
+    // Answer the fetch that is in flight, and then one for each of the three projects.
+    for number in [0, 1, 6, 7] {
+        let (head, mut stream) =
+            eventually("a fetch", async || upstream.waiting.lock().pop()).await;
+        assert!(head.contains(&id(number)), "{head}");
+        let response = correct_response(&head, &record(&data), &data);
+        stream.write_all(&response).await.unwrap();
+    }
+    for read in reads.split_off(6) {
+        assert_eq!(read.await.unwrap().expect(206).body, data[MIB..][..100]);
+    }
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use glimpse_config::{AuthMode, Config, EventsConfig};
+use glimpse_config::{Config, EventsConfig};
 use glimpse_host::fair_share::ProjectSemaphores;
 use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -43,10 +43,10 @@ impl EdgeApiState {
             stopping: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(max_streams)),
             anonymous_streams: Arc::new(Semaphore::new(max_streams.div_ceil(2))),
-            // Without authentication all callers are in one project.
-            project_streams: ProjectSemaphores::new(match config.auth.mode == AuthMode::None {
-                true => max_streams,
-                false => max_streams.div_ceil(4),
+            project_streams: ProjectSemaphores::new(if config.auth.has_project_shares() {
+                max_streams.div_ceil(4)
+            } else {
+                max_streams
             }),
             anonymous_check_lock: Mutex::default(),
             continuation_keys_lock: Mutex::default(),

@@ -9,7 +9,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
-use glimpse_config::AuthMode;
 use glimpse_protocol::tickets::{HEADER, PROJECT, SUBSCRIBER};
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use http::{HeaderMap, HeaderValue};
@@ -112,7 +111,7 @@ impl TicketIssuer {
         let ticket = self.ticket(id)?;
         let ticket = ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok());
         // Without authentication all callers are in one project, to which no limit per project applies.
-        let has_projects = app.config.auth.mode != AuthMode::None;
+        let has_projects = app.config.auth.has_project_shares();
         let project = HeaderValue::from_str(context.project_id.as_deref().unwrap_or_default());
         let subscriber = subscribers::issue(
             &self.view,
