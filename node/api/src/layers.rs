@@ -37,7 +37,7 @@ use crate::{
     resource::Resource,
     responses, router,
     service::Api,
-    transfer::{chunks::continuation, resumable},
+    transfer::{chunks::continuation, image_data::reject_unread_body, resumable},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -272,6 +272,28 @@ async fn handle_request(
                     match continuation::authenticate(&api.app, id, request.headers()) {
                         Some(context) => context,
                         None => caller::authenticate_caller(&api.app, &call).await?,
+                    }
+                }
+                Some(
+                    Resource::File(_)
+                    | Resource::Stage(_)
+                    | Resource::Upload(..)
+                    | Resource::Delta(_),
+                ) if matches!(*request.method(), Method::PUT | Method::PATCH) => {
+                    let authenticated = caller::authenticate_caller(&api.app, &call).await;
+                    match authenticated {
+                        Ok(context) => context,
+                        // A client whose token has expired must see the 401 even though it is still sending.
+                        Err(error) => {
+                            let expects_continue = request.headers().contains_key(header::EXPECT);
+                            let body = request.into_body();
+                            return Err(reject_unread_body(
+                                &api.app,
+                                error,
+                                body,
+                                expects_continue,
+                            ));
+                        }
                     }
                 }
                 _ => caller::authenticate_caller(&api.app, &call).await?,

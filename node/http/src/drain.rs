@@ -1,14 +1,24 @@
 //! Reads and discards the body of a refused request, so that the client can receive the response.
+//!
+//! Python clients send their whole body before they read. If the connection closes first, they report only that over
+//! TLS. The body is therefore read for as long as the client keeps sending it at a useful rate.
+
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The period over which a refused client must keep up `limits.upload_min_rate`.
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The size and time limits for draining an unwanted request body.
 #[derive(Clone, Copy)]
 pub struct DrainLimits {
     size: u64,
-    time: std::time::Duration,
+    time: Duration,
+    min_window_bytes: u64,
 }
 
 impl DrainLimits {
@@ -17,23 +27,51 @@ impl DrainLimits {
         Self {
             size: limits.upload_drain_size,
             time: limits.upload_drain_timeout,
+            min_window_bytes: limits.upload_min_rate.saturating_mul(RATE_WINDOW.as_secs()),
         }
     }
 
-    /// Discards `body` until it ends or fails, or until the size or time limit is reached.
+    /// Discards `body` until it ends, fails or stalls, or until the size or time limit is reached.
     pub async fn discard(self, mut body: Body) {
-        let Self { size, time } = self;
         let reading = async move {
-            let mut left = size;
-            while let Some(Ok(frame)) = body.frame().await {
+            let mut left = self.size;
+            let mut window_bytes = 0;
+            let mut window_end = Instant::now() + RATE_WINDOW;
+            while let Ok(Some(Ok(frame))) = timeout_at(window_end, body.frame()).await {
                 let len = frame.data_ref().map_or(0, Bytes::len) as u64;
                 match left.checked_sub(len) {
                     Some(rest) => left = rest,
                     None => break,
                 }
+                window_bytes += len;
+                if window_bytes >= self.min_window_bytes {
+                    window_bytes = 0;
+                    window_end = Instant::now() + RATE_WINDOW;
+                }
             }
         };
         // On timeout the body is dropped, which closes the connection.
-        drop(tokio::time::timeout(time, reading).await);
+        drop(timeout(self.time, reading).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt as _, stream};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_steady_client_is_drained_to_its_end_and_a_trickling_one_is_dropped() {
+        let limits = DrainLimits::from_limits(&glimpse_config::Limits::default());
+        for (bytes_per_second, seconds) in [(1 << 20, 100), (10, 5)] {
+            let pieces = stream::iter(0..100).then(move |_| async move {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Ok::<_, std::io::Error>(vec![0_u8; bytes_per_second])
+            });
+            let start = Instant::now();
+            limits.discard(Body::from_stream(pieces)).await;
+            assert_eq!(start.elapsed().as_secs(), seconds);
+        }
     }
 }

@@ -348,3 +348,39 @@ async fn the_first_upload_chooses_how_to_hash_and_the_choice_is_logged_once() {
     node.wait_for_log(CHOICE).await;
     assert_eq!(node.log().matches(CHOICE).count(), 1);
 }
+
+#[tokio::test]
+async fn a_client_that_sends_a_large_body_before_reading_sees_the_refusal() {
+    const PIECES: usize = 128;
+    let open = Node::start().await;
+    let guarded = Setup::trusted().start().await;
+    let id = open
+        .client()
+        .create_queued(json!({"disk_format": "qcow2"}))
+        .await;
+    let piece = vec![0_u8; MIB];
+    for (node, expect, status) in [
+        (&open, "", "HTTP/1.1 415"),
+        (&open, "expect: 100-continue\r\n", "HTTP/1.1 415"),
+        (&guarded, "", "HTTP/1.1 401"),
+    ] {
+        let mut connection = RawConnection::connect(&node.address()).await;
+        let request = format!(
+            "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n{expect}\
+             content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
+            PIECES * MIB
+        );
+        connection.send(request).await;
+        if !expect.is_empty() {
+            assert!(connection.head().await.unwrap().starts_with("HTTP/1.1 100"));
+        }
+        for sent in 0..PIECES {
+            assert!(
+                connection.send(&piece).await,
+                "{status} {expect}: {sent} MiB"
+            );
+        }
+        let head = connection.head().await.unwrap();
+        assert!(head.starts_with(status), "{head}");
+    }
+}
