@@ -36,6 +36,7 @@ impl From<ManifestError> for ApiError {
             ManifestError::Away
             | ManifestError::Lost
             | ManifestError::Differs
+            | ManifestError::Refused(_)
             | ManifestError::Busy
             | ManifestError::Missing
             | ManifestError::Damaged

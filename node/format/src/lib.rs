@@ -9,6 +9,9 @@
 //! how a later reader interprets the data. There are two deliberate differences from Glance: data is rejected as soon
 //! as the result is certain, and a file that ends within a format's header is rejected instead of being treated as raw.
 //!
+//! Data that enters an image must also be as long as its own tables say (`length`). Stored data is not held to that, so
+//! that it stays readable.
+//!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
@@ -16,6 +19,7 @@ mod capture;
 mod gpt;
 mod header;
 mod iso;
+mod length;
 mod luks;
 mod qcow2;
 mod qed;
@@ -24,12 +28,14 @@ mod vhd;
 mod vhdx;
 mod vmdk;
 
+use length::LengthCheck;
+
 /// The rules for one inspection: the `[image_format]` settings and the formats that the image declares.
 #[derive(Debug, Clone)]
 pub struct InspectionRules {
     /// The image's declared `disk_format`.
     pub disk_format: String,
-    /// The image's declared `container_format`. Only `bare` images are inspected.
+    /// The image's declared `container_format`. [`Inspector::new`] inspects only `bare` images.
     pub container_format: String,
     /// The value of `image_format.vmdk_allowed_types`.
     pub vmdk_allowed_types: Vec<String>,
@@ -58,6 +64,9 @@ pub struct FormatError(pub String);
 pub const VMDK_TYPES: [&str; 2] = ["streamOptimized", "monolithicSparse"];
 /// The values allowed in `gpt_safety_checks_nonfatal`.
 pub const GPT_CHECKS: [&str; 1] = [gpt::MBR];
+/// The formats that a hypervisor must decode. Data in one of them does not boot as a raw disk.
+#[doc(hidden)]
+pub const VIRTUAL_DISK_FORMATS: [&str; 6] = ["qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi"];
 
 /// The setting that can allow data which does not match its declared format. Error messages name it.
 const MATCH_SETTING: &str = "image_format.require_image_format_match";
@@ -71,6 +80,44 @@ const INSPECTABLE: [&str; 10] = [
 const RAW_LAYOUTS: [&str; 3] = ["gpt", "iso", "luks"];
 /// The disk formats of kernels and ramdisks. A kernel starts with what looks like a boot sector.
 const BOOT_FILES: [&str; 2] = ["aki", "ari"];
+
+/// Returns which of [`VIRTUAL_DISK_FORMATS`] a file is in, judging by its first 512 bytes or more.
+#[doc(hidden)]
+pub fn virtual_disk_format(head: &[u8]) -> Option<&'static str> {
+    detectors(&[]).into_iter().find_map(|mut detector| {
+        let is_match = match detector.update(0, head) {
+            Step::NeedMore => detector.finish().is_some(),
+            Step::NoMatch => false,
+            Step::Match(_) => true,
+        };
+        let name = detector.name();
+        (is_match && VIRTUAL_DISK_FORMATS.contains(&name)).then_some(name)
+    })
+}
+
+/// Returns a detector for each format that is recognized by its beginning.
+fn detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
+    vec![
+        qcow2::new_detector(),
+        qcow2::version_1_detector(),
+        qed::new_detector(),
+        vhd::new_detector(),
+        vhdx::new_detector(),
+        vmdk::new_detector(vmdk_types),
+        vdi::new_detector(),
+        iso::new_detector(),
+        gpt::new_detector(),
+        luks::new_detector(),
+    ]
+}
+
+/// Returns the end of an error message, which names the setting that waives the checks of `format`, if there is one.
+fn waiver_hint(format: &str) -> &'static str {
+    match format {
+        "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
+        _ => "",
+    }
+}
 
 /// A streaming detector for one format.
 trait Detector: Send {
@@ -166,35 +213,58 @@ pub struct Inspector {
     undecided: Vec<Box<dyn Detector>>,
     detections: Vec<(&'static str, Detection)>,
     rejection: Option<FormatError>,
+    /// Present only for new data.
+    length: Option<LengthCheck>,
+    allows_empty: bool,
 }
 
 impl Inspector {
     /// Creates an inspector that applies `rules`.
     pub fn new(rules: InspectionRules) -> Self {
-        let mut open = match &*rules.container_format {
-            "bare" => vec![
-                qcow2::new_detector(),
-                qcow2::version_1_detector(),
-                qed::new_detector(),
-                vhd::new_detector(),
-                vhdx::new_detector(),
-                vmdk::new_detector(&rules.vmdk_allowed_types),
-                vdi::new_detector(),
-                iso::new_detector(),
-                gpt::new_detector(),
-                luks::new_detector(),
-            ],
-            _ => Vec::new(),
-        };
-        if !open.is_empty() && rules.disk_format == "vhd" {
-            open.push(vhd::fixed_detector());
+        let mut inspector = Self::for_any_container(rules);
+        if inspector.rules.container_format != "bare" {
+            inspector.undecided.clear();
+        }
+        inspector
+    }
+
+    /// Creates an inspector for data that enters an image. Unlike [`Self::new`], it applies the safety checks in every
+    /// container format, and rejects data that is truncated, or empty in a format that cannot be.
+    #[doc(hidden)]
+    pub fn for_new_data(mut rules: InspectionRules) -> Self {
+        if !matches!(&*rules.container_format, "bare" | "ovf") {
+            // Kernels, file systems and compressed data can look like a broken partition table.
+            rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
+        }
+        let has_header = rules.disk_format != RAW && INSPECTABLE.contains(&&*rules.disk_format);
+        let mut inspector = Self::for_any_container(rules);
+        inspector.length = Some(LengthCheck::new());
+        inspector.allows_empty = !(inspector.rules.require_match && has_header);
+        inspector
+    }
+
+    /// Accepts empty data in any declared format.
+    #[doc(hidden)]
+    pub fn allow_empty(mut self) -> Self {
+        self.allows_empty = true;
+        self
+    }
+
+    fn for_any_container(mut rules: InspectionRules) -> Self {
+        // The disk format of a container describes what is inside it.
+        rules.require_match &= rules.container_format == "bare";
+        let mut undecided = detectors(&rules.vmdk_allowed_types);
+        if rules.disk_format == "vhd" {
+            undecided.push(vhd::fixed_detector());
         }
         Self {
             rules,
             position: 0,
-            undecided: open,
+            undecided,
             detections: Vec::new(),
             rejection: None,
+            length: None,
+            allows_empty: true,
         }
     }
 
@@ -216,6 +286,9 @@ impl Inspector {
         self.position = at.saturating_add(data.len() as u64);
         if let Some(refused) = &self.rejection {
             return Err(refused.clone());
+        }
+        if let Some(length) = &mut self.length {
+            length.update(at, data);
         }
         if self.undecided.is_empty() {
             return Ok(());
@@ -242,19 +315,14 @@ impl Inspector {
         if let Some(refused) = self.rejection {
             return Err(refused);
         }
-        if self.rules.container_format != "bare" {
-            return Ok(Inspection {
-                format: RAW,
-                virtual_size: None,
-            });
-        }
-        // Accept empty data in any declared format, because Nova uploads no bytes for a volume-backed server's
-        // snapshot.
         if self.position == 0 {
-            return Ok(Inspection {
-                format: RAW,
-                virtual_size: (self.rules.disk_format == RAW).then_some(0),
-            });
+            if self.allows_empty {
+                return Ok(self.build_result());
+            }
+            return Err(FormatError(format!(
+                "Image disk_format {} does not match stream data, which is empty ({MATCH_SETTING})",
+                self.rules.disk_format
+            )));
         }
         for mut format in std::mem::take(&mut self.undecided) {
             if let Some(what) = format.finish() {
@@ -263,6 +331,11 @@ impl Inspector {
         }
         if self.detections.is_empty() {
             self.detections.push((RAW, Detection::from_stream_size(0)));
+        }
+        if let Some(length) = &self.length {
+            let is_partitioned =
+                matches!(&*self.detections, [("gpt", found)] if found.violation.is_none());
+            length.finish(self.position, is_partitioned && !self.waives(gpt::MBR))?;
         }
         if let Some(refused) = self.violation() {
             return Err(refused);
@@ -278,7 +351,7 @@ impl Inspector {
         Ok(self.build_result())
     }
 
-    /// Returns the number of buffered bytes, which is bounded for any stream.
+    /// Returns the number of bytes that the detectors have buffered, which is bounded for any stream.
     pub fn held(&self) -> usize {
         self.undecided
             .iter()
@@ -298,22 +371,22 @@ impl Inspector {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
         self.detections.iter().find_map(|(name, found)| {
             let violation = found.violation.as_ref()?;
-            let mut nonfatal = self.rules.gpt_nonfatal.iter();
-            let tolerated = *name == "gpt"
-                && (boot_sector_of_iso
-                    || BOOT_FILES.contains(&&*self.rules.disk_format)
-                    || nonfatal.any(|name| name.eq_ignore_ascii_case(violation.check)));
+            let tolerated = *name == "gpt" && (boot_sector_of_iso || self.waives(violation.check));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
-                let setting = match *name {
-                    "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
-                    _ => "",
-                };
+                let setting = waiver_hint(name);
                 FormatError(format!(
                     "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))
             })
         })
+    }
+
+    /// Returns true if the partition table may fail `check`.
+    fn waives(&self, check: &str) -> bool {
+        let mut nonfatal = self.rules.gpt_nonfatal.iter();
+        BOOT_FILES.contains(&&*self.rules.disk_format)
+            || nonfatal.any(|name| name.eq_ignore_ascii_case(check))
     }
 
     /// Returns an error if the data is certain not to match the declared format.
@@ -388,6 +461,7 @@ impl Inspector {
             (*name, found.size)
         });
         let size = match declared {
+            _ if self.rules.container_format != "bare" => VirtualSize::Unknown,
             RAW => VirtualSize::StreamMinus(0),
             _ if declared == format => size,
             _ => VirtualSize::Unknown,

@@ -12,7 +12,7 @@ use crate::{
 
 const MAGIC: &[u8] = b"vhdxfile";
 const REGION_MAGIC: &[u8] = b"regi";
-const REGION_TABLE: u64 = 192 * 1024;
+pub(crate) const REGION_TABLE: u64 = 192 * 1024;
 /// Offset of the second copy of the region table.
 const REGION_TABLE_2: u64 = 256 * 1024;
 /// Length of each region table and of the metadata table.
@@ -22,15 +22,15 @@ const METADATA_ENTRIES: usize = 32;
 const ENTRY: usize = 32;
 const MAX_ENTRIES: usize = 2047;
 /// GUID 8B7CA206-4790-4B9A-B8FE-575F050F886E.
-const METADATA_REGION: [u8; 16] = [
+pub(crate) const METADATA_REGION: [u8; 16] = [
     0x06, 0xa2, 0x7c, 0x8b, 0x90, 0x47, 0x9a, 0x4b, 0xb8, 0xfe, 0x57, 0x5f, 0x05, 0x0f, 0x88, 0x6e,
 ];
 /// GUID 2FA54224-CD1B-4876-B211-5DBED83BF4B8.
-const VIRTUAL_DISK_SIZE: [u8; 16] = [
+pub(crate) const VIRTUAL_DISK_SIZE: [u8; 16] = [
     0x24, 0x42, 0xa5, 0x2f, 0x1b, 0xcd, 0x76, 0x48, 0xb2, 0x11, 0x5d, 0xbe, 0xd8, 0x3b, 0xf4, 0xb8,
 ];
 /// GUID CAA16737-FA36-4D43-B3B6-33F0AA44E76B.
-const FILE_PARAMETERS: [u8; 16] = [
+pub(crate) const FILE_PARAMETERS: [u8; 16] = [
     0x37, 0x67, 0xa1, 0xca, 0x36, 0xfa, 0x43, 0x4d, 0xb3, 0xb6, 0x33, 0xf0, 0xaa, 0x44, 0xe7, 0x6b,
 ];
 /// GUID A8D35F2D-B30B-454D-ABF7-D3D84834AB0C.

@@ -258,6 +258,11 @@ fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
     let (marker, rest) = tail.split_at_checked(512).ok_or_else(invalid)?;
     let (sector, end) = rest.split_at_checked(512).ok_or_else(invalid)?;
     let found = SparseHeader::parse(sector).ok_or_else(invalid)?;
+    if !sector.starts_with(MAGIC) && !is_marker(marker, MARKER_FOOTER) {
+        return Err(footer_violation(
+            "it is truncated: at least the end of its footer is missing",
+        ));
+    }
     if found.grain_directory == AT_END {
         return Err(footer_violation("it points to another footer"));
     }

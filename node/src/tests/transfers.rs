@@ -299,11 +299,11 @@ async fn a_deletion_ends_the_upload_at_once() {
 async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is() {
     let quota = 10;
     let rig = TestNode::with(|config| config.limits.user_storage_quota = Some(quota));
-    let mut backed = vec![0; 1024];
-    backed[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-    backed[15] = 1;
+    // An empty partition table is refused in a bare image, but not in the container that the stale record has.
+    let mut no_partitions = vec![0; 1024];
+    no_partitions[510..512].copy_from_slice(&[0x55, 0xaa]);
     for (owner, data, status) in [
-        (None, Bytes::from(backed), 415),
+        (None, Bytes::from(no_partitions), 415),
         (Some("p"), Bytes::from_static(b"eleven byte"), 413),
     ] {
         for declared in [None, Some(data.len() as u64)] {

@@ -120,6 +120,9 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
         ("xz", "xz-utils"),
         ("zstd", "zstd"),
         ("bzip2", "bzip2"),
+        ("genisoimage", "genisoimage"),
+        ("xorriso", "xorriso"),
+        ("sfdisk", "fdisk"),
         ("qemu-img", "qemu-utils"),
     ] {
         tools::ensure_program(name, package)?;

@@ -39,12 +39,20 @@ async fn data_of_the_declared_format_passes_with_its_virtual_size() {
 }
 
 #[tokio::test]
-async fn an_empty_upload_activates_an_image_of_any_format() {
+async fn an_empty_upload_needs_a_format_without_a_header_or_a_volume_snapshot() {
     let node = Node::start().await;
     let client = node.client();
-    for format in ["qcow2", "vhd", "iso", "raw"] {
+    for format in ["qcow2", "vhd", "vhdx", "vmdk", "vdi", "iso"] {
         let (id, status) = upload_as(&client, format, Vec::new()).await;
-        assert_eq!(status, 204, "{format}");
+        assert_eq!(status, 415, "{format}");
+        assert_eq!(client.show(&id).await.field("status"), "queued");
+    }
+    for attributes in [
+        json!({"disk_format": "raw"}),
+        json!({"disk_format": "ami"}),
+        json!({"disk_format": "qcow2", "block_device_mapping": r#"[{"source_type": "snapshot"}]"#}),
+    ] {
+        let id = client.create_active(attributes, "").await;
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(
             (&image["status"], &image["size"]),
@@ -249,13 +257,17 @@ async fn luks_is_judged_when_allowed() {
 }
 
 #[tokio::test]
-async fn containers_are_not_inspected() {
+async fn containers_must_be_safe_and_whole_but_need_not_match() {
     let node = Node::start().await;
     let client = node.client();
     for container in ["ovf", "ova", "docker", "compressed"] {
         let id = client
             .create_queued(json!({"disk_format": "qcow2", "container_format": container}))
             .await;
+        let truncated = samples::qcow2(1 << 20)[..100_000].to_vec();
+        for data in [samples::qcow2_with_backing_file(), truncated] {
+            client.upload(&id, data).await.expect(415);
+        }
         client.upload(&id, "anything").await.expect(204);
     }
 }
@@ -303,13 +315,13 @@ async fn a_header_that_announces_huge_regions_costs_no_memory() {
     assert!(grown < 64 << 20, "{grown} bytes more than before");
 }
 
-/// Container formats are not inspected. Changing `container_format` to `bare` just as the upload starts must not let
-/// the data bypass inspection.
+/// A container need not match its disk format. Changing `container_format` to `bare` just as the upload starts must not
+/// let the data bypass that check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_container_that_becomes_bare_while_its_upload_begins_is_inspected() {
     let node = Node::start().await;
     let client = node.client();
-    let data = bytes::Bytes::from(samples::qcow2_with_backing_file());
+    let data = bytes::Bytes::from(vec![7_u8; 256 << 10]);
     let (mut active, mut changed) = (0, 0);
     for round in 0..300_u32 {
         let container = ["ovf", "ova", "docker"][round as usize % 3];

@@ -1,5 +1,7 @@
 //! Tests that the security checks on image data apply to every way in which data can enter an image.
 
+mod with_tools;
+
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually, random_bytes, samples};
 use serde_json::{Value, json};
@@ -206,5 +208,36 @@ async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(hashes(image), expected, "{way:?}");
         assert_eq!(client.download(&id).await.expect(200).body, data, "{way:?}");
+    }
+}
+
+#[tokio::test]
+async fn truncated_and_empty_files_are_refused_on_every_way() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    let iso = Bytes::from(samples::iso());
+    for way in INGEST_PATHS {
+        let (id, status, said) = way.send(&client, "iso", iso.slice(..60_000)).await;
+        assert_eq!(status, "queued", "{way:?}");
+        assert!(said.contains("5536 bytes are missing"), "{way:?}: {said}");
+        assert_nothing_left(&node, &id, &format!("{way:?}")).await;
+        let (_, status, said) = way.send(&client, "qcow2", Bytes::new()).await;
+        assert_eq!(status, "queued", "{way:?}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn a_qcow2_declared_as_raw_is_logged_on_every_way() {
+    let node = start(|setup| setup.set("log.level", "warn")).await;
+    let client = node.client();
+    for way in INGEST_PATHS {
+        let data = Bytes::from(samples::qcow2(1 << 20));
+        let (id, status, said) = way.send(&client, "raw", data).await;
+        assert_eq!(status, "active", "{way:?}: {said}");
+        eventually("the warning", async || {
+            let is_warning = |line: &str| line.contains(&id) && line.contains("qcow2");
+            node.log().lines().any(is_warning).then_some(())
+        })
+        .await;
     }
 }

@@ -669,3 +669,22 @@ async fn unsafe_data_at_a_location_is_never_served() {
         client.download(&id).await.expect(503);
     }
 }
+
+#[tokio::test]
+async fn truncated_data_fails_a_verified_location_but_stays_readable_in_an_active_image() {
+    let (node, origin) = start().await;
+    let client = node.client();
+    let cut = samples::iso()[..60_000].to_vec();
+    origin.put("cut", &cut);
+    let url = origin.url("cut");
+    let id = client.create_queued(json!({"disk_format": "iso"})).await;
+    let hash = sha512_hex(&cut);
+    post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
+    let message = client.wait_for_task(&id).await["message"].to_string();
+    assert!(message.contains("5536 bytes are missing"), "{message}");
+    assert_eq!(client.show(&id).await.field("status"), "queued");
+
+    let id = client.create_queued(json!({"disk_format": "iso"})).await;
+    post_and_wait(&client, &id, &url, None).await;
+    assert!(client.download(&id).await.expect(200).body == cut);
+}

@@ -149,7 +149,7 @@ async fn plugins_leave_alone_what_is_not_a_disk() {
         ("qcow2", "compressed", gzip(b"a disk")),
         ("raw", "bare", gzip(b"070701 begins a cpio archive")),
         ("raw", "bare", kernel),
-        ("qcow2", "bare", Vec::new()),
+        ("raw", "bare", Vec::new()),
     ] {
         let attributes = json!({"disk_format": format, "container_format": container});
         let (task, image) = stage_and_import(&client, attributes, data.clone()).await;

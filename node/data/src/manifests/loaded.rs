@@ -61,6 +61,10 @@ pub enum ManifestError {
     /// The task that was loading or computing the manifest failed.
     #[error("reading the manifest failed: {0}")]
     Task(String),
+    /// The data at a location that is being added failed the format inspection.
+    #[doc(hidden)]
+    #[error(transparent)]
+    Refused(glimpse_format::FormatError),
 }
 
 impl From<glimpse_cache::Error> for ManifestError {

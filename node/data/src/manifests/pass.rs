@@ -13,7 +13,7 @@ use futures_util::{
     stream::{self, BoxStream, FuturesOrdered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkRef, Keep, Manifest, ManifestName};
-use glimpse_format::{InspectionRules, Inspector};
+use glimpse_format::{FormatError, InspectionRules, Inspector};
 use glimpse_http::outbound::redact_url;
 use glimpse_protocol::hashes::{Algorithm, Digests, ImageHashers};
 use glimpse_registry::{
@@ -118,7 +118,7 @@ impl ManifestPass {
                 is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
             }
             let failure = match read {
-                Ok(Some(digests))
+                Ok(Ok(digests))
                     if matches_record(image, *reference, length, &digests, algorithm) =>
                 {
                     // Save the manifest to disk before adding it to the image record. A peer that sees it in the record
@@ -130,8 +130,11 @@ impl ManifestPass {
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));
                 }
-                Ok(Some(_)) => "the data does not match the image record".to_owned(),
-                Ok(None) => "the data is unsafe".to_owned(),
+                Ok(Ok(_)) => "the data does not match the image record".to_owned(),
+                Ok(Err(refused)) if image.status == Status::Importing => {
+                    return Err(ManifestError::Refused(refused));
+                }
+                Ok(Err(_)) => "the data is unsafe".to_owned(),
                 // Nothing is known to be wrong with the data.
                 Err(failure) if is_unreachable => {
                     (differs, unavailable) = (false, true);
@@ -182,14 +185,14 @@ impl ManifestPass {
         }
     }
 
-    /// Reads and hashes an object whose size the caller has checked. Returns `None` if the data is unsafe.
+    /// Reads and hashes an object whose size the caller has checked. The inner error is the inspector's.
     async fn read(
         &self,
         locations: &Locations,
         location: &ReadLocation,
         stat: &Stat,
         algorithm: Algorithm,
-    ) -> Result<Option<Digests>, String> {
+    ) -> Result<Result<Digests, FormatError>, String> {
         let length = self.progress.length();
         if let Some(data) = &stat.parts {
             let parts = ranges::read(locations, location, length, data);
@@ -216,18 +219,26 @@ impl ManifestPass {
         self.consume(location, whole, algorithm).await
     }
 
-    /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. Returns `None` if
-    /// the data is unsafe.
+    /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. The inner error
+    /// is the inspector's.
     async fn consume(
         &self,
         location: &ReadLocation,
         mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
         algorithm: Algorithm,
-    ) -> Result<Option<Digests>, String> {
+    ) -> Result<Result<Digests, FormatError>, String> {
         let image = &self.image;
         // Data that never had a manifest was added by URL and has never had a safety inspection, so inspect it now.
         let is_new = self.reference.is_none();
-        let mut inspector = is_new.then(|| Inspector::new(safety_rules(image, &self.plane)));
+        let mut inspector = is_new.then(|| {
+            let rules = safety_rules(image, &self.plane);
+            // The stricter checks apply only before an image is active, so that stored images stay readable.
+            if image.status == Status::Importing {
+                Inspector::for_new_data(rules)
+            } else {
+                Inspector::new(rules)
+            }
+        });
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
         let needs_hashes =
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
@@ -254,8 +265,8 @@ impl ManifestPass {
                         continue;
                     };
                     let mut piece = piece.map_err(|e| e.to_string())?;
-                    if inspector.as_mut().is_some_and(|inspector| inspector.update(&piece).is_err()) {
-                        return Ok(None);
+                    if let Some(Err(refused)) = inspector.as_mut().map(|inspector| inspector.update(&piece)) {
+                        return Ok(Err(refused));
                     }
                     if let Some(hashes) = &hashes {
                         hashes.update(&piece).await.map_err(|e| e.to_string())?;
@@ -271,14 +282,16 @@ impl ManifestPass {
                 else => break,
             }
         }
-        if inspector.is_some_and(|inspector| inspector.finish().is_err()) {
-            return Ok(None);
+        match inspector.map(Inspector::finish) {
+            Some(Ok(inspection)) => upload::warn_if_mislabeled(image, &inspection),
+            Some(Err(refused)) => return Ok(Err(refused)),
+            None => {}
         }
         let (md5, hash) = match hashes {
             Some(hashes) => hashes.finish().await.map_err(|e| e.to_string())?,
             None => Default::default(),
         };
-        Ok(Some(Digests {
+        Ok(Ok(Digests {
             md5: hex::encode(md5),
             hash: hex::encode(hash),
             signed: Vec::new(),

@@ -18,6 +18,7 @@
 mod cleanup;
 pub mod commit_outcome;
 pub mod dead_upload;
+mod inspection;
 mod lease;
 pub mod parts;
 pub mod pipeline;
@@ -26,6 +27,8 @@ pub mod staging;
 mod task;
 mod warm;
 
+#[doc(hidden)]
+pub use inspection::{inspector, warn_if_mislabeled};
 pub use task::rules;
 
 use std::sync::Arc;

@@ -27,6 +27,7 @@ use super::{
     UploadError, UploadJob,
     cleanup::{MAX_RETRY_DELAY, retry_delays},
     commit_outcome::{CommitOutcome, classify_rejection},
+    inspection,
     lease::UploadLease,
     warm::WarmUpload,
 };
@@ -222,13 +223,17 @@ impl UploadTask {
         };
         let inspector = match staging {
             true => Inspector::idle(),
-            false => Inspector::new(rules(&self.job.image, config)),
+            false => inspection::inspector(&self.job.image, config),
         };
         let (store, image, size) = (&self.job.store, &self.job.image, self.job.declared);
         let (mut writer, copies) =
             writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
         if let Some(warm) = warm {
             writer = warm.wrap(&self.plane, size, writer);
+        }
+        if !self.job.in_parts {
+            // Reading the body sends `100 Continue`, so from here on a refused client must be drained like any other.
+            self.job.expects_continue = false;
         }
         let received = pipeline::receive(
             &mut self.job.body,
@@ -256,6 +261,7 @@ impl UploadTask {
                 return Err(broken);
             }
         };
+        inspection::warn_if_mislabeled(&self.job.image, &received.verdict);
         self.plane.data.counters.upload_bytes.add(received.size);
         let finished = writer::finish(&self.plane, &self.job.store, writer, copies, received).await;
         if let Err(CommitFailure { left, .. }) = &finished {

@@ -94,7 +94,7 @@ fn an_iso_that_boots_as_a_disk_is_an_iso_whatever_its_partition_table() {
 }
 
 #[test]
-fn only_bare_containers_are_inspected() {
+fn stored_data_is_inspected_only_in_bare_containers() {
     let mut backed = qcow2(3);
     backed[15] = 1;
     for container in ["ovf", "ova", "ami", "docker", "compressed", "BARE", ""] {

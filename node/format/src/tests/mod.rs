@@ -3,6 +3,7 @@
 
 mod declared;
 mod formats;
+mod length;
 mod qemu;
 mod random;
 mod vmdk;

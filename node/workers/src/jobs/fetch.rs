@@ -157,7 +157,7 @@ impl ImportJob {
             max_size: config.limits.image_size_cap,
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
             idle_timeout: config.outbound.timeout,
-            inspector: Inspector::new(upload::rules(&image, config)),
+            inspector: upload::inspector(&image, config),
             algorithm: Some(config.api.hashing_algorithm),
             signature: signature.as_ref(),
         };

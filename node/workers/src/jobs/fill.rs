@@ -73,7 +73,7 @@ impl ImportJob {
                 max_size: config.limits.image_size_cap.max(size),
                 idle_timeout: config.limits.upload_idle_timeout,
                 inspector: match origin {
-                    DataOrigin::Staged(image, _) => Inspector::new(upload::rules(image, config)),
+                    DataOrigin::Staged(image, _) => upload::inspector(image, config),
                     // The data was inspected when it first arrived.
                     DataOrigin::Image(_) => Inspector::idle(),
                 },

@@ -82,6 +82,9 @@ impl ImportJob {
             let Err(error) = manifests.of(&image, &self.services).await else {
                 return Ok("");
             };
+            if let ManifestError::Refused(refused) = &error {
+                return Err(JobFailure::Failed(refused.to_string()));
+            }
             let differs = matches!(error, ManifestError::Differs);
             if differs || tries == 0 {
                 tracing::warn!(image.id = %self.image, %error, "cannot compute the hashes of the data at a location");

@@ -177,7 +177,7 @@ impl ImportJob {
         let mut changed = Image::clone(image);
         changed.attributes.disk_format = change.disk_format.clone();
         changed.attributes.container_format = change.container_format.clone();
-        let inspector = Inspector::new(upload::rules(&changed, &self.services.config));
+        let inspector = upload::inspector(&changed, &self.services.config);
         let pieces = decompress::read(converted.file.clone());
         let write = self.stage(number, Some(converted.size), pieces, inspector, quota);
         let data = Some(write.await?);
@@ -226,7 +226,7 @@ impl ImportJob {
         staged: &Staged,
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
-        let mut inspector = Inspector::new(rules);
+        let mut inspector = Inspector::for_new_data(rules);
         let mut pieces = decompress::read(self.path(staged));
         while let Some(piece) = pieces.recv().await {
             inspector.update(&piece.map_err(failed)?).map_err(failed)?;

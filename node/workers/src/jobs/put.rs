@@ -8,7 +8,10 @@ use glimpse_auth::signatures::Signature;
 use glimpse_data::{
     copies::{protocol::CopyRequest, writer},
     stores::{named::NamedStore, objects},
-    upload::pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
+    upload::{
+        pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
+        warn_if_mislabeled,
+    },
 };
 use glimpse_format::Inspector;
 use glimpse_protocol::hashes::Algorithm;
@@ -92,6 +95,11 @@ impl ImportJob {
                 return Err(failure);
             }
         };
+        if to.name != STAGING
+            && let Ok(image) = self.image()
+        {
+            warn_if_mislabeled(&image, &received.verdict);
+        }
         let finished = writer::finish(&self.services, to, writer, copies, received).await;
         let (data, _) = finished.map_err(|unfinished| unfinished.broken)?;
         Ok(data)

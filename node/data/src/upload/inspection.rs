@@ -1,0 +1,33 @@
+//! Sets up the format inspection of data that enters an image, and logs data that is accepted but probably mislabeled.
+
+use glimpse_config::Config;
+use glimpse_format::{Inspection, Inspector, VIRTUAL_DISK_FORMATS};
+use glimpse_registry::image::Image;
+
+use super::rules;
+
+/// Returns the inspector for data that is uploaded or imported into `image`.
+#[doc(hidden)]
+pub fn inspector(image: &Image, config: &Config) -> Inspector {
+    let inspector = Inspector::for_new_data(rules(image, config));
+    // Nova's snapshot of a volume-backed server only refers to volume snapshots, yet older Nova declares it as qcow2.
+    let properties = &image.attributes.properties;
+    if properties.contains_key("block_device_mapping") {
+        return inspector.allow_empty();
+    }
+    inspector
+}
+
+/// Warns if a file such as a qcow2 is declared as raw, which is the default of the `openstack` client.
+#[doc(hidden)]
+pub fn warn_if_mislabeled(image: &Image, inspection: &Inspection) {
+    if image.attributes.disk_format.as_deref() == Some("raw")
+        && VIRTUAL_DISK_FORMATS.contains(&inspection.format)
+    {
+        tracing::warn!(
+            image.id = %image.id,
+            detected_format = inspection.format,
+            "the image is declared as raw, but its data is in another format and will not boot as a raw disk"
+        );
+    }
+}

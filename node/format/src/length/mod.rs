@@ -1,0 +1,110 @@
+//! Finds the minimum length that a file's own tables demand, to recognize a file that has lost its end.
+//!
+//! The result is always a lower bound, so that no sound file is rejected. It leaves out padding, the part of a last
+//! block that lies beyond the virtual disk, and tables that cannot be read in one pass ([`walk`]).
+
+mod blocks;
+mod qcow;
+mod raw;
+mod vhdx;
+mod vmdk;
+mod walk;
+
+use walk::MinLength;
+
+use crate::{FormatError, capture::bytes_at, waiver_hint};
+
+const SECTOR: u64 = 512;
+
+/// Follows the tables of whichever format a stream is in.
+pub(crate) struct LengthCheck {
+    /// The first format that is recognized decides, so formats that can contain others come first.
+    formats: Vec<(&'static str, Box<dyn MinLength>)>,
+}
+
+impl LengthCheck {
+    pub(crate) fn new() -> Self {
+        Self {
+            formats: vec![
+                ("qcow2", qcow::version_2()),
+                ("qcow", qcow::version_1()),
+                ("vhd", blocks::vhd()),
+                ("vhdx", vhdx::start()),
+                ("vmdk", vmdk::start()),
+                ("vdi", blocks::vdi()),
+                ("ploop", blocks::ploop()),
+                ("luks", raw::luks()),
+                ("tar", raw::tar()),
+                ("iso", raw::iso()),
+                ("gpt", raw::partitions()),
+            ],
+        }
+    }
+
+    /// Examines the next piece of the stream, which starts at offset `at`.
+    pub(crate) fn update(&mut self, at: u64, piece: &[u8]) {
+        for (_, format) in &mut self.formats {
+            format.update(at, piece);
+        }
+    }
+
+    /// Fails if the tables refer to bytes beyond `length`.
+    pub(crate) fn finish(&self, length: u64, checks_partitions: bool) -> Result<(), FormatError> {
+        let recognized = self
+            .formats
+            .iter()
+            .filter(|(name, _)| checks_partitions || *name != "gpt")
+            .map(|(name, format)| (*name, format.min_length()))
+            .find(|(_, required)| *required > 0);
+        match recognized {
+            Some((name, required)) if required > length => Err(FormatError(format!(
+                "Image data is truncated: it has {length} bytes, but its {name} tables need {required}, so at least \
+                 {} bytes are missing{}",
+                required - length,
+                waiver_hint(name)
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// The size of a virtual disk and of the blocks in which a file stores it, in bytes.
+#[derive(Default, Clone, Copy)]
+struct Geometry {
+    disk: u64,
+    block: u64,
+}
+
+impl Geometry {
+    /// Returns where the disk's block number `index` ends in the file if it is stored at `start`. Bytes beyond the
+    /// virtual disk do not count, and a block that has only such bytes gives `None`.
+    fn block_end(self, start: u64, index: u64) -> Option<u64> {
+        let rest = self.disk.checked_sub(index.checked_mul(self.block)?)?;
+        (rest > 0).then_some(start.saturating_add(rest.min(self.block)))
+    }
+
+    /// Returns the number of blocks in the disk, or `None` if the block size is 0.
+    fn block_count(self) -> Option<u64> {
+        (self.block > 0).then(|| self.disk.div_ceil(self.block))
+    }
+}
+
+fn le16(data: &[u8], at: usize) -> Option<u64> {
+    Some(u16::from_le_bytes(bytes_at(data, at)?).into())
+}
+
+fn le32(data: &[u8], at: usize) -> Option<u64> {
+    Some(u32::from_le_bytes(bytes_at(data, at)?).into())
+}
+
+fn le64(data: &[u8], at: usize) -> Option<u64> {
+    bytes_at(data, at).map(u64::from_le_bytes)
+}
+
+fn be32(data: &[u8], at: usize) -> Option<u64> {
+    Some(u32::from_be_bytes(bytes_at(data, at)?).into())
+}
+
+fn be64(data: &[u8], at: usize) -> Option<u64> {
+    bytes_at(data, at).map(u64::from_be_bytes)
+}

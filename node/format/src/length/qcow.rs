@@ -1,0 +1,179 @@
+//! The tables of qcow2 (<https://www.qemu.org/docs/master/interop/qcow2.html>) and of its predecessor. An L1 table
+//! points to L2 tables, which point to the clusters of the disk.
+
+use super::{
+    Geometry, SECTOR, be32, be64,
+    walk::{MinLength, Walk, indexes_of_table},
+};
+use crate::capture::bytes_at;
+
+const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
+const COMPRESSED: u64 = 1 << 62;
+const READS_AS_ZEROS: u64 = 1;
+const DIRTY_OR_CORRUPT: u64 = 0b11;
+const EXTENDED_L2: u64 = 1 << 4;
+const SUBCLUSTERS: u64 = 32;
+const MIN_SNAPSHOT_BYTES: u64 = 40;
+
+#[derive(Default)]
+struct Qcow {
+    geometry: Geometry,
+    cluster_bits: u64,
+    l2_entries: u64,
+    l2_entry_bytes: usize,
+    /// Whether the reference counts are up to date and have the usual 16 bits.
+    has_usable_refcounts: bool,
+    /// Whether an L2 table precedes the L1 table, as it does after `qemu-img resize`.
+    has_missed_table: bool,
+    /// The length that reaches the first byte of the last cluster with a reference count.
+    counted_length: u64,
+}
+
+impl Qcow {
+    /// Returns the length that the reference counts demand. They only stand in for L2 tables that could not be read,
+    /// because a crash can leave a harmless count for a cluster that was never written.
+    fn length_by_refcounts(&self) -> Option<u64> {
+        (self.has_missed_table && self.has_usable_refcounts).then_some(self.counted_length)
+    }
+}
+
+pub(super) fn version_2() -> Box<dyn MinLength> {
+    Walk::boxed(0, 104, read_header)
+}
+
+fn read_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
+    let version = be32(header.strip_prefix(b"QFI\xfb")?, 0)?;
+    let features = match version {
+        2 => 0,
+        3 => be64(header, 72)?,
+        _ => return None,
+    };
+    let refcount_order = if version == 2 { 4 } else { be32(header, 96)? };
+    let cluster_bits = be32(header, 20).filter(|bits| (9..=21).contains(bits))?;
+    let cluster = 1_u64 << cluster_bits;
+    let l2_entry_bytes: usize = if features & EXTENDED_L2 == 0 { 8 } else { 16 };
+    walk.state = Qcow {
+        geometry: Geometry {
+            disk: be64(header, 24)?,
+            block: cluster,
+        },
+        cluster_bits,
+        l2_entries: cluster / l2_entry_bytes as u64,
+        l2_entry_bytes,
+        has_usable_refcounts: refcount_order == 4 && features & DIRTY_OR_CORRUPT == 0,
+        ..Qcow::default()
+    };
+    let l1_entries = be32(header, 36)?;
+    walk.table(be64(header, 40)?, 8, 0..l1_entries, read_l1);
+    let refcount_blocks = be32(header, 56)? * cluster / 8;
+    walk.table(
+        be64(header, 48)?,
+        8,
+        0..refcount_blocks,
+        read_refcount_table,
+    );
+    let snapshots = be32(header, 60).filter(|count| *count > 0)?;
+    be64(header, 64)?.checked_add(snapshots * MIN_SNAPSHOT_BYTES)
+}
+
+fn read_refcount_table(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+    let start = offset_in(entry)?;
+    let clusters = indexes_of_table(index, walk.state.geometry.block / 2)?;
+    walk.table(start, 2, clusters, read_refcount);
+    None
+}
+
+fn read_refcount(walk: &mut Walk<Qcow>, cluster: u64, count: &[u8]) -> Option<u64> {
+    if matches!(count, [0, 0]) {
+        return None;
+    }
+    let qcow = &mut walk.state;
+    let start = cluster.checked_mul(qcow.geometry.block)?;
+    qcow.counted_length = qcow.counted_length.max(start + 1);
+    qcow.length_by_refcounts()
+}
+
+fn read_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+    let start = offset_in(entry)?;
+    if walk.has_passed(start) {
+        walk.state.has_missed_table = true;
+    }
+    let clusters = indexes_of_table(index, walk.state.l2_entries)?;
+    walk.table(start, walk.state.l2_entry_bytes, clusters, read_l2);
+    walk.state.length_by_refcounts()
+}
+
+fn read_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+    let qcow = &walk.state;
+    let descriptor = be64(entry, 0)?;
+    if descriptor & COMPRESSED != 0 {
+        let size_bits = qcow.cluster_bits - 8;
+        let start = low_bits(descriptor, 62 - size_bits);
+        let more_sectors = low_bits(descriptor >> (62 - size_bits), size_bits);
+        // The data can end anywhere in its last sector.
+        return Some((start / SECTOR + more_sectors) * SECTOR + 1);
+    }
+    if descriptor & READS_AS_ZEROS != 0 {
+        return None;
+    }
+    let start = offset_in(entry)?;
+    // Only an extended entry has a bitmap of the allocated subclusters.
+    let subclusters = match be32(entry, 12) {
+        Some(allocated) => u64::from(allocated.checked_ilog2()?) + 1,
+        None => SUBCLUSTERS,
+    };
+    let allocated_end = start + subclusters * qcow.geometry.block / SUBCLUSTERS;
+    Some(qcow.geometry.block_end(start, index)?.min(allocated_end))
+}
+
+/// Returns the offset that a qcow2 table entry points to, or `None` if the entry is unallocated.
+fn offset_in(entry: &[u8]) -> Option<u64> {
+    let offset = be64(entry, 0)? & OFFSET_MASK;
+    (offset != 0).then_some(offset)
+}
+
+fn low_bits(value: u64, count: u64) -> u64 {
+    value & ((1_u64 << count) - 1)
+}
+
+pub(super) fn version_1() -> Box<dyn MinLength> {
+    Walk::boxed(0, 48, read_v1_header)
+}
+
+fn read_v1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
+    let [cluster_bits, l2_bits] = bytes_at(header, 32)?;
+    if !header.starts_with(b"QFI\xfb\0\0\0\x01") || cluster_bits > 16 || l2_bits > 13 {
+        return None;
+    }
+    walk.state = Qcow {
+        geometry: Geometry {
+            disk: be64(header, 24)?,
+            block: 1_u64 << cluster_bits,
+        },
+        cluster_bits: cluster_bits.into(),
+        l2_entries: 1_u64 << l2_bits,
+        ..Qcow::default()
+    };
+    let clusters = walk.state.geometry.block_count()?;
+    let l1_entries = clusters.div_ceil(walk.state.l2_entries);
+    walk.table(be64(header, 40)?, 8, 0..l1_entries, read_v1_l1);
+    None
+}
+
+fn read_v1_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+    let start = be64(entry, 0).filter(|start| *start != 0)?;
+    let clusters = indexes_of_table(index, walk.state.l2_entries)?;
+    walk.table(start, 8, clusters, read_v1_l2);
+    None
+}
+
+fn read_v1_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+    let descriptor = be64(entry, 0).filter(|descriptor| *descriptor != 0)?;
+    let is_compressed = descriptor >> 63 == 1;
+    if !is_compressed {
+        return walk.state.geometry.block_end(descriptor, index);
+    }
+    let size_bits = walk.state.cluster_bits;
+    let size = low_bits(descriptor >> (63 - size_bits), size_bits);
+    Some(low_bits(descriptor, 63 - size_bits) + size)
+}

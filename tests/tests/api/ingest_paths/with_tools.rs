@@ -1,0 +1,223 @@
+//! Tests that the output of the usual tools is accepted whole and refused when it has lost its end.
+
+use std::process::Command;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Random, random_bytes};
+
+use super::{INGEST_PATHS, IngestPath, start};
+use crate::plugins::gzip;
+
+const CUTS: usize = 200;
+/// Cuts leave at least this much, because less may not be recognizable as any format.
+const MIN_LENGTH: usize = 512;
+/// Nine cuts in ten leave at most this much, because even the smallest VHDX has 9 MiB.
+const SHORT_LENGTH: usize = 512 << 10;
+
+/// Runs a shell script in a directory that has the raw disk `disk`, and returns the file `out` that it writes.
+fn make(script: &str, disk: &[u8]) -> Bytes {
+    let folder = tempfile::tempdir().expect("a directory");
+    std::fs::write(folder.path().join("disk"), disk).expect("the disk");
+    let output = Command::new("sh")
+        .args(["-ec", &format!("PATH=$PATH:/usr/sbin; {script}")])
+        .current_dir(folder.path())
+        .output()
+        .expect("a shell");
+    assert!(output.status.success(), "{script}: {output:?}");
+    std::fs::read(folder.path().join("out"))
+        .expect("the output")
+        .into()
+}
+
+async fn assert_accepted(
+    client: &Client,
+    way: IngestPath,
+    format: &str,
+    data: Bytes,
+    script: &str,
+) {
+    let (id, status, message) = way.send(client, format, data).await;
+    assert_eq!(status, "active", "{script} by {way:?}: {message}");
+    client.remove(&id).await.expect(204);
+}
+
+/// Sends the output of `script` whole and cut at random lengths, by every way in and through both plugins. Its last
+/// `padding` bytes may be unused, so every cut removes more than those.
+async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
+    let file = make(script, &random_bytes(64 << 10, 1));
+    let mut random = Random::new(66_001);
+    let needed = file.len() - padding;
+    let mut lengths = vec![needed - 1];
+    for number in 1..CUTS {
+        let bound = if number.is_multiple_of(10) {
+            needed
+        } else {
+            needed.min(SHORT_LENGTH)
+        };
+        lengths.push(MIN_LENGTH + random.below(bound - MIN_LENGTH));
+    }
+    let plain = start(|setup| setup).await;
+    let expanding = start(|setup| setup.set("import.plugins", vec!["image_decompression"])).await;
+    let converting = start(|setup| setup.set("import.plugins", vec!["image_conversion"])).await;
+    let mut ways = Vec::from(INGEST_PATHS.map(|way| (plain.client(), way, false)));
+    ways.push((expanding.client(), IngestPath::Staged, true));
+    if format != "ploop" {
+        ways.push((converting.client(), IngestPath::Staged, false));
+    }
+    let file = &file;
+    let lengths = &lengths;
+    join_all(
+        ways.into_iter()
+            .map(|(client, way, is_compressed)| async move {
+                let pack = |data: Bytes| {
+                    if is_compressed {
+                        Bytes::from(gzip(&data))
+                    } else {
+                        data
+                    }
+                };
+                assert_accepted(&client, way, format, pack(file.clone()), script).await;
+                for &length in lengths {
+                    let (_, status, message) =
+                        way.send(&client, format, pack(file.slice(..length))).await;
+                    let what = format!("{script}, cut at {length}, by {way:?}: {message}");
+                    assert_eq!(status, "queued", "{what}");
+                    // These two cuts remove what identifies the format.
+                    let is_unrecognizable =
+                        script.contains("fixed") || (format == "iso" && length < 32_900);
+                    let reason = if is_unrecognizable {
+                        "does not match"
+                    } else {
+                        "bytes are missing"
+                    };
+                    assert!(message.contains(reason), "{what}");
+                }
+            }),
+    )
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img: cargo xtask test --stage tools"]
+async fn truncated_virtual_disks_are_refused_on_every_way() {
+    for (format, options, padding) in [
+        ("qcow2", "qcow2 -o cluster_size=4k", 0),
+        ("vmdk", "vmdk", 0),
+        ("vmdk", "vmdk -o subformat=streamOptimized", 512),
+        ("vhd", "vpc", 0),
+        ("vhd", "vpc -o subformat=fixed", 0),
+        ("vhdx", "vhdx -o block_size=1M", 960 << 10),
+        ("vdi", "vdi", 960 << 10),
+        ("ploop", "parallels -o cluster_size=64k", 0),
+    ] {
+        let script = format!("qemu-img convert -O {options} disk out");
+        assert_cuts_are_refused(format, &script, padding).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs genisoimage, sfdisk and qemu-img: cargo xtask test --stage tools"]
+async fn truncated_isos_and_partitioned_disks_are_refused_on_every_way() {
+    assert_cuts_are_refused("iso", "genisoimage -no-pad -o out disk", 0).await;
+    for (label, padding) in [("dos", 0), ("gpt", 34 * 512)] {
+        let script =
+            format!("truncate -s 128K out; echo , | sfdisk --no-tell-kernel -X {label} out");
+        assert_cuts_are_refused("raw", &script, padding).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, genisoimage and xorriso: cargo xtask test --stage tools"]
+async fn sound_output_of_the_usual_tools_is_accepted() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    // The disk has a hole and compressible data, and ends within a block.
+    let disk = [
+        random_bytes(70_000, 1).to_vec(),
+        vec![0; 200_000],
+        vec![7; 100_176],
+    ]
+    .concat();
+    let mut scripts = Vec::new();
+    for (format, options) in [
+        ("raw", "qcow"),
+        ("qcow2", "qcow2"),
+        ("qcow2", "qcow2 -o compat=0.10"),
+        ("qcow2", "qcow2 -o cluster_size=512"),
+        ("qcow2", "qcow2 -o extended_l2=on"),
+        ("qcow2", "qcow2 -o extended_l2=on,preallocation=metadata"),
+        ("qcow2", "qcow2 -o preallocation=metadata"),
+        ("qcow2", "qcow2 -o preallocation=full"),
+        ("qcow2", "qcow2 -o refcount_bits=1,lazy_refcounts=on"),
+        ("vhd", "vpc"),
+        ("vhd", "vpc -o force_size=on"),
+        ("vhd", "vpc -o subformat=fixed"),
+        ("vhdx", "vhdx"),
+        ("vhdx", "vhdx -o subformat=fixed"),
+        ("vhdx", "vhdx -o subformat=fixed,block_state_zero=off"),
+        ("vdi", "vdi"),
+        ("vdi", "vdi -o static=on"),
+        ("vmdk", "vmdk"),
+        ("vmdk", "vmdk -o zeroed_grain=on"),
+        ("vmdk", "vmdk -o subformat=streamOptimized"),
+        ("ploop", "parallels"),
+    ] {
+        scripts.push((format, format!("qemu-img convert -O {options} disk out")));
+        scripts.push((format, format!("qemu-img create -f {options} out 1234k")));
+    }
+    for (format, script) in [
+        ("qcow2", "qemu-img convert -c -O qcow2 disk out"),
+        (
+            "qcow2",
+            "qemu-img convert -c -O qcow2 -o compression_type=zstd disk out",
+        ),
+        (
+            "qcow2",
+            "qemu-img convert -O qcow2 disk out; qemu-img snapshot -c a out",
+        ),
+        (
+            "qcow2",
+            "qemu-img convert -O qcow2 disk out; qemu-img resize out 20G",
+        ),
+        ("iso", "genisoimage -J -R -o out disk"),
+        ("iso", "genisoimage -udf -o out disk"),
+        ("iso", "xorriso -outdev out -add disk"),
+        (
+            "iso",
+            "xorriso -as mkisofs -append_partition 2 0xef disk -o out disk",
+        ),
+    ] {
+        scripts.push((format, script.to_owned()));
+    }
+    for (format, script) in scripts {
+        assert_accepted(
+            &client,
+            IngestPath::Upload,
+            format,
+            make(&script, &disk),
+            &script,
+        )
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img and tar: cargo xtask test --stage tools"]
+async fn compressed_and_resized_qcow2_and_ova_are_refused_without_their_end() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    let resized = "qemu-img convert -O qcow2 disk out; qemu-img resize out 20G; qemu-io -c 'write 1M 512k' out";
+    for (container, script, lost) in [
+        ("bare", "qemu-img convert -c -O qcow2 disk out", 512),
+        ("bare", resized, 65_536),
+        ("ova", "echo x > a.ovf; tar cf out a.ovf disk", 20_000),
+    ] {
+        let file = make(script, &vec![7; 64 << 10]);
+        let formats = serde_json::json!({"disk_format": "qcow2", "container_format": container});
+        let id = client.create_queued(formats).await;
+        let refused = client.upload(&id, file.slice(..file.len() - lost)).await;
+        assert!(refused.expect(415).text().contains("bytes are missing"));
+        client.upload(&id, file).await.expect(204);
+    }
+}
