@@ -700,3 +700,23 @@ async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_go
         "{table}"
     );
 }
+
+#[tokio::test]
+async fn a_qcow2_uploaded_as_raw_gets_a_warning_and_is_listed_as_mislabeled() {
+    let cli = ImageCli::new().await;
+    fs::write(cli.path("wrong.raw"), samples::qcow2(1 << 20)).unwrap();
+    let output = cli.run(&["image", "upload", "wrong.raw"]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert!(output.stderr.contains("warning: the data is qcow2"));
+    for (name, data) in [
+        ("right.qcow2", samples::qcow2(1 << 20)),
+        ("disk.raw", samples::gpt(0, 1)),
+    ] {
+        fs::write(cli.path(name), data).unwrap();
+        cli.json_output(&["image", "upload", name]).await;
+    }
+    let listed = cli.json_output(&["image", "list", "--mislabeled"]).await;
+    assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
+    assert_eq!(listed[0]["name"], "wrong");
+    assert_eq!(listed[0]["detected_format"], "qcow2");
+}

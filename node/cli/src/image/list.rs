@@ -7,6 +7,7 @@ use glimpse_client::Client;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 
+use super::mislabeled;
 use crate::output::{CommandResult, Output, columns_with_header};
 
 /// The requested page size. Servers may return fewer images.
@@ -36,6 +37,10 @@ pub(super) struct ListFilter {
     /// List hidden images instead of the others
     #[arg(long)]
     hidden: bool,
+    /// Only images that are declared as raw but contain a qcow2, VMDK, VHD, VHDX or VDI file. Reads the first bytes of
+    /// each raw image. Exit code 1 if any cannot be read
+    #[arg(long)]
+    mislabeled: bool,
     /// Sort order, such as `name:asc` or `size:desc,name:asc`
     #[arg(long, value_name = "KEY:DIRECTION,...")]
     sort: Option<String>,
@@ -53,8 +58,8 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
 }
 
 impl ListFilter {
-    fn path(&self) -> String {
-        let page = self.limit.unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
+    fn path(&self, limit: usize) -> String {
+        let page = limit.min(PAGE_SIZE);
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("limit", &page.to_string());
         if let Some(name) = &self.name {
@@ -82,7 +87,19 @@ impl ListFilter {
 
 pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) -> CommandResult {
     let limit = filter.limit.unwrap_or(usize::MAX);
-    let images = client.list(&filter.path(), "images", limit).await?;
+    if filter.mislabeled {
+        let path = filter.path(usize::MAX);
+        let images = client.list(&path, "images", usize::MAX).await?;
+        let found = mislabeled::search(client, images, limit).await;
+        let keys = ["id", "name", "owner", "size", "detected_format"];
+        let code = show(&found.images, &keys, output);
+        return Ok(if found.is_incomplete {
+            ExitCode::FAILURE
+        } else {
+            code
+        });
+    }
+    let images = client.list(&filter.path(limit), "images", limit).await?;
     let keys = ["id", "name", "status", "visibility", "size"];
     Ok(show(&images, &keys, output))
 }

@@ -6,6 +6,7 @@ mod download;
 pub mod find;
 mod import;
 pub(crate) mod list;
+mod mislabeled;
 mod record;
 mod resume;
 mod source;

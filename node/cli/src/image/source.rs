@@ -4,6 +4,7 @@ use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
 use glimpse_client::transfer::{Hashes, TransferError, read_piece};
+use glimpse_format::virtual_disk_format;
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};
@@ -11,6 +12,7 @@ use tokio::{fs::File, io::AsyncSeekExt as _, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::data::stdio_file;
+use crate::output::print_message;
 
 /// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
 /// write the whole image to another store before it responds.
@@ -21,13 +23,19 @@ pub(super) struct UploadSource {
     file: File,
     /// The size, if the input is a regular file. Other inputs are read once, from their current position to the end.
     pub(super) size: Option<u64>,
+    /// Whether the first read should warn if the data is not a raw disk.
+    pub(super) expects_raw: bool,
 }
 
 impl UploadSource {
     pub(super) async fn open(path: &Path) -> Result<Self, String> {
         if is_stdin(path) {
             let file = stdio_file(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
-            return Ok(Self { file, size: None });
+            return Ok(Self {
+                file,
+                size: None,
+                expects_raw: false,
+            });
         }
         let failed = |cause| format!("{}: {cause}", path.display());
         let file = File::open(path).await.map_err(failed)?;
@@ -37,7 +45,11 @@ impl UploadSource {
         }
         // Only a regular file has a known size; the metadata of a device does not give one.
         let size = metadata.is_file().then_some(metadata.len());
-        Ok(Self { file, size })
+        Ok(Self {
+            file,
+            size,
+            expects_raw: false,
+        })
     }
 
     /// Sends a request with a range of the input as its body. All earlier bytes must already be hashed. The server may
@@ -145,6 +157,13 @@ impl UploadSource {
         let mut piece = read_piece(&mut self.file)
             .await
             .map_err(|cause| format!("the data cannot be read: {cause}"))?;
+        if std::mem::take(&mut self.expects_raw)
+            && let Some(format) = virtual_disk_format(&piece)
+        {
+            print_message(&format!(
+                "warning: the data is {format}, but the image's disk format is raw, so it will not boot"
+            ));
+        }
         piece.truncate(usize::try_from(max_bytes).unwrap_or(usize::MAX));
         match (self.size, piece.is_empty()) {
             (Some(_), true) => Err("the file was truncated during the upload".to_owned()),

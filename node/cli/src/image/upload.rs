@@ -57,6 +57,7 @@ impl Upload {
                 None => self.create(client).await?,
             },
         };
+        source.expects_raw = image["disk_format"] == "raw";
         let mut hashes = Hashes::start(&image)?;
         let bar = progress::bytes_bar(source.size);
         let sent = self.send(client, &image, &mut source, &mut hashes, &mut marker, &bar);
@@ -166,6 +167,7 @@ async fn image_of_earlier_run(
 pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), String> {
     let mut source = UploadSource::open(file).await?;
     let path = format!("/v2/images/{}/stage", id(image));
+    source.expects_raw = image["disk_format"] == "raw";
     let mut hashes = Hashes::start(image)?;
     let bar = progress::bytes_bar(source.size);
     let put = put(client, &path, None, &mut source, &mut hashes, &bar);

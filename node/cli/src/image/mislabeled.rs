@@ -1,0 +1,89 @@
+//! Finds images that are declared as raw although their data is a qcow2 or another virtual disk file. The record does
+//! not show this, so the first bytes of each raw image are read.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use glimpse_client::{Client, transfer::TransferError};
+use glimpse_format::virtual_disk_format;
+use glimpse_host::terminal::escape_inline;
+use http::header;
+use reqwest::{Method, RequestBuilder};
+use serde_json::Value;
+
+use super::find::id;
+use crate::output::print_message;
+
+/// Number of bytes that identify a format.
+const HEAD_BYTES: usize = 512;
+const MAX_CONCURRENT_READS: usize = 4;
+/// Time limit for one image. It is long because a node reads an image that has no manifest in full before it responds.
+const READ_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The result of a search.
+#[derive(Default)]
+pub(super) struct Mislabeled {
+    /// The records, each with the additional field `detected_format`.
+    pub(super) images: Vec<Value>,
+    /// Whether the data of some image could not be read.
+    pub(super) is_incomplete: bool,
+}
+
+/// Returns up to `limit` mislabeled images among `images`, and reports those that cannot be read on standard error.
+pub(super) async fn search(client: &Client, images: Vec<Value>, limit: usize) -> Mislabeled {
+    let mut heads = stream::iter(images.into_iter().filter(has_raw_data))
+        .map(|image| async move {
+            let head = read_head(client, id(&image)).await;
+            (image, head)
+        })
+        .buffered(MAX_CONCURRENT_READS);
+    let mut found = Mislabeled::default();
+    while found.images.len() < limit
+        && let Some((mut image, head)) = heads.next().await
+    {
+        match head.map(|head| virtual_disk_format(&head)) {
+            Ok(Some(format)) => {
+                image["detected_format"] = format.into();
+                found.images.push(image);
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let message = format!("cannot read {}: {}", id(&image), error.cause());
+                print_message(&escape_inline(&message));
+                found.is_incomplete = true;
+            }
+        }
+    }
+    found
+}
+
+fn has_raw_data(image: &Value) -> bool {
+    image["disk_format"] == "raw"
+        && matches!(image["status"].as_str(), Some("active" | "deactivated"))
+        && image["size"]
+            .as_u64()
+            .is_none_or(|size| size >= HEAD_BYTES as u64)
+}
+
+async fn read_head(client: &Client, id: &str) -> Result<Vec<u8>, TransferError> {
+    let path = format!("/v2/images/{id}/file");
+    let range = format!("bytes=0-{}", HEAD_BYTES - 1);
+    let with_range = |request: RequestBuilder| {
+        request
+            .header(header::RANGE, range.as_str())
+            .timeout(READ_TIMEOUT)
+    };
+    let response = client.open(Method::GET, &path, with_range).await;
+    let mut response = response.map_err(TransferError::Cut)?;
+    if !response.status().is_success() {
+        return Err(TransferError::from_response(response).await);
+    }
+    // Stop early, because a server can ignore the range and send the whole image.
+    let mut head = Vec::new();
+    while head.len() < HEAD_BYTES
+        && let Some(piece) = response.chunk().await.map_err(TransferError::interrupted)?
+    {
+        head.extend_from_slice(&piece);
+    }
+    Ok(head)
+}
