@@ -36,6 +36,23 @@ impl View {
                 Some(_) | None => return Err(Rejection::ImageNotFound.into()),
             },
         };
+        self.list_after(query, marker.as_deref())
+    }
+
+    /// Returns one page like [`View::list`], but the marker may also be an image that the caller could see until it was
+    /// deleted, for as long as this node remembers it.
+    #[doc(hidden)]
+    pub fn list_allowing_deleted_marker(&self, query: &ListQuery) -> Result<Vec<Arc<Image>>> {
+        if let Some(id) = query.marker
+            && let Some(marker) = self.state().deleted_markers.get(id, &query.scope)
+            && self.image(id)?.is_none_or(|image| image.is_deleted())
+        {
+            return self.list_after(query, Some(&*marker));
+        }
+        self.list(query)
+    }
+
+    fn list_after(&self, query: &ListQuery, marker: Option<&Image>) -> Result<Vec<Arc<Image>>> {
         let mut page = Page {
             view: self,
             query,
@@ -45,7 +62,7 @@ impl View {
         if query.limit > 0 {
             let candidates = Candidates::new(self, plan(self, query)?);
             let all = Posting::from_kind(Kind::All);
-            page.fill(&query.sort, &candidates, &all, marker.as_deref())?;
+            page.fill(&query.sort, &candidates, &all, marker)?;
         }
         Ok(page.images)
     }

@@ -13,6 +13,7 @@ use crate::{
     base::Base,
     changes::{ALL, Changes, Key, KeyRange},
     dedup::OpenDedupGroup,
+    deleted_markers::DeletedMarkers,
     encoding::{decode, encode},
     events::stored::Outbox,
     layers::{Layer, LayeredBitmap, Layers, Value},
@@ -36,6 +37,8 @@ pub(crate) struct State {
     pub(crate) closed: Option<Arc<str>>,
     /// The decoded records that describe the event queue.
     pub(crate) outbox: Outbox,
+    /// The recently deleted images that a listing may still name as its marker.
+    pub(crate) deleted_markers: Arc<DeletedMarkers>,
 }
 
 impl State {
@@ -49,6 +52,7 @@ impl State {
             open_dedup_group: Arc::default(),
             closed: None,
             outbox: Outbox::default(),
+            deleted_markers: Arc::default(),
         }
     }
 

@@ -460,6 +460,7 @@ impl StateMachine for Store {
                     member_counts: &self.member_counts,
                 };
                 (changes, outcome) = decide(&present, index, &envelope)?;
+                now.remember_deletions(&changes);
             }
             now.with_upgraded(|now| {
                 if let Some(touched) = &mut *self.shared.changed_keys.lock() {

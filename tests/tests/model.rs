@@ -48,6 +48,7 @@ async fn random_calls_answer_as_the_model_says() {
         for number in 0..steps {
             if random.one_in(150) {
                 restart(&mut node, &mut random).await;
+                rules.record_restart();
                 trace.push("restart".to_owned());
             }
             let who = random.below(personas.len());

@@ -170,7 +170,7 @@ pub(crate) async fn list(
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
 fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &Listing) -> ApiResult {
-    let page = match view.list(&listing.query) {
+    let page = match view.list_allowing_deleted_marker(&listing.query) {
         Err(Rejected(Rejection::ImageNotFound)) => {
             let marker = listing.query.marker.map(|id| id.to_string());
             return Err(BadQuery::Marker(marker.unwrap_or_default()).into());

@@ -72,6 +72,7 @@ impl Draft {
             member_counts: &MemberCounts::default(),
         };
         let (changes, outcome) = decide(&present, version, envelope)?;
+        self.state.remember_deletions(&changes);
         let keys: Vec<Key> = changes.iter().filter_map(Change::key).collect();
         for change in changes {
             if let Change::PutImage {

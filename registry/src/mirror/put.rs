@@ -7,7 +7,7 @@ use glimpse_replication::{Fault, LogIndex};
 use super::Draft;
 use crate::{
     encoding::encode,
-    image::{ImageId, Timestamp},
+    image::{Image, ImageId, Timestamp},
     machine::{Change, MetadefChange},
     record::{ImageRecord, Key, Record},
     tables::{self, META, RESOURCE_TYPES, TOMBSTONES, Usage},
@@ -35,6 +35,13 @@ impl Draft {
         let applied = &mut self.state.meta_mut().applied;
         *applied = version.max(*applied);
         if let Some(before) = before {
+            let after = record.as_ref().and_then(|it| it.image()?.image.as_ref());
+            if let Some(old) = before.image()
+                && let Some(image) = &old.image
+                && after.is_none_or(Image::is_deleted)
+            {
+                self.state.deleted_markers.insert(image, &old.members);
+            }
             self.update_counters(&before, u64::saturating_sub)?;
             self.remove(key, before)?;
         }

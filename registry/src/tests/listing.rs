@@ -12,8 +12,11 @@ use super::fixture::{
 use crate::{
     collation::names_equal,
     command::Command,
+    deleted_markers::DeletedMarkers,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp},
+    mirror::Draft,
     query::{Direction, Filter, ListQuery, Scope, SortKey, VisibilityFilter},
+    record::Key,
     testing::oracle::Oracle,
 };
 
@@ -246,4 +249,44 @@ fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
         assert_eq!(Some(ids), world.list(&query), "{query:?}");
     }
     assert!(found > 300, "only {found} images matched");
+}
+
+#[test]
+fn only_the_latest_deletions_are_remembered_as_markers() {
+    let mut node = Node::new();
+    let image = node.create(1, random_attributes(&mut seeded()));
+    let markers = DeletedMarkers::default();
+    // Image 0 is deleted twice, and its first entry expires before its second.
+    for number in (0..8_000).chain([0]).chain(8_000..16_000) {
+        let id = image_id(number);
+        markers.insert(
+            &Image {
+                id,
+                ..image.clone()
+            },
+            &[],
+        );
+    }
+    let admin = Scope::Admin { project: None };
+    let remembered = [0, 1, 15_999].map(|number| markers.get(image_id(number), &admin).is_some());
+    assert_eq!(remembered, [true, false, true]);
+}
+
+#[test]
+fn a_mirror_continues_after_a_marker_that_another_writer_deleted() {
+    let mut node = Node::new();
+    let attributes = Attributes {
+        os_hidden: false,
+        ..random_attributes(&mut seeded())
+    };
+    let [older, id, _] = [1, 2, 3].map(|number| node.create(number, attributes.clone()).id);
+    let mut draft = Draft::over(&node.view()).unwrap();
+    draft.put(&Key::Image(id), None, node.index + 1).unwrap();
+    let query = ListQuery {
+        visibility: VisibilityFilter::All,
+        marker: Some(id),
+        ..query(Scope::Admin { project: None })
+    };
+    let page = draft.view().list_allowing_deleted_marker(&query).unwrap();
+    assert_eq!(Vec::from_iter(page.iter().map(|image| image.id)), [older]);
 }

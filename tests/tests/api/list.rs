@@ -1,7 +1,9 @@
 //! Tests for listing images with `GET /v2/images`.
 
-use glimpse_tests::{Client, Node, Persona, Setup};
+use glimpse_tests::{Client, Database, Node, Persona, Setup};
 use serde_json::{Value, json};
+
+use crate::cluster;
 
 /// Creates `count` images named `00`, `01`, ...; returns their ids in the order of creation.
 async fn create_numbered(client: &Client, count: usize) -> Vec<String> {
@@ -168,8 +170,114 @@ async fn a_marker_must_be_an_image_that_the_caller_sees() {
         .expect(200)
         .ids("images");
     assert_eq!(after, [ids[1].clone(), ids[0].clone()]);
-    alpha.remove(&ids[1]).await.expect(204);
-    alpha.list(&format!("marker={}", ids[1])).await.expect(400);
+}
+
+#[tokio::test]
+async fn a_deleted_marker_works_only_for_callers_who_could_see_it() {
+    for keep in ["0s", "1h"] {
+        let setup = Setup::trusted().set("workers.reaper.keep_deleted", keep);
+        let node = setup.start().await;
+        let [owner, member, stranger] =
+            ["alpha", "beta", "gamma"].map(|project| node.client_of(&Persona::member(project)));
+        let admin = node.client_of(&Persona::admin());
+        for (visibility, statuses) in [
+            ("private", [200, 200, 400, 400]),
+            ("shared", [200, 200, 200, 400]),
+            ("community", [200, 200, 200, 200]),
+        ] {
+            let id = owner.create_active(json!({}), "data").await;
+            owner.share(&id, "beta").await.expect(200);
+            owner
+                .replace(&id, "visibility", json!(visibility))
+                .await
+                .expect(200);
+            owner.remove(&id).await.expect(204);
+            for (caller, status) in [&admin, &owner, &member, &stranger]
+                .into_iter()
+                .zip(statuses)
+            {
+                caller.list(&format!("marker={id}")).await.expect(status);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_restored_marker_is_judged_by_its_current_record() {
+    let setup = Setup::trusted().set("workers.reaper.keep_deleted", "1h");
+    let node = setup.start().await;
+    let admin = node.client_of(&Persona::admin());
+    let id = admin
+        .create_active(json!({"visibility": "public"}), "data")
+        .await;
+    admin.remove(&id).await.expect(204);
+    admin.post_action(&id, "restore").await.expect(204);
+    admin
+        .replace(&id, "visibility", json!("private"))
+        .await
+        .expect(200);
+    let stranger = node.client_of(&Persona::member("gamma"));
+    stranger.list(&format!("marker={id}")).await.expect(400);
+}
+
+/// Deletes each page through `writer` before `reader` fetches the next, in every order.
+async fn assert_clean_up_sees_every_image(writer: &Client, reader: &Client) {
+    for key in [
+        "name",
+        "status",
+        "container_format",
+        "disk_format",
+        "size",
+        "id",
+        "created_at",
+        "updated_at",
+    ] {
+        for direction in ["asc", "desc"] {
+            for name in ["bb", "a", "bb"] {
+                writer.create_active(json!({"name": name}), name).await;
+                writer.create(json!({})).await.expect(201);
+            }
+            let sort = format!("sort={key}:{direction}");
+            let expected = reader.list_all(&sort).await;
+            assert_eq!(expected.len(), 6);
+            let mut path = format!("/v2/images?{sort}&limit=2");
+            for ids in expected.chunks(2) {
+                let page = reader.get(&path).await.expect(200);
+                assert_eq!(page.ids("images"), ids, "{path}");
+                for id in ids {
+                    writer.remove(id).await.expect(204);
+                }
+                path = page.field("next");
+            }
+            assert!(reader.get(&path).await.expect(200).ids("images").is_empty());
+        }
+    }
+}
+
+#[tokio::test]
+async fn paging_continues_after_a_deleted_marker_in_every_order() {
+    for keep in ["0s", "1ms", "1h"] {
+        let node = Setup::new()
+            .set("workers.reaper.keep_deleted", keep)
+            .set("workers.reaper.interval", "20ms")
+            .start()
+            .await;
+        assert_clean_up_sees_every_image(&node.client(), &node.client()).await;
+    }
+}
+
+#[tokio::test]
+async fn paging_continues_after_a_deleted_marker_on_a_database() {
+    let database = Database::sqlite().migrated();
+    let node = Setup::new().with_database(&database).start().await;
+    assert_clean_up_sees_every_image(&node.client(), &node.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paging_continues_after_another_node_deleted_the_marker() {
+    let shared = tempfile::tempdir().unwrap();
+    let nodes = cluster::start_each(3, || cluster::setup(shared.path())).await;
+    assert_clean_up_sees_every_image(&nodes[0].client(), &nodes[1].client()).await;
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ impl Model {
     pub(super) fn list(&self, who: &Persona, listing: &Listing) -> Expected {
         let mut rows = self.rows(who, listing);
         if let Some(marker) = &listing.marker {
-            let marker = self.images.get(marker);
+            let marker = self.images.get(marker).or(self.deleted.get(marker));
             let Some(marker) = marker.filter(|image| lookup_finds(who, image)) else {
                 return expect_error(&[400]);
             };
@@ -30,7 +30,12 @@ impl Model {
         // A full page has a `next` link, even if the next page is empty. If the policy hides a whole page, the listing
         // ends there even though more images may follow.
         let next = full && !ids.is_empty();
-        expect_success(200, ExpectedBody::Ids { ids, next })
+        let mut expected = expect_success(200, ExpectedBody::Ids { ids, next });
+        let marker = listing.marker.as_ref();
+        if marker.is_some_and(|id| self.deleted_before_restart.contains(id)) {
+            expected.statuses.push(400);
+        }
+        expected
     }
 
     /// Returns the IDs that a client gets by following all pages of a listing.

@@ -66,7 +66,11 @@ pub(crate) struct Model {
     /// The storage quota of each project, in bytes.
     storage_quota: usize,
     images: BTreeMap<String, Image>,
-    /// Image IDs in order of creation.
+    /// The deleted images, which remain valid as markers.
+    deleted: BTreeMap<String, Image>,
+    /// The IDs of the images that were deleted before the last restart. The node may have forgotten them.
+    deleted_before_restart: BTreeSet<String>,
+    /// The IDs of existing and deleted images, in order of creation.
     order: Vec<String>,
     taken: BTreeSet<String>,
     /// The strong `ETag`s seen for each image, oldest first.
@@ -195,6 +199,16 @@ impl Model {
         self.images.get(id).map(|image| &*image.created_at)
     }
 
+    /// Returns the IDs of the deleted images.
+    pub(crate) fn deleted_ids(&self) -> Vec<String> {
+        self.deleted.keys().cloned().collect()
+    }
+
+    /// Records that the node has restarted.
+    pub(crate) fn record_restart(&mut self) {
+        self.deleted_before_restart = self.deleted.keys().cloned().collect();
+    }
+
     /// Commits the step's pending change if the response reports success.
     pub(crate) fn commit(&mut self, step: &Step, answer: &TestResponse) {
         let pending = self.pending.take();
@@ -241,10 +255,9 @@ impl Model {
                 self.images.insert(image.id.clone(), *image);
             }
             Pending::Remove(id) => {
-                self.images.remove(&id);
+                self.deleted.extend(self.images.remove_entry(&id));
                 self.tags.remove(&id);
                 self.currency.remove(&id);
-                self.order.retain(|one| *one != id);
             }
         }
     }

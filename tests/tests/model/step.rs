@@ -362,10 +362,16 @@ fn listing(random: &mut Random, rules: &Model, id: String) -> Listing {
             filters.push((key, value));
         }
     }
+    let deleted = rules.deleted_ids();
+    let marker = if !deleted.is_empty() && random.one_in(3) {
+        random.pick(&deleted).clone()
+    } else {
+        id
+    };
     Listing {
         filters,
         sort: (!random.one_in(4)).then(|| (*random.pick(&keys), random.one_in(2))),
-        marker: random.one_in(3).then_some(id),
+        marker: random.one_in(3).then_some(marker),
         limit: random.below(9),
     }
 }
