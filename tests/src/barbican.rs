@@ -67,6 +67,15 @@ impl Barbican {
         id.to_owned()
     }
 
+    /// Registers a volume as a consumer of a secret.
+    pub async fn add_consumer(&self, token: &str, id: &str) {
+        let client = self.client.with_header("x-auth-token", token);
+        let client = client.with_header("openstack-api-version", "key-manager 1.1");
+        let body = json!({"service": "volume", "resource_type": "volume", "resource_id": id});
+        let path = format!("/v1/secrets/{id}/consumers");
+        client.post(&path, body).await.expect(200);
+    }
+
     /// Requests a secret's metadata and returns Barbican's response.
     pub async fn secret(&self, token: &str, id: &str) -> TestResponse {
         let client = self.client.with_header("x-auth-token", token);

@@ -270,15 +270,26 @@ impl Keystone {
     /// Registers the `image` service with default limits for all projects (`registered`) and overrides for one project
     /// (`own`).
     pub async fn set_limits(&self, registered: &[(&str, i64)], project: &str, own: &[(&str, i64)]) {
-        let admin = self.system_token().await;
-        let service = self.image_service(&admin).await;
         // The catalog lists only services that have an endpoint.
         self.add_image_endpoint("public", "RegionOne", "http://127.0.0.1:1")
             .await;
+        self.add_limits(None, registered, project, own).await;
+    }
+
+    /// Adds default limits and one project's overrides to the `image` service, in a region or without one.
+    pub async fn add_limits(
+        &self,
+        region: Option<&str>,
+        registered: &[(&str, i64)],
+        project: &str,
+        own: &[(&str, i64)],
+    ) {
+        let admin = self.system_token().await;
+        let service = self.image_service(&admin).await;
         let list: Vec<Value> = registered
             .iter()
             .map(|(name, limit)| {
-                json!({"service_id": service, "resource_name": name, "default_limit": limit})
+                json!({"service_id": service, "region_id": region, "resource_name": name, "default_limit": limit})
             })
             .collect();
         let body = json!({"registered_limits": list});
@@ -287,7 +298,10 @@ impl Keystone {
         let list: Vec<Value> = own
             .iter()
             .map(|(name, limit)| {
-                json!({"service_id": service, "project_id": project, "resource_name": name, "resource_limit": limit})
+                json!({
+                    "service_id": service, "region_id": region, "project_id": project,
+                    "resource_name": name, "resource_limit": limit,
+                })
             })
             .collect();
         let body = json!({"limits": list});

@@ -4,6 +4,10 @@
 
 #[path = "keystone/commands.rs"]
 mod commands;
+#[path = "keystone/refusals.rs"]
+mod refusals;
+#[path = "keystone/regions.rs"]
+mod regions;
 #[path = "keystone/sites.rs"]
 mod sites;
 
@@ -562,6 +566,18 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
     barbican.secret(&token, &key).await.expect(404);
     // No other secret was deleted.
     barbican.secret(&token, &certificate).await.expect(200);
+
+    // A key that has a consumer is kept.
+    let key = barbican.store_secret(&token, "passphrase", "a key").await;
+    barbican.add_consumer(&token, &key).await;
+    let properties = json!({
+        "cinder_encryption_key_id": key,
+        "cinder_encryption_key_deletion_policy": "on_image_deletion",
+    });
+    let image = demo.create_queued(properties).await;
+    demo.remove(&image).await.expect(204);
+    node.wait_for_log("because it has consumers").await;
+    barbican.secret(&token, &key).await.expect(200);
 
     // Barbican itself would allow either admin to delete any of these keys.
     let mut tokens = Vec::new();

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use glimpse_config::KeyManagerConfig;
 use http::{HeaderValue, Method, StatusCode, header};
+use serde::{Deserialize, de::IgnoredAny};
 use uuid::Uuid;
 
 use crate::{
@@ -23,6 +24,9 @@ use crate::{
 
 /// Barbican's service type in the catalog.
 const SERVICE: &str = "key-manager";
+
+/// The microversion from which Barbican shows a secret's consumers.
+const API_VERSION: &str = "key-manager 1.1";
 
 const JSON: &str = "application/json";
 const BYTES: &str = "application/octet-stream";
@@ -42,6 +46,10 @@ pub enum Error {
     /// The key manager is unreachable, timed out or sent an invalid response (503). The message is only logged.
     #[error("the key manager is unavailable: {0}")]
     Unavailable(String),
+    /// The secret was not deleted, because it has registered consumers.
+    #[doc(hidden)]
+    #[error("the secret has consumers")]
+    InUse,
 }
 
 impl From<TransportError> for Error {
@@ -54,6 +62,14 @@ impl From<keystone::Error> for Error {
     fn from(error: keystone::Error) -> Self {
         Self::Unavailable(error.to_string())
     }
+}
+
+#[derive(Deserialize)]
+struct SecretMetadata {
+    creator_id: Option<String>,
+    /// Absent if Barbican is too old to have consumers.
+    #[serde(default)]
+    consumers: Vec<IgnoredAny>,
 }
 
 /// A client of the key manager.
@@ -85,8 +101,11 @@ impl KeyManager {
         Ok(self.call(Method::GET, &path, BYTES, token).await?.body)
     }
 
-    /// Deletes a secret.
+    /// Deletes a secret, and fails if it has consumers. Barbican itself checks that only from microversion 1.2 on.
     pub async fn delete(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
+        if !self.metadata(id, token).await?.consumers.is_empty() {
+            return Err(Error::InUse);
+        }
         let path = format!("/secrets/{id}");
         self.call(Method::DELETE, &path, JSON, token)
             .await
@@ -103,11 +122,18 @@ impl KeyManager {
 
     /// Returns the ID of the user who created a secret.
     pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
+        Ok(self.metadata(id, Some(token)).await?.creator_id)
+    }
+
+    async fn metadata(
+        &self,
+        id: Uuid,
+        token: Option<&HeaderValue>,
+    ) -> Result<SecretMetadata, Error> {
         let path = format!("/secrets/{id}");
-        let response = self.call(Method::GET, &path, JSON, Some(token)).await?;
-        let secret: serde_json::Value = serde_json::from_slice(&response.body)
-            .map_err(|_| Error::Unavailable("the response is not valid JSON".to_owned()))?;
-        Ok(secret["creator_id"].as_str().map(str::to_owned))
+        let response = self.call(Method::GET, &path, JSON, token).await?;
+        serde_json::from_slice(&response.body)
+            .map_err(|_| Error::Unavailable("the secret's metadata is malformed".to_owned()))
     }
 
     /// Returns a token for the service's own account, or `None` unless `use_service_account` is set.
@@ -133,6 +159,7 @@ impl KeyManager {
             let response = transport.call(|| {
                 let request = transport
                     .request(method.clone(), &path)
+                    .header("openstack-api-version", API_VERSION)
                     .header(header::ACCEPT, accept);
                 match token {
                     Some(token) => request.header(AUTH_TOKEN, token.clone()),

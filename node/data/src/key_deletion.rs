@@ -175,7 +175,7 @@ impl KeyToDelete {
             return defer();
         }
         let deleted = delete_as(services, secret, Option::as_ref(token)).await;
-        if let Err(error) = ignore_missing_key(image, deleted) {
+        if let Err(error) = finish_deletion(image, secret, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "cannot delete the image's encryption key");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return defer();
@@ -239,18 +239,22 @@ impl PendingKeyDeletion {
                 false => Err(key_manager::Error::Refused),
             }
         };
-        ignore_missing_key(image, deleted.await)
+        finish_deletion(image, secret, deleted.await)
     }
 }
 
-/// Interprets the result of a key deletion. A key that is already gone counts as deleted.
-fn ignore_missing_key(
+/// Interprets the result of a key deletion. Nothing is left to do for a key that is already gone or still in use.
+fn finish_deletion(
     image: ImageId,
+    secret: Uuid,
     deleted: Result<(), key_manager::Error>,
 ) -> Result<(), key_manager::Error> {
     match deleted {
         Ok(()) => tracing::info!(image.id = %image, "deleted the image's encryption key"),
         Err(key_manager::Error::NotFound) => {}
+        Err(key_manager::Error::InUse) => {
+            tracing::warn!(image.id = %image, %secret, "the image's encryption key was kept, because it has consumers");
+        }
         Err(error) => return Err(error),
     }
     Ok(())

@@ -115,6 +115,8 @@ async fn serve_connection(
     asked.lock().unwrap().push(call);
     let (status, body) = if head.contains(&format!("x-auth-token: {TOKEN}\r\n")) {
         match known {
+            // A secret that can be deleted also has metadata.
+            Some(Some((204, _))) if head.starts_with("GET") => (200, b"{}".to_vec()),
             Some(Some(said)) => said,
             Some(None) => return std::future::pending().await,
             None => (404, Vec::new()),
@@ -515,6 +517,31 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
         client.show(&image).await.expect(404);
         let now = manager.deleted();
         assert_eq!(now.get(before), deleted, "{id} {policy:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_key_with_consumers_is_kept() {
+    // The key's deletion is attempted during the request, or later by the purger.
+    for keep in ["0s", "1ms"] {
+        let manager = MockKeyManager::start().await;
+        let node = manager
+            .setup()
+            .set("workers.reaper.interval", "20ms")
+            .set("workers.reaper.keep_deleted", keep)
+            .start()
+            .await;
+        let metadata = json!({"consumers": [{"service": "volume"}]});
+        let key = manager.add_secret(Some((200, metadata.to_string().into_bytes())));
+        let client = caller(&node);
+        let image = client
+            .create_active(encryption_properties(&key), "data")
+            .await;
+        client.remove(&image).await.expect(204);
+        node.wait_for_log("because it has consumers").await;
+        node.worker("purger", |it| it["report"]["backlog"] == 0)
+            .await;
+        assert!(manager.deleted().is_empty());
     }
 }
 

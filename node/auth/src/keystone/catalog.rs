@@ -19,19 +19,19 @@ pub(super) struct Service {
     #[serde(rename = "type")]
     pub(super) kind: String,
     #[serde(default)]
-    endpoints: Vec<Endpoint>,
+    pub(super) endpoints: Vec<Endpoint>,
 }
 
 #[derive(Deserialize, Serialize)]
-struct Endpoint {
+pub(super) struct Endpoint {
     interface: String,
-    region_id: Option<String>,
+    pub(super) region_id: Option<String>,
     url: String,
 }
 
 impl Keystone {
     /// Returns the URL of a service, by type, interface and region, from the catalog of a caller's token. An empty
-    /// `region` matches any. Returns `None` if there is no match or the token is invalid.
+    /// `region` matches any. Returns `None` if there is no match or Keystone refuses the token.
     pub async fn endpoint(
         &self,
         token: &HeaderValue,
@@ -41,7 +41,10 @@ impl Keystone {
     ) -> Result<Option<String>, Error> {
         let response = timeout(self.timeout, self.send_get(token, "/auth/catalog", &[])).await;
         let response = self.track_health(response.unwrap_or(Err(Error::Late)))?;
-        if response.status == StatusCode::UNAUTHORIZED {
+        if matches!(
+            response.status,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+        ) {
             return Ok(None);
         }
         // Parse the catalog strictly first, so that a malformed one is an error and not a missing service.

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use glimpse_config::Config;
+use http::StatusCode;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
     Error, Keystone, SetupError,
-    catalog::{Catalog, Service, parse_response},
+    catalog::{Catalog, Endpoint, Service, parse_response},
     own_token::OwnToken,
 };
 use crate::encoding::url_encode;
@@ -36,6 +37,11 @@ struct Limit {
 #[derive(Deserialize)]
 struct Services {
     services: Vec<Service>,
+}
+
+#[derive(Deserialize)]
+struct Endpoints {
+    endpoints: Vec<Endpoint>,
 }
 
 #[derive(Deserialize)]
@@ -91,12 +97,21 @@ impl Keystone {
                 return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
             }
         };
-        match services.into_iter().find(|service| service.kind == *kind) {
-            Some(service) => Ok((service.id, self.region.clone())),
-            None => Err(Error::Answer(format!(
+        let Some(mut service) = services.into_iter().find(|service| service.kind == *kind) else {
+            return Err(Error::Answer(format!(
                 "the catalog has no service of type {kind:?}"
-            ))),
+            )));
+        };
+        if !self.region.is_empty() {
+            return Ok((service.id, self.region.clone()));
         }
+        if self.limits_endpoint.is_some() {
+            let path = format!("/endpoints?service_id={}", url_encode(&service.id));
+            let found: Endpoints = self.read(&self.system_token, &path).await?;
+            service.endpoints = found.endpoints;
+        }
+        let region = common_region(&service.endpoints).unwrap_or_default();
+        Ok((service.id, region))
     }
 
     async fn project_limits(&self, project: &str) -> Result<Limits, Error> {
@@ -108,10 +123,13 @@ impl Keystone {
             self.read(&self.system_token, &registered),
             self.read(&self.system_token, &overrides)
         )?;
-        let is_in_region = |limit: &Limit| {
-            let region = limit.region_id.as_deref();
-            own_region.is_empty() || region.is_none_or(|region| region == own_region)
-        };
+        // Like oslo.limit, ignore limits without a region, unless that would leave every project with no quota at all.
+        let region = registered_limits
+            .iter()
+            .any(|limit| limit.region_id.as_ref() == Some(&own_region))
+            .then_some(&own_region);
+        let is_in_region =
+            |limit: &Limit| own_region.is_empty() || limit.region_id.as_ref() == region;
         // The project's limits come last, so they override the registered defaults.
         let all = registered_limits.into_iter().chain(limits);
         Ok(all
@@ -124,6 +142,16 @@ impl Keystone {
     /// projects need a system-scoped one.
     async fn read<T: DeserializeOwned>(&self, account: &OwnToken, path: &str) -> Result<T, Error> {
         let response = self.get(account, path, &[]).await?;
+        if response.status == StatusCode::FORBIDDEN {
+            return Err(Error::Refused(response.status));
+        }
         parse_response(&response, path.split('?').next().unwrap_or_default())
     }
+}
+
+/// Returns the region of `endpoints`, if they all have the same.
+fn common_region(endpoints: &[Endpoint]) -> Option<String> {
+    let first = &endpoints.first()?.region_id;
+    let is_common = endpoints.iter().all(|it| it.region_id == *first);
+    first.clone().filter(|_| is_common)
 }

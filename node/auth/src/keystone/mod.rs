@@ -85,7 +85,7 @@ pub struct Keystone {
     system_token: OwnToken,
     /// The service type under which Keystone's catalog lists Glimpse, such as `image`.
     service_type: String,
-    /// The region whose limits apply. Empty means any region.
+    /// The region whose limits apply. If it is empty, the service's endpoints decide.
     region: String,
     /// The endpoint whose quotas are read (`limits.keystone.endpoint_id`), if this client uses the account in
     /// `[limits.keystone]`.
@@ -192,6 +192,8 @@ impl Keystone {
                 Ok(is_valid.then_some((token, TokenFields::new(&body).is_admin_project)))
             }
             StatusCode::NOT_FOUND => Ok(None),
+            StatusCode::FORBIDDEN if concerns_subject_token(&response.body) => Ok(None),
+            StatusCode::FORBIDDEN => Err(Error::Refused(response.status)),
             status => Err(Error::Answer(format!("token validation returned {status}"))),
         }
     }
@@ -217,9 +219,7 @@ impl Keystone {
                 let response = self.send_get(&token.value, path, headers).await?;
                 match response.status {
                     StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(token),
-                    StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                        return Err(Error::Refused(response.status));
-                    }
+                    StatusCode::UNAUTHORIZED => return Err(Error::Refused(response.status)),
                     _ => return Ok(response),
                 }
             }
@@ -248,6 +248,14 @@ impl Keystone {
 pub(crate) fn versioned_url(url: &str, version: &str) -> String {
     let url = url.trim_end_matches('/');
     format!("{}{version}", url.strip_suffix(version).unwrap_or(url))
+}
+
+/// Returns true if the 403 of a validation concerns the caller's token, such as a trust's whose trustor is disabled. If
+/// Keystone denies the node's own account, it names the policy rule. A proxy's 403 is not in Keystone's format.
+fn concerns_subject_token(body: &[u8]) -> bool {
+    let body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let message = body["error"]["message"].as_str();
+    message.is_some_and(|message| !message.contains("identity:"))
 }
 
 /// Parses the response to a login or a validation.
