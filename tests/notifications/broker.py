@@ -1,4 +1,4 @@
-"""A private RabbitMQ from Debian's package, with its own directory, ports and Erlang port mapper, all on loopback."""
+"""A private RabbitMQ, with its own directory, ports and Erlang port mapper, all on loopback."""
 
 import json
 import os
@@ -11,7 +11,7 @@ from pathlib import Path
 from servers import free_port
 from waiting import require, until
 
-PROGRAMS = Path("/usr/lib/rabbitmq/bin")
+DEBIAN_PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 USER = "glance"
 PASSWORD = "rabbit-password-4f1c"
 
@@ -25,6 +25,7 @@ listeners.tcp.1 = 127.0.0.1:{port}
 load_definitions = {folder}/definitions.json
 log.console = true
 log.file = false
+max_message_size = 65536
 """
 
 TLS_CONFIG = """
@@ -38,14 +39,19 @@ ssl_options.fail_if_no_peer_cert = {required}
 
 
 class Broker:
-    """One RabbitMQ node. `USER` has all permissions in each of `vhosts`."""
+    """One RabbitMQ node. `USER` has all permissions in each of `vhosts`.
 
-    def __init__(self, folder: Path, vhosts: list[str]) -> None:
+    It runs Debian's package, or the one in the conda environment `conda`. `config` is added to its rabbitmq.conf.
+    """
+
+    def __init__(self, folder: Path, vhosts: list[str], conda: Path | None = None, config: str = "") -> None:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         self.folder, self.port, self.tls_port = folder, free_port(), free_port()
         self.log = folder / "output.log"
         self.process: subprocess.Popen | None = None
+        self.programs = conda / "lib/rabbitmq/sbin" if conda else DEBIAN_PROGRAMS
+        self.config = config
         self.tls_config = ""
         everything = {"configure": ".*", "write": ".*", "read": ".*"}
         definitions = {
@@ -59,7 +65,7 @@ class Broker:
         (folder / ".erlang.cookie").chmod(0o400)
         control_port = str(free_port())
         self.environment = {
-            "PATH": os.environ["PATH"],
+            "PATH": (f"{conda}/bin:" if conda else "") + os.environ["PATH"],
             "LANG": "C.UTF-8",
             "HOME": str(folder),
             "ERL_FLAGS": ERLANG_FLAGS,
@@ -99,9 +105,9 @@ class Broker:
         """Starts the broker unless it runs, and waits until it accepts connections."""
         if self.is_running():
             return
-        config = CONFIG.format(port=self.port, folder=self.folder) + self.tls_config
+        config = CONFIG.format(port=self.port, folder=self.folder) + self.config + self.tls_config
         (self.folder / "rabbitmq.conf").write_text(config)
-        self.process = self.spawn([PROGRAMS / "rabbitmq-server", "-noinput"])
+        self.process = self.spawn([self.programs / "rabbitmq-server", "-noinput"])
         until("RabbitMQ to start", self.is_listening, 120)
 
     def is_listening(self) -> bool:
@@ -118,7 +124,7 @@ class Broker:
 
     def control(self, *arguments: str) -> str:
         """Runs `rabbitmqctl` and returns its output."""
-        command = [PROGRAMS / "rabbitmqctl", "--quiet", *arguments]
+        command = [self.programs / "rabbitmqctl", "--quiet", *arguments]
         done = subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=120)
         require(done.returncode == 0, f"rabbitmqctl {' '.join(arguments)} failed:\n{done.stdout}{done.stderr}")
         return done.stdout

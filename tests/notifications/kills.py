@@ -14,11 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from calls import PATCH
 from lab import Lab
+from listener import Listener
 from nodes import Node
 from servers import free_port
 from waiting import require, until
 
 CLIENTS = 8
+
+# The first topic's queue keeps every message for the final check. oslo.messaging reads the second during the faults.
+TOPICS = "notifications,metering"
 
 # A change is an image ID, an event type and the name that the change gives to the image. No change is sent twice.
 Change = tuple[str, str, str]
@@ -146,6 +150,17 @@ def find_problems(acknowledged: list[Change], delivered: list[dict], names: dict
     return problems
 
 
+def wait_for_listener(listener: Listener, message_ids: set[str]) -> None:
+    """Waits until the listener has every event. Fails if it gets nothing for a minute."""
+    missing = set(message_ids)
+    seen = 0
+    while missing:
+        events = until(f"the listener to get {len(missing)} more events", lambda at=seen: listener.events[at:])
+        missing -= {event.message_id for event in events}
+        seen += len(events)
+    print(f"  oslo.messaging got all {len(message_ids)} events, in {seen} messages")
+
+
 def run(lab: Lab, faults: list[str], changes: int) -> None:
     seed = lab.options.seed
     print(f"  seed {seed}", flush=True)
@@ -154,6 +169,7 @@ def run(lab: Lab, faults: list[str], changes: int) -> None:
     changes *= lab.options.scale
     choices.shuffle(faults)
     step = changes // len(faults) // 2
+    listener = lab.listen("metering", amqp_durable_queues=True)
     with ThreadPoolExecutor(CLIENTS) as pool:
         running = [pool.submit(clients.run, f"{seed}-{number}") for number in range(CLIENTS)]
         try:
@@ -168,8 +184,8 @@ def run(lab: Lab, faults: list[str], changes: int) -> None:
 
     names = current_names(lab.nodes[0])
     lab.nodes[0].wait_until_published(120)
-    # oslo.messaging's listener would hide some of the duplicates.
     delivered = [message.notification() for message in lab.tap().take("notifications.info")]
+    unique_ids = {notification.pop("_unique_id") for notification in delivered}
     duplicates = len(delivered) - len({notification["message_id"] for notification in delivered})
     print(f"  {len(clients.acknowledged)} changes acknowledged, {len(clients.unacknowledged)} not")
     print(f"  {len(delivered)} messages, of which {duplicates} are duplicates")
@@ -177,13 +193,15 @@ def run(lab: Lab, faults: list[str], changes: int) -> None:
     (lab.folder / "delivered.txt").write_text("".join(f"{it['message_id']} {change_of(it)}\n" for it in delivered))
     (lab.folder / "problems.txt").write_text("\n".join(problems))
     require(not problems, "\n".join([f"{len(problems)} problems, all in {lab.folder}/problems.txt:", *problems[:30]]))
+    wait_for_listener(listener, {notification["message_id"] for notification in delivered})
+    require(len(unique_ids) == len(delivered), f"{len(delivered) - len(unique_ids)} messages repeat a _unique_id")
 
 
 def kill_cluster(lab: Lab) -> None:
     """10,000 changes on three nodes lose no event while the nodes and the broker are killed."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     members = ",".join(f"node-{number}@{address}" for number, address in enumerate(addresses, 1))
-    glance_conf = lab.glance_conf(amqp_durable_queues=True)
+    glance_conf = lab.glance_conf(topics=TOPICS, amqp_durable_queues=True)
     for address in addresses:
         lab.new_node(glance_conf, {"cluster.listen": address, "cluster.bootstrap": members}).spawn()
     for node in lab.nodes:
@@ -195,7 +213,7 @@ def kill_sqlite(lab: Lab) -> None:
     """1,000 changes on SQLite lose no event while the node and the broker are killed."""
     settings = {"registry.type": "sqlite", "registry.url": f"sqlite:///{lab.folder}/glance.db"}
     # In RabbitMQ 3.10, a quorum queue may never elect a leader if the broker is killed just after declaring it.
-    node = lab.new_node(lab.glance_conf(amqp_durable_queues=True), settings)
+    node = lab.new_node(lab.glance_conf(topics=TOPICS, amqp_durable_queues=True), settings)
     migrated = node.command("registry", "migrate")
     require(migrated.returncode == 0, f"registry migrate: {migrated.stderr}")
     node.spawn()

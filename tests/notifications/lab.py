@@ -35,6 +35,11 @@ class Lab(contextlib.ExitStack):
         shutil.rmtree(self.folder, ignore_errors=True)
         self.folder.mkdir(parents=True)
 
+    def use_rabbitmq_4(self, config: str) -> None:
+        """Gives the scenario a RabbitMQ 4 of its own, with additional lines of rabbitmq.conf."""
+        broker = Broker(self.folder / "broker", [self.vhost], self.options.rabbitmq_4, config)
+        self.broker = self.enter_context(contextlib.closing(broker))
+
     def glance_conf(
         self, url: str = "", driver: str = "messagingv2", topics: str = "notifications", **rabbit: object
     ) -> Path:

@@ -12,6 +12,9 @@ from oslo_config import cfg
 
 EXCHANGE = "glance"
 
+# The number of unacknowledged messages that kolla-ansible allows Ceilometer.
+PREFETCH = 50
+
 
 @dataclasses.dataclass
 class Event:
@@ -38,7 +41,7 @@ class Listener:
         conf = cfg.ConfigOpts()
         conf([], default_config_files=[], default_config_dirs=[])
         self.transport = oslo_messaging.get_notification_transport(conf, url=broker.url(vhost))
-        for name, value in options.items():
+        for name, value in {"rabbit_qos_prefetch_count": PREFETCH, **options}.items():
             conf.set_override(name, value, group="oslo_messaging_rabbit")
         target = oslo_messaging.Target(exchange=EXCHANGE, topic=topic)
         self.server = oslo_messaging.get_notification_listener(self.transport, [target], [self], executor="threading")

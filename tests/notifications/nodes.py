@@ -73,9 +73,9 @@ class Node(servers.Service):
         """Sends one request, once. The status is 0 if there is no response."""
         return wire.Peer(self).attempt(wire.Request("alpha", method, path, headers or {}, body), PERSONAS["alpha"])
 
-    def create(self) -> str:
+    def create(self, **properties: str) -> str:
         """Creates an image and returns its ID."""
-        answer = self.send("POST", "/v2/images", {})
+        answer = self.send("POST", "/v2/images", properties)
         require(answer.status == 201, f"creating an image on {self.name}: {answer}")
         return answer.json()["id"]
 

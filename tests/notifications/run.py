@@ -19,6 +19,7 @@ sys.path.insert(1, str(Path(__file__).resolve().parents[1] / "differential"))
 import brokers
 import comparison
 import kills
+import refusals
 from broker import Broker
 from lab import Lab
 from waiting import Failure
@@ -35,6 +36,9 @@ SCENARIOS = {
         brokers.quorum_queues,
         brokers.existing_exchange,
         brokers.blocked_publisher,
+        refusals.full_queue,
+        refusals.oversized_events,
+        refusals.rabbitmq_4,
         comparison.same_events,
         kills.kill_sqlite,
         kills.kill_cluster,
@@ -65,7 +69,7 @@ def run_scenario(name: str, options: argparse.Namespace, broker: Broker) -> bool
             passed = False
             for node in lab.nodes:
                 print_tail(node.name, node.log())
-            print_tail("RabbitMQ", broker.log.read_text(errors="replace"))
+            print_tail("RabbitMQ", lab.broker.log.read_text(errors="replace"))
             traceback.print_exc(file=sys.stdout)
         signal.alarm(0)
     print(f"{name}: {'passed' if passed else 'FAILED'} in {time.monotonic() - begun:.0f} s", flush=True)
@@ -76,6 +80,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--node", type=Path, required=True, help="the glimpse binary")
     parser.add_argument("--work", type=Path, required=True, help="the work directory")
+    parser.add_argument("--rabbitmq-4", type=Path, help="a conda environment with RabbitMQ 4, for that scenario")
     parser.add_argument("--only", action="append", choices=SCENARIOS, help="run only this scenario (can be repeated)")
     parser.add_argument("--seed", type=int, default=random.getrandbits(32), help="the seed of the kill scenarios")
     parser.add_argument("--scale", type=int, default=1, help="multiplies the changes and faults of the kill scenarios")
@@ -88,11 +93,17 @@ def main() -> None:
     signal.signal(signal.SIGALRM, time_out)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
-    names = options.only or list(SCENARIOS)
+    names = options.only or [name for name in SCENARIOS if options.rabbitmq_4 or name != "rabbitmq-4"]
+    if options.rabbitmq_4:
+        options.rabbitmq_4 = options.rabbitmq_4.resolve()
+    elif "rabbitmq-4" in names:
+        parser.error("the scenario rabbitmq-4 needs --rabbitmq-4")
     with contextlib.closing(Broker(options.work / "broker", [*names, comparison.GLANCE_VHOST])) as broker:
         failed = [name for name in names if not run_scenario(name, options, broker)]
     for name in failed:
         arguments = f"--node {options.node} --work {options.work} --seed {options.seed} --scale {options.scale}"
+        if options.rabbitmq_4:
+            arguments += f" --rabbitmq-4 {options.rabbitmq_4}"
         print(f"FAILED. To repeat it: {sys.executable} {sys.argv[0]} {arguments} --only {name}")
     sys.exit(bool(failed))
 

@@ -9,7 +9,7 @@ use std::{io, time::Duration};
 use glimpse_config::NotificationsConfig;
 use glimpse_registry::events::Event;
 
-use self::session::Session;
+use self::session::{Confirmed, Session};
 use crate::Delivery;
 
 /// Why connecting or publishing to a broker failed.
@@ -27,6 +27,30 @@ enum Error {
     Rejected,
     #[error("no queue took a message; the queue will be declared again")]
     Unroutable,
+}
+
+impl Error {
+    /// Returns the reason that the broker gave for closing the channel or the connection.
+    fn reply_text(&self) -> Option<&str> {
+        if let Self::Amqp(error) = self
+            && let lapin::ErrorKind::ProtocolError(reply) = error.kind()
+        {
+            return Some(reply.get_message().as_str());
+        }
+        None
+    }
+
+    /// Returns true if the broker creates only durable queues, as RabbitMQ does from version 4.3 on.
+    fn requires_durable_queues(&self) -> bool {
+        self.reply_text()
+            .is_some_and(|text| text.contains("transient_nonexcl_queues"))
+    }
+
+    /// Returns the limit from RabbitMQ's `message size 70000 is larger than configured max size 65536`.
+    fn max_message_bytes(&self) -> Option<usize> {
+        let (_, sizes) = self.reply_text()?.split_once("message size ")?;
+        sizes.split_once("max size ")?.1.parse().ok()
+    }
 }
 
 /// Waits at most `limit` for an operation on a broker.
@@ -49,6 +73,7 @@ pub(crate) struct AmqpPublisher {
     /// The index of the broker to connect to next.
     next_broker: usize,
     session: Option<Session>,
+    confirmed: Confirmed,
 }
 
 impl AmqpPublisher {
@@ -57,6 +82,7 @@ impl AmqpPublisher {
             config: config.clone(),
             next_broker: 0,
             session: None,
+            confirmed: Confirmed::new(),
         }
     }
 
@@ -70,7 +96,17 @@ impl AmqpPublisher {
             Some(session) => session,
             None => self.connect().await?,
         };
-        if let Err(error) = session.publish(&self.config, events, delivery).await {
+        let published = session
+            .publish(&self.config, events, &mut self.confirmed, delivery)
+            .await;
+        if let Err(error) = published {
+            if error.requires_durable_queues() {
+                tracing::warn!(
+                    "the broker refuses transient queues, so durable ones are declared; set \
+                     notifications.amqp.durable_queues or quorum_queues to match the consumers"
+                );
+                self.config.amqp.durable_queues = true;
+            }
             let error = if session.is_blocked() {
                 Error::Blocked
             } else {

@@ -65,8 +65,26 @@ impl Destination {
 /// The progress of [`Destination::send`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Delivery {
-    /// The sequence number up to which all events have arrived or were filtered out. 0 if there are none.
+    /// The sequence number up to which all events have arrived or were skipped. 0 if there are none.
     pub position: u64,
     /// The number of events that have arrived.
     pub sent: u64,
+    /// The number of events that were dropped because the destination refuses their size.
+    #[doc(hidden)]
+    pub oversized: u64,
+}
+
+impl Delivery {
+    /// Gives up an event that `destination` will never accept, so that it does not hold up the later ones.
+    fn drop_oversized(&mut self, destination: &str, event: &Event) {
+        self.oversized += 1;
+        tracing::error!(
+            destination,
+            message_id = %event.id,
+            event_type = %event.event_type,
+            image.id = event.image.map(tracing::field::display),
+            payload_bytes = event.payload.len(),
+            "a notification was dropped because it exceeds the destination's size limit"
+        );
+    }
 }

@@ -1,12 +1,12 @@
-//! Formats an event as oslo.messaging's notification. The text depends only on the event and the publisher ID, so a
-//! retry sends the same bytes, from any node.
+//! Formats an event as oslo.messaging's notification.
 
 use glimpse_host::timestamp;
 use glimpse_registry::{events::Event, image::Timestamp};
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 /// Returns the message as JSON. Driver `messaging` and webhooks send it as it is.
-pub(crate) fn format_message(event: &Event, publisher_id: &str) -> String {
+pub(crate) fn format_message(event: &Event, publisher_id: &str, unique_id: Uuid) -> String {
     format!(
         concat!(
             r#"{{"message_id":"{}","publisher_id":{},"event_type":{},"priority":"{}","#,
@@ -18,7 +18,7 @@ pub(crate) fn format_message(event: &Event, publisher_id: &str) -> String {
         event.priority.as_str(),
         event.payload,
         format_time(event.time),
-        event.id.simple(),
+        unique_id.simple(),
     )
 }
 
@@ -50,7 +50,7 @@ mod tests {
             image: None,
             payload: r#""the store is full""#.to_owned(),
         };
-        let envelope = wrap_in_envelope(&format_message(&event, "a \"quoted\" host"));
+        let envelope = wrap_in_envelope(&format_message(&event, "a \"quoted\" host", event.id));
         let envelope: Value = serde_json::from_str(&envelope).unwrap();
         assert_eq!(envelope["oslo.version"], "2.0");
         let message: Value =

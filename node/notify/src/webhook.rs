@@ -15,6 +15,9 @@ use crate::{Delivery, message::format_message};
 /// After this time, [`Webhook::send`] starts no further request, so that the worker can record its progress.
 const MAX_SEND_TIME: Duration = Duration::from_secs(1);
 
+/// The status with which a receiver refuses a request for its size.
+const CONTENT_TOO_LARGE: u16 = 413;
+
 /// One webhook and its HTTP client.
 pub(crate) struct Webhook {
     config: WebhookConfig,
@@ -51,8 +54,7 @@ impl Webhook {
         let begun = Instant::now();
         for event in events {
             if self.config.wants(&event.event_type) {
-                self.post(event, &key).await?;
-                delivery.sent += 1;
+                self.post(event, &key, delivery).await?;
             }
             delivery.position = event.sequence;
             if begun.elapsed() >= MAX_SEND_TIME {
@@ -62,11 +64,14 @@ impl Webhook {
         Ok(())
     }
 
-    async fn post(&self, event: &Event, key: &hmac::Key) -> Result<(), String> {
-        let (id, body) = (
-            event.id.to_string(),
-            format_message(event, &self.publisher_id),
-        );
+    async fn post(
+        &self,
+        event: &Event,
+        key: &hmac::Key,
+        delivery: &mut Delivery,
+    ) -> Result<(), String> {
+        let id = event.id.to_string();
+        let body = format_message(event, &self.publisher_id, event.id);
         // The header has the time of this attempt, not of the event, because receivers reject old requests as replays.
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
@@ -84,12 +89,16 @@ impl Webhook {
         }
         let url = self.config.url.reveal();
         match self.outbound.post(url, headers, body, self.timeout).await {
-            Ok(()) => Ok(()),
-            Err(FetchError::Status(status)) => {
-                Err(format!("the receiver responded with status {status}"))
+            Ok(()) => delivery.sent += 1,
+            Err(FetchError::Status(CONTENT_TOO_LARGE)) => {
+                delivery.drop_oversized(self.name(), event)
             }
-            Err(error) => Err(error.cause()),
+            Err(FetchError::Status(status)) => {
+                return Err(format!("the receiver responded with status {status}"));
+            }
+            Err(error) => return Err(error.cause()),
         }
+        Ok(())
     }
 }
 

@@ -80,6 +80,21 @@ async fn events_arrive_in_order_with_a_signature() {
 }
 
 #[tokio::test]
+async fn an_event_that_is_too_large_for_a_webhook_is_dropped() {
+    let receiver = Receiver::start(Reply::Status(413)).await;
+    let node = setup(&receiver).start().await;
+    create(&node, "large").await;
+    node.wait_for_log("exceeds the destination's size limit")
+        .await;
+    receiver.set_reply(ACCEPT);
+    create(&node, "small").await;
+    assert_eq!(receiver.wait_for_events(1).await, ["image.create small"]);
+    wait_for_backlog(&node, 0.0).await;
+    assert_eq!(node.metric("notifications_oversized_total").await, 1.0);
+    assert_eq!(node.metric("notifications_sent_total").await, 1.0);
+}
+
+#[tokio::test]
 async fn an_event_is_retried_under_the_same_id_and_survives_a_kill_on_both_backends() {
     let database = Database::sqlite().migrated();
     for on_database in [false, true] {

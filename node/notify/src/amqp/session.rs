@@ -17,6 +17,7 @@ use lapin::{
     types::{AMQPValue, FieldTable, ShortString},
 };
 use rustls::ClientConfig;
+use uuid::Uuid;
 
 use super::{
     Error,
@@ -34,6 +35,10 @@ const PRECONDITION_FAILED: u16 = 406;
 /// The delivery mode of a message that a durable queue writes to disk.
 const PERSISTENT: u8 = 2;
 
+/// The sequence numbers and routing keys of the messages that a broker confirmed while it rejected others. A retry
+/// omits them, so that one full queue does not fill the others with duplicates.
+pub(super) type Confirmed = BTreeSet<(u64, ShortString)>;
+
 /// A connection to one broker, with a channel in confirm mode.
 pub(super) struct Session {
     /// The broker's host and port.
@@ -42,6 +47,8 @@ pub(super) struct Session {
     connection: Connection,
     /// The routing keys whose queues this session has declared.
     declared: BTreeSet<ShortString>,
+    /// The broker's size limit, which it reveals only when it refuses a message.
+    max_message_bytes: usize,
     _socket: SocketGuard,
 }
 
@@ -58,6 +65,7 @@ impl Session {
             channel,
             connection,
             declared: BTreeSet::new(),
+            max_message_bytes: usize::MAX,
             _socket: socket,
         })
     }
@@ -74,6 +82,7 @@ impl Session {
         &mut self,
         config: &NotificationsConfig,
         events: &[Event],
+        confirmed: &mut Confirmed,
         delivery: &mut Delivery,
     ) -> Result<(), Error> {
         // Declare first, because a declaration may replace the channel and lose its pending confirms.
@@ -85,21 +94,33 @@ impl Session {
             }
         }
         let mut rest = events;
-        while !rest.is_empty() {
+        while let Some(first) = rest.first() {
+            confirmed.retain(|(sequence, _)| *sequence >= first.sequence);
             let (window, later) = rest.split_at(count_distinct_images(rest));
-            self.publish_window(config, window).await?;
-            delivery.sent += window.len() as u64;
-            delivery.position = window.last().map_or(delivery.position, |it| it.sequence);
-            rest = later;
+            match self
+                .publish_window(config, window, confirmed, delivery)
+                .await
+            {
+                Ok(()) => rest = later,
+                Err(error) => {
+                    // Repeat the window only with a lower size limit. The broker has closed the channel.
+                    let limit = error.max_message_bytes();
+                    let limit = limit.filter(|limit| *limit < self.max_message_bytes);
+                    self.max_message_bytes = limit.ok_or(error)?;
+                    self.channel = within(config.timeout, open_channel(&self.connection)).await?;
+                }
+            }
         }
         Ok(())
     }
 
-    /// Sends all of `events`, and then waits for their confirms.
+    /// Sends all of `events`, and then waits for their confirms. Updates `delivery` only if none has failed.
     async fn publish_window(
         &self,
         config: &NotificationsConfig,
         events: &[Event],
+        confirmed: &mut Confirmed,
+        delivery: &mut Delivery,
     ) -> Result<(), Error> {
         // Without `mandatory`, the broker would confirm and discard messages after their queue was deleted.
         let options = BasicPublishOptions {
@@ -112,32 +133,52 @@ impl Session {
             .with_headers(FieldTable::default())
             .with_delivery_mode(PERSISTENT)
             .with_priority(0);
-        let bodies = Vec::from_iter(events.iter().map(|event| {
-            let message = format_message(event, &config.publisher_id);
-            match config.amqp.driver {
-                AmqpDriver::MessagingV2 => wrap_in_envelope(&message),
-                AmqpDriver::Messaging => message,
-            }
-        }));
-        let mut sending = Vec::new();
-        for (event, body) in events.iter().zip(&bodies) {
+        let mut messages = Vec::new();
+        let mut oversized = Vec::new();
+        for event in events {
             for key in routing_keys(&config.amqp, event) {
-                sending.push(self.channel.basic_publish(
-                    ShortString::truncated(config.amqp.exchange.as_str()),
-                    key,
-                    options,
-                    body.as_bytes(),
-                    properties.clone(),
-                ));
+                let body = format_body(config, event);
+                if body.len() > self.max_message_bytes {
+                    oversized.push(event);
+                    break;
+                }
+                if !confirmed.contains(&(event.sequence, key.clone())) {
+                    messages.push((event.sequence, key, body));
+                }
             }
         }
+        let mut sending = Vec::new();
+        for (_, key, body) in &messages {
+            sending.push(self.channel.basic_publish(
+                ShortString::truncated(config.amqp.exchange.as_str()),
+                key.clone(),
+                options,
+                body.as_bytes(),
+                properties.clone(),
+            ));
+        }
         // Publish concurrently, so that lapin can write many messages to the socket with one system call.
-        for confirm in within(config.timeout, try_join_all(sending)).await? {
+        let confirms = within(config.timeout, try_join_all(sending)).await?;
+        let mut is_rejected = false;
+        let mut accepted = Vec::new();
+        for (confirm, (sequence, key, _)) in confirms.into_iter().zip(&messages) {
             match within(config.timeout, confirm).await? {
-                Confirmation::Ack(None) => {}
-                Confirmation::Ack(Some(_)) => return Err(Error::Unroutable),
-                Confirmation::Nack(_) | Confirmation::NotRequested => return Err(Error::Rejected),
+                Confirmation::Ack(None) => accepted.push((*sequence, key.clone())),
+                // A returned message has no delivery tag, so it may belong to any confirm of this window.
+                Confirmation::Ack(Some(_)) | Confirmation::Nack(Some(_)) => {
+                    return Err(Error::Unroutable);
+                }
+                Confirmation::Nack(None) | Confirmation::NotRequested => is_rejected = true,
             }
+        }
+        if is_rejected {
+            confirmed.extend(accepted);
+            return Err(Error::Rejected);
+        }
+        delivery.sent += (events.len() - oversized.len()) as u64;
+        delivery.position = events.last().map_or(delivery.position, |it| it.sequence);
+        for event in oversized {
+            delivery.drop_oversized(AmqpConfig::NAME, event);
         }
         Ok(())
     }
@@ -149,6 +190,18 @@ impl Session {
             config.durable_queues || config.quorum_queues,
             config.auto_delete,
         );
+        // The queue comes first. If the broker refuses it as transient, no transient exchange is left behind that
+        // would conflict with the consumers' durable one.
+        let options = QueueDeclareOptions {
+            durable,
+            auto_delete,
+            ..QueueDeclareOptions::default()
+        };
+        let declared = self
+            .channel
+            .queue_declare(key.clone(), options, queue_arguments(config))
+            .await;
+        self.accept_existing(declared.map(drop)).await?;
         let options = ExchangeDeclareOptions {
             durable,
             auto_delete,
@@ -164,16 +217,6 @@ impl Session {
             )
             .await;
         self.accept_existing(declared).await?;
-        let options = QueueDeclareOptions {
-            durable,
-            auto_delete,
-            ..QueueDeclareOptions::default()
-        };
-        let declared = self
-            .channel
-            .queue_declare(key.clone(), options, queue_arguments(config))
-            .await;
-        self.accept_existing(declared.map(drop)).await?;
         let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
         self.channel
             .queue_bind(key.clone(), exchange, key.clone(), options, arguments)
@@ -202,6 +245,16 @@ async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
         .confirm_select(ConfirmSelectOptions::default())
         .await?;
     Ok(channel)
+}
+
+/// Formats one message with a new `_unique_id`. An oslo.messaging listener never acknowledges a message that repeats a
+/// recent one, and stalls once such messages fill its prefetch window.
+fn format_body(config: &NotificationsConfig, event: &Event) -> String {
+    let message = format_message(event, &config.publisher_id, Uuid::new_v4());
+    match config.amqp.driver {
+        AmqpDriver::MessagingV2 => wrap_in_envelope(&message),
+        AmqpDriver::Messaging => message,
+    }
 }
 
 /// Returns the event's routing key for each topic, such as `notifications.info`.
