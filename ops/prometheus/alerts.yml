@@ -193,7 +193,9 @@ groups:
           runbook: docs/runbooks.md#glimpsenotificationsdelayed
 
       - alert: GlimpseNotificationsDropped
-        expr: increase(notifications_dropped_total{job="glimpse-node"}[1h]) > 0
+        expr: >-
+          increase(notifications_dropped_total{job="glimpse-node"}[1h]) > 0
+          or increase(notifications_oversized_total{job="glimpse-node"}[1h]) > 0
         labels: {severity: critical}
         annotations:
           summary: Notifications for {{ $labels.destination }} were dropped.

@@ -239,6 +239,9 @@ metrics! {
         "Age of the oldest event that waits for delivery to a destination. Every node reports the same value";
     pub notifications_dropped: Family<DestinationLabel, Counter> = "notifications_dropped_total",
         "Events that a destination will never get because the backlog was full. Every node reports the same value";
+    #[doc(hidden)]
+    pub notifications_oversized: Family<DestinationLabel, Counter> = "notifications_oversized_total",
+        "Events that this node has dropped because a destination refused their size";
     pub notifications_sent: Family<DestinationLabel, Counter> = "notifications_sent_total",
         "Events that this node has delivered to a destination";
     pub notifications_failures: Family<DestinationLabel, Counter> = "notifications_failures_total",

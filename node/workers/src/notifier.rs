@@ -114,6 +114,10 @@ impl Notifier {
             .notifications_sent
             .get_or_create(&self.label)
             .inc_by(delivery.sent);
+        metrics
+            .notifications_oversized
+            .get_or_create(&self.label)
+            .inc_by(delivery.oversized);
         if let Some(Err(cause)) = result {
             metrics
                 .notifications_failures

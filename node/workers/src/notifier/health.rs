@@ -54,6 +54,7 @@ pub fn observe_backlog(services: &Services) {
         counter.inner().store(dropped, Ordering::Relaxed);
         // Create the worker's counters too, so that a rate over them includes the first event.
         drop(metrics.notifications_sent.get_or_create(&label));
+        drop(metrics.notifications_oversized.get_or_create(&label));
         drop(metrics.notifications_failures.get_or_create(&label));
     }
 }
