@@ -90,7 +90,8 @@ def test_a_first_lazy_boot_fails_or_falls_back(admin, host, outage):
         server = user.create_server(image)
         status = server.wait_for("ACTIVE", "ERROR", seconds=60)["status"]
         print(f"the first server is {status}")
-        eventually("the link is gone", lambda: not host.cache_entry(image).is_symlink(), 60)
+        entry = host.cache_entry(image)
+        eventually("Nova finds no lazy image", lambda: not (entry.is_symlink() and entry.exists()), 60)
         if status == "ERROR":
             server = user.create_server(image)
         server.wait_for_boot(host)
