@@ -8,10 +8,16 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout, timeout_at},
+};
 
 /// The period over which a refused client must keep up `limits.upload_min_rate`.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
+
+/// The drains that may last longer than one `RATE_WINDOW`. Refused callers must not be able to occupy all connections.
+static LONG_DRAINS: Semaphore = Semaphore::const_new(32);
 
 /// The size and time limits for draining an unwanted request body.
 #[derive(Clone, Copy)]
@@ -50,8 +56,14 @@ impl DrainLimits {
                 }
             }
         };
+        let permit = LONG_DRAINS.try_acquire();
+        let time = if permit.is_ok() {
+            self.time
+        } else {
+            self.time.min(RATE_WINDOW)
+        };
         // On timeout the body is dropped, which closes the connection.
-        drop(timeout(self.time, reading).await);
+        drop(timeout(time, reading).await);
     }
 }
 
@@ -62,9 +74,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_steady_client_is_drained_to_its_end_and_a_trickling_one_is_dropped() {
+    async fn only_a_limited_number_of_steady_clients_is_drained_to_the_end() {
         let limits = DrainLimits::from_limits(&glimpse_config::Limits::default());
-        for (bytes_per_second, seconds) in [(1 << 20, 100), (10, 5)] {
+        for (bytes_per_second, other_drains, seconds) in
+            [(1 << 20, 0, 100), (10, 0, 5), (1 << 20, 32, 5)]
+        {
+            let _others = LONG_DRAINS.try_acquire_many(other_drains).unwrap();
             let pieces = stream::iter(0..100).then(move |_| async move {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 Ok::<_, std::io::Error>(vec![0_u8; bytes_per_second])

@@ -17,6 +17,8 @@ const MAX_SEND_TIME: Duration = Duration::from_secs(1);
 
 /// The status with which a receiver refuses a request for its size.
 const CONTENT_TOO_LARGE: u16 = 413;
+/// A receiver that calls a smaller event too large is misconfigured, and would lose all events if they were dropped.
+const MIN_OVERSIZED_BYTES: usize = 16 << 10;
 
 /// One webhook and its HTTP client.
 pub(crate) struct Webhook {
@@ -87,10 +89,11 @@ impl Webhook {
             let value = HeaderValue::try_from(value).map_err(|error| error.to_string())?;
             headers.insert(name, value);
         }
+        let is_large = body.len() > MIN_OVERSIZED_BYTES;
         let url = self.config.url.reveal();
         match self.outbound.post(url, headers, body, self.timeout).await {
             Ok(()) => delivery.sent += 1,
-            Err(FetchError::Status(CONTENT_TOO_LARGE)) => {
+            Err(FetchError::Status(CONTENT_TOO_LARGE)) if is_large => {
                 delivery.drop_oversized(self.name(), event)
             }
             Err(FetchError::Status(status)) => {

@@ -83,7 +83,9 @@ async fn events_arrive_in_order_with_a_signature() {
 async fn an_event_that_is_too_large_for_a_webhook_is_dropped() {
     let receiver = Receiver::start(Reply::Status(413)).await;
     let node = setup(&receiver).start().await;
-    create(&node, "large").await;
+    node.client()
+        .create_queued(json!({"name": "large", "notes": "x".repeat(20_000)}))
+        .await;
     node.wait_for_log("exceeds the destination's size limit")
         .await;
     receiver.set_reply(ACCEPT);

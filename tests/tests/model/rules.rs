@@ -205,6 +205,10 @@ impl Model {
     }
 
     /// Records that the node has restarted.
+    #[allow(
+        dead_code,
+        reason = "the soak test shares this file, and restarts no node"
+    )]
     pub(crate) fn record_restart(&mut self) {
         self.deleted_before_restart = self.deleted.keys().cloned().collect();
     }

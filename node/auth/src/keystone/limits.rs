@@ -107,8 +107,11 @@ impl Keystone {
         }
         if self.limits_endpoint.is_some() {
             let path = format!("/endpoints?service_id={}", url_encode(&service.id));
-            let found: Endpoints = self.read(&self.system_token, &path).await?;
-            service.endpoints = found.endpoints;
+            let found: Result<Endpoints, _> = self.read(&self.system_token, &path).await;
+            // An account that may not list endpoints gets the limits of all regions.
+            if !matches!(found, Err(Error::Refused(_))) {
+                service.endpoints = found?.endpoints;
+            }
         }
         let region = common_region(&service.endpoints).unwrap_or_default();
         Ok((service.id, region))

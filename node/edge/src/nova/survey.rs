@@ -32,11 +32,12 @@ impl Disks {
             .is_none_or(|disks| disks.contains_key(&entry_name(id)))
     }
 
-    /// Returns true if an instance has its own link to the file, which it needs whatever becomes of the entry.
+    /// Returns true if an instance may have its own link to the file, which it needs whatever becomes of the entry.
     fn link_to(&self, name: ImageName) -> bool {
         self.0
             .as_ref()
-            .is_ok_and(|disks| disks.contains_key(&name.to_string()))
+            .ok()
+            .is_none_or(|disks| disks.contains_key(&name.to_string()))
     }
 
     /// Returns true if no disk can expect the image's entry in another format than `offer` has.

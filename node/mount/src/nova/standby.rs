@@ -11,7 +11,7 @@ use std::{
     io::{self, IoSlice, IoSliceMut},
     mem::MaybeUninit,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
-    process::{Child, Command},
+    process::{Child, Command, Stdio},
     sync::Arc,
     thread,
     time::Duration,
@@ -172,8 +172,13 @@ impl Process {
             None,
         )?;
         sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(SEND_TIMEOUT))?;
-        let child = command.stdin(theirs).spawn()?;
-        Ok(Self { child, socket })
+        let child = command.stdin(theirs).spawn();
+        // This closes the child's end here, so that a send to a dead child fails.
+        command.stdin(Stdio::null());
+        Ok(Self {
+            child: child?,
+            socket,
+        })
     }
 
     fn send_file(&self, handle: u64, inode: u64, image: &LazyImage) -> io::Result<()> {

@@ -15,7 +15,7 @@ use glimpse_mount::{
     wire::{self, Answer, MESSAGE_LEN, OPEN_LEN, Request},
 };
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest},
     net::TcpStream,
     task::JoinSet,
     time::{Instant, sleep, timeout},
@@ -98,7 +98,7 @@ pub(super) async fn serve(
         opened = image.open() => opened,
         never = report_progress(&image) => match never {},
         // During an outage, abandoned opens would otherwise use up the connections.
-        () = closed_without_request(&stream, &image) => return Ok(()),
+        () = wait_until_closed(&stream, &image) => return Ok(()),
     };
     let Ok(filler) = opened else {
         return stream.write_all(&Answer::Refused.encode()).await;
@@ -113,7 +113,8 @@ async fn report_progress(image: &LazyImage) -> Infallible {
     let nova = &image.shared.nova;
     let began = Instant::now();
     let waits_for_hash = nova.plane.config.edge.unverified == Unverified::Hold;
-    while waits_for_hash || began.elapsed() < MAX_OPEN_EXTENSION {
+    // The mount gives an image that was used before a longer time by itself.
+    while !image.is_reserved() && (waits_for_hash || began.elapsed() < MAX_OPEN_EXTENSION) {
         let before = nova.plane.metrics.edge_link.get();
         sleep(PROGRESS_INTERVAL).await;
         if nova.plane.metrics.edge_link.get() - before >= MIN_PROGRESS_BYTES {
@@ -126,12 +127,28 @@ async fn report_progress(image: &LazyImage) -> Infallible {
     std::future::pending().await
 }
 
-/// Returns when the mount closes the connection, unless it has sent a request before that.
-async fn closed_without_request(stream: &TcpStream, image: &LazyImage) {
-    let mut byte = [0];
-    if matches!(stream.peek(&mut byte).await, Ok(1)) {
-        image.shared.waits.track(std::future::pending::<()>()).await;
+/// Returns when the mount closes the connection. Its requests stay in the socket, and a needed chunk counts as a wait.
+async fn wait_until_closed(stream: &TcpStream, image: &LazyImage) {
+    let mut messages = vec![[0; MESSAGE_LEN]; MAX_NEEDED_CHUNKS];
+    let is_need =
+        |message: &[u8; MESSAGE_LEN]| matches!(Request::decode(*message), Ok(Request::Need(_)));
+    while stream.peek(messages.as_flattened_mut()).await.is_ok()
+        && !messages.iter().any(is_need)
+        && is_open(stream).await
+    {
+        sleep(PROGRESS_INTERVAL).await;
     }
+    let closed = async {
+        while is_open(stream).await {
+            sleep(PROGRESS_INTERVAL).await;
+        }
+    };
+    image.shared.waits.track(closed).await;
+}
+
+async fn is_open(stream: &TcpStream) -> bool {
+    let ready = stream.ready(Interest::READABLE).await;
+    ready.is_ok_and(|ready| !ready.is_read_closed())
 }
 
 /// Answers requests for the chunks of an image. `filler` is `None` if the image is complete.

@@ -7,10 +7,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use glimpse_mount::{
-    chunk_map::{self, ChunkMap, ChunkState, MapState},
-    layout::ImageName,
-};
+use glimpse_mount::chunk_map::{self, ChunkMap, ChunkState, MapState};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
