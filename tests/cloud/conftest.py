@@ -17,6 +17,12 @@ def pytest_collection_modifyitems(config, items):
         items[:] = [item for item in items if not item.get_closest_marker("full")]
 
 
+def pytest_runtest_logreport(report):
+    """Shows a failure at once, because the remaining scenarios take many minutes."""
+    if report.failed:
+        print(f"\n{report.longreprtext}")
+
+
 def pytest_make_parametrize_id(val):
     return val.name if isinstance(val, Host) else None
 

@@ -174,7 +174,7 @@ class Host(Machine):
         self.start("mount")
         self.wait_for("mount", self.view_device)
         self.start("edge")
-        self.wait_for_port("edge", 9292)
+        self.wait_for("edge", self.status)
         self.wait_for("edge", lambda: self.status()["nova"]["mounted"] and not self.is_offline())
 
     def stop_mount(self):
@@ -190,7 +190,8 @@ class Host(Machine):
         return found and found[1]
 
     def status(self):
-        return json.loads(self.run("glimpse edge status -c /etc/glimpse/edge.toml -o json", check=False))["edge"]
+        """Returns the edge's status, or None while the edge is starting."""
+        return json.loads(self.run("glimpse edge status -c /etc/glimpse/edge.toml -o json", check=False)).get("edge")
 
     def is_offline(self):
         return self.status()["offline_seconds"] is not None

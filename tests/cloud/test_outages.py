@@ -138,8 +138,7 @@ def test_a_reading_guest_survives_kills_of_the_mount_and_the_edge(admin, host):
             for _ in range(KILLS):
                 mount = kill_mount(mount)
                 host.stop("edge")
-                host.start("mount", "edge")
-                host.wait_for_port("edge", 9292)
+                host.start_glimpse()
 
         # The guest still reads through the mount once the link has become a file.
         host.configure(edge_nova='completion_delay = "0s"')
