@@ -170,7 +170,10 @@ mod tests {
         assert_eq!(required, ["lint-code", "lint-links", "released"]);
         assert_eq!(names(&order, Priority::FailedLastTime), ["soak"]);
         let changed = names(&order, Priority::Changed);
-        assert_eq!(changed, ["site", "lint-docs", "edge", "boot", "nova"]);
+        assert_eq!(
+            changed,
+            ["site", "lint-docs", "edge", "boot", "nova", "cloud"]
+        );
         assert_eq!(names(&order, Priority::Rotation)[..2], ["fuzz", "chaos"]);
     }
 

@@ -140,7 +140,8 @@ async fn unsuitable_images_are_left_to_nova() {
     let data = compressible(4 * MIB, 1);
     let mut bad_table = to_qcow2(&data, "-c").to_vec();
     let entry = l2_entry(&bad_table, 3 * MIB);
-    bad_table[entry..entry + 8].copy_from_slice(&(1_u64 << 40).to_be_bytes());
+    // The offset is not aligned to a cluster. One past the end of the file would already fail the upload.
+    bad_table[entry..entry + 8].copy_from_slice(&0x5_0200_u64.to_be_bytes());
     for (image, reason) in [
         (to_qcow2(&data, "-o extended_l2=on"), "extended L2"),
         (to_qcow2(&data, "-o cluster_size=2M"), "above 1 MiB"),
