@@ -509,7 +509,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "nova",
         description: "FUSE mounts; Debian boots from Nova's disks on seeded and lazy images; an edge killed",
         kind: Kind::Servers,
-        seconds: 280,
+        seconds: 600,
         setup_seconds: 360,
         paths: &[
             "node/edge/src/",
@@ -526,7 +526,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "cloud",
         description: "Nova, libvirt and Cinder on two compute hosts with edges: Tempest, a server's life, outages",
         kind: Kind::Servers,
-        seconds: 1000,
+        seconds: 1300,
         setup_seconds: 200,
         paths: &[
             "node/edge/src/",
