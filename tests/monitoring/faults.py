@@ -65,7 +65,13 @@ def fail_store(lab: Lab) -> None:
 
 def fill_disk(lab: Lab) -> None:
     filler = lab.directory / "node-2/filler"
-    fill(filler)
+
+    # The cache gives its space back, so the disk must be filled more than once.
+    def stays_full() -> bool:
+        fill(filler)
+        return bool(prometheus.query('ALERTS{alertname="GlimpseNodeNotReady", alertstate="firing"}'))
+
+    wait_until(stays_full, "the registry has no room")
     for alert in ("GlimpseDiskFull", "GlimpseDiskSpaceLow", "GlimpseNodeNotReady"):
         expect_alert(alert, 'instance="127.0.0.2:9295"')
     assert len(prometheus.query('ALERTS{alertname="GlimpseDiskFull"}')) == 1

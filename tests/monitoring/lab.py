@@ -51,8 +51,8 @@ def mount_tmpfs(path: Path, size: str) -> None:
 
 
 def fill(filler: Path) -> None:
-    """Writes a file until its file system is full."""
-    with filler.open("wb", buffering=0) as file:
+    """Extends a file until its file system is full."""
+    with filler.open("ab", buffering=0) as file:
         try:
             while True:
                 file.write(bytes(1 << 20))
