@@ -173,8 +173,10 @@ def upgrade(debian: Debian, deb: Path) -> None:
 
 
 def configure_from_nova(debian: Debian) -> None:
+    # nspawn covers the kernel's boot ID, except in the edge's private /proc. The edge and the mount must see the same.
     debian.run("""
         systemctl disable --now glimpse-edge glimpse-mount
+        while mountpoint -q /proc/sys/kernel/random/boot_id; do umount /proc/sys/kernel/random/boot_id; done
         chgrp glimpse /etc/glimpse/edge.toml
         sed -i /^instances_path/d /etc/glimpse/edge.toml
         install -d -o nova -g nova /srv/nova/instances
@@ -184,6 +186,17 @@ def configure_from_nova(debian: Debian) -> None:
     """)
     read_cache = READ_CACHE.replace("/var/lib", "/srv")
     wait_until(lambda: debian.run(read_cache) == "", "the edge and the mount find Nova's directory in nova.conf")
+
+
+def kill_mount(debian: Debian) -> None:
+    """The open file survives both the kill and systemd's restart of the unit."""
+    debian.run("""
+        image=$(echo /srv/nova/instances/.glimpse/view/*)
+        exec 3< "$image"
+        systemctl kill --kill-whom=main --signal=KILL glimpse-mount
+        until [ "$(systemctl show --value -p NRestarts glimpse-mount)" = 1 ] && [ -e "$image" ]; do sleep 0.1; done
+        dd iflag=direct bs=1M <&3 | cmp - disk.raw
+    """)
 
 
 def remove(debian: Debian) -> None:
@@ -213,6 +226,7 @@ def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> N
         packages.build("--format", "deb", "--revision", "2", output="newer")
         upgrade(debian, packages.find("*.deb", "newer"))
         configure_from_nova(debian)
+        kill_mount(debian)
         remove(debian)
 
 

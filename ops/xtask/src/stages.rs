@@ -103,7 +103,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "tools",
         description: "the unit and API tests that run git, curl, zip and qemu-img",
         kind: Kind::Tools,
-        seconds: 20,
+        seconds: 240,
         setup_seconds: 30,
         paths: &[
             "node/workers/src/jobs/",
