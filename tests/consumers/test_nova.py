@@ -75,7 +75,15 @@ def test_a_member_boots_from_a_copy_on_write_clone(cloud, alice, visible_image, 
     assert filecmp.cmp(tmp_path / "disk", cloud.raw, shallow=False)
 
 
-def test_an_image_cannot_be_deleted_until_its_clone_is_gone(alice):
+def test_a_format_2_clone_outlasts_its_image(cloud, alice, tmp_path):
+    image, disk = alice.upload("cloned"), f"{cloud.ceph['disks']}/{uuid.uuid4()}"
+    cloud.rbd("clone", "--rbd-default-clone-format=2", f"{cloud.ceph['images']}/{image}@snap", disk)
+    API.delete(context_of(alice), image)
+    cloud.rbd("export", disk, tmp_path / "disk")
+    assert filecmp.cmp(tmp_path / "disk", cloud.raw, shallow=False)
+
+
+def test_an_image_cannot_be_deleted_until_its_format_1_clone_is_gone(alice):
     image, disk = alice.upload("in use"), new_disk()
     disk.clone(context_of(alice), image)
     with pytest.raises(exception.ImageDeleteConflict):

@@ -135,3 +135,29 @@ async fn a_cluster_reads_an_object_that_was_named_once() {
     client.remove(&id).await.expect(204);
     s3.wait_until_empty().await;
 }
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn format_2_clones_do_not_prevent_deleting_an_image_or_its_copy() {
+    let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
+    let node = setup([&rbd]).start().await;
+    let client = node.client();
+    for collection in ["/v2/images", "/v2/stores/rbd"] {
+        let data = random_bytes(MIB, rand::random());
+        let id = import_to_all_stores(&client, &data).await;
+        let disk = format!("{}/{id}", vms.name);
+        let snapshot = format!("{}/{id}@snap", rbd.name);
+        tool(&format!(
+            "rbd clone {snapshot} {disk} --rbd-default-clone-format 2"
+        ))
+        .await;
+        client
+            .delete(&format!("{collection}/{id}"))
+            .await
+            .expect(204);
+        rbd.wait_for_objects_of(&id, false).await;
+        let file = node.folder().join(&id);
+        tool(&format!("rbd export {disk} {}", file.display())).await;
+        assert!(std::fs::read(file).unwrap() == data);
+    }
+}

@@ -83,6 +83,7 @@ functions! {
     fn rbd_close(Handle) -> c_int;
     fn rbd_get_block_name_prefix(Handle, *mut u8, usize) -> c_int;
     fn rbd_get_size(Handle, *mut u64) -> c_int;
+    fn rbd_get_op_features(Handle, *mut u64) -> c_int;
     fn rbd_resize(Handle, u64) -> c_int;
     fn rbd_flush(Handle) -> c_int;
     fn rbd_metadata_get(Handle, CStrPtr, *mut u8, *mut usize) -> c_int;
@@ -107,7 +108,10 @@ const FEATURES_SET: c_int = 8;
 const DATA_POOL: c_int = 10;
 const LAYERING: u64 = 1;
 
-/// Buffer size, in bytes, for an ID or an ownership mark.
+/// The value of `RBD_OPERATION_FEATURE_CLONE_PARENT`.
+const CLONE_PARENT: u64 = 1;
+
+/// Buffer size, in bytes, for an ID, an ownership mark or the value of an option.
 const STRING_BUFFER_BYTES: usize = 512;
 
 impl Ceph {
@@ -436,6 +440,14 @@ impl Image {
             listed if is_buffer_too_small(listed) => Ok(true),
             listed => check_errno(listed).map(|()| false),
         }
+    }
+
+    /// Returns true if any snapshot of the image has clones of format 2.
+    pub(super) fn has_format_2_clones(&self) -> io::Result<bool> {
+        let mut features = 0;
+        // SAFETY: the handle is live, and the output pointer is valid.
+        check_errno(unsafe { (self.ceph.rbd_get_op_features)(self.handle, &raw mut features) })?;
+        Ok(features & CLONE_PARENT != 0)
     }
 
     /// Starts a read immediately, before the future is polled. The result is short at the end of the image.

@@ -78,8 +78,17 @@ pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Resul
     Ok(())
 }
 
+/// Returns true if the snapshot that `image` was opened at has clones, all of format 1, which prevent its removal.
+///
+/// librbd lists clones without their format. If there are clones of both formats, only the attempt to unprotect the
+/// snapshot reveals those of format 1.
+pub(super) fn has_only_format_1_clones(image: &Image) -> io::Result<bool> {
+    Ok(!image.has_format_2_clones()? && image.has_clones()?)
+}
+
 /// Removes an image and its snapshot `snapshot`, resuming an interrupted earlier removal. Fails with `EBUSY` while the
-/// image has clones or is being written. An image with other snapshots is moved to the trash, where they remain usable.
+/// image has clones of format 1 or is being written. An image with clones of format 2 or with other snapshots is moved
+/// to the trash, where they remain usable.
 ///
 /// Calls `is_wanted` before each destructive step, and fails with `ECANCELED` if it returns false. A librbd call can
 /// outlast the caller's timeout and its lease on the key, and by then the name may belong to a new image.
@@ -94,8 +103,8 @@ pub(super) fn remove(
     if let Some(image) = ignore_missing(pool.open_writable(name))?
         && image.has_snapshot(snapshot)?
     {
-        // Snapshot protection covers only format 1 clones, so check for clones explicitly.
-        if pool.open_read_only(name, Some(snapshot))?.has_clones()? {
+        // Unprotecting would fail too, but the snapshot could not be cloned during the attempt.
+        if has_only_format_1_clones(&pool.open_read_only(name, Some(snapshot))?)? {
             return Err(Errno::BUSY.into());
         }
         check_wanted()?;

@@ -12,6 +12,7 @@ mod tests;
 mod write;
 
 use std::{
+    io,
     ops::{Range, RangeInclusive},
     sync::Arc,
 };
@@ -25,6 +26,7 @@ use futures_util::{
 pub use self::config::Config;
 use self::{
     client::{Client, Session},
+    ffi::Image,
     location::{Location, SNAPSHOT},
     write::RbdWrite,
 };
@@ -67,6 +69,15 @@ impl RbdStore {
             true => Ok((session, location)),
             false => Err(StoreError::BadLocation),
         }
+    }
+
+    /// Returns true if the location's snapshot exists and passes `test`.
+    async fn test_snapshot(&self, url: &str, test: fn(&Image) -> io::Result<bool>) -> Result<bool> {
+        let (session, location) = self.resolve(url).await?;
+        let query = session.run(move |pool| {
+            test(&pool.open_read_only(&location.image, location.snapshot().or(Some(SNAPSHOT)))?)
+        });
+        Ok(query.await.optional()?.unwrap_or(false))
     }
 
     fn url(&self, key: &str) -> Result<String> {
@@ -151,12 +162,12 @@ impl Store for RbdStore {
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
-        let (session, location) = self.resolve(url).await?;
-        let query = session.run(move |pool| {
-            pool.open_read_only(&location.image, location.snapshot().or(Some(SNAPSHOT)))?
-                .has_clones()
-        });
-        Ok(query.await.optional()?.unwrap_or(false))
+        self.test_snapshot(url, Image::has_clones).await
+    }
+
+    async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
+        self.test_snapshot(url, images::has_only_format_1_clones)
+            .await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {

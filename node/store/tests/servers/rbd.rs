@@ -39,9 +39,37 @@ async fn an_image_grows_to_its_size_in_objects_as_configured_and_a_thin_one_has_
     }
 }
 
+async fn clone_image(pool: &Pool, name: &str, format: u8) {
+    let clone =
+        format!("rbd clone $POOL/image@snap $POOL/{name} --rbd-default-clone-format {format}");
+    pool.run(&clone).await;
+}
+
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
+async fn format_2_clones_keep_their_data_after_the_image_is_deleted() {
+    let pool = Pool::new().await;
+    let store = pool.store();
+    let data = sample(MIB, 0);
+    let url = upload(&*store, "image", &data).await.unwrap();
+    clone_image(&pool, "disk", 2).await;
+    assert!(store.has_clones(&url).await.unwrap());
+    assert!(!store.clones_prevent_deletion(&url).await.unwrap());
+
+    store.delete(&url).await.unwrap();
+    fails!(store.stat(&url), StoreError::NotFound);
+    assert_eq!(store.attempts(Some("image")).await.unwrap(), []);
+    upload(&*store, "image", &sample(9, 0)).await.unwrap();
+    store.delete(&url).await.unwrap();
+    assert_has(&*store, "rbd://disk", &data).await;
+
+    pool.run("rbd rm $POOL/disk; rbd trash purge $POOL").await;
+    pool.assert_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_format_1_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
     let pool = Pool::new().await;
     let (store, data) = (pool.store(), sample(MIB, 0));
     let url = upload(&*store, "image", &data).await.unwrap();
@@ -54,18 +82,20 @@ async fn a_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
         store.delete(&url.replace(fsid.trim(), "other")),
         StoreError::BadLocation
     );
-    for format in [1, 2] {
-        assert!(!store.has_clones(&url).await.unwrap());
-        let clone = "rbd clone $POOL/image@snap $POOL/disk --rbd-default-clone-format";
-        pool.run(&format!("{clone} {format}")).await;
-        assert!(store.has_clones(&url).await.unwrap());
-        fails!(store.delete(&url), StoreError::InUse);
-        assert_has(&*store, &url, &data).await;
-        // The clone inherits the metadata of our upload and has no snapshot, but must not be taken for an unfinished
-        // upload.
-        assert_eq!(store.attempts(None).await.unwrap(), []);
-        pool.run("rbd rm $POOL/disk").await;
-    }
+    assert!(!store.has_clones(&url).await.unwrap());
+    clone_image(&pool, "disk", 1).await;
+    assert!(store.has_clones(&url).await.unwrap());
+    assert!(store.clones_prevent_deletion(&url).await.unwrap());
+    fails!(store.delete(&url), StoreError::InUse);
+    clone_image(&pool, "newer", 2).await;
+    fails!(store.delete(&url), StoreError::InUse);
+    assert_has(&*store, &url, &data).await;
+    // A clone inherits the metadata of our upload and has no snapshot, but must not be taken for an unfinished upload.
+    assert_eq!(store.attempts(None).await.unwrap(), []);
+    pool.run("rbd rm $POOL/newer").await;
+    assert!(store.clones_prevent_deletion(&url).await.unwrap());
+    pool.run("rbd rm $POOL/disk").await;
+    assert!(!store.has_clones(&url).await.unwrap());
     pool.run("rbd snap create $POOL/image@backup").await;
     store.delete(&url).await.unwrap();
     assert_eq!(pool.run("rbd ls $POOL").await, "");
