@@ -27,6 +27,8 @@ use libloading::Library;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
+use super::keyring;
+
 /// An opaque library handle: `rados_t`, `rados_ioctx_t`, `rbd_image_t`, `rbd_image_options_t` or `rbd_completion_t`.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
@@ -62,6 +64,7 @@ functions! {
     fn rados_create(*mut Handle, CStrPtr) -> c_int;
     fn rados_conf_read_file(Handle, CStrPtr) -> c_int;
     fn rados_conf_set(Handle, CStrPtr, CStrPtr) -> c_int;
+    fn rados_conf_get(Handle, CStrPtr, *mut u8, usize) -> c_int;
     fn rados_connect(Handle) -> c_int;
     fn rados_cluster_fsid(Handle, *mut u8, usize) -> c_int;
     fn rados_shutdown(Handle);
@@ -215,13 +218,22 @@ impl Pool {
             }
             let connected = (ceph.rados_connect)(cluster);
             skip_destructors();
-            at("connecting to Ceph with the keyring", connected)?;
+            check_errno(connected)
+                .map_err(|error| (keyring::describe_failure(&pool, &error), error))?;
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
             at("opening the Ceph pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.
             (ceph.rados_set_pool_full_try)(pool.io);
             Ok(pool)
         }
+    }
+
+    /// Returns the value of a Ceph option, with variables such as `$name` expanded.
+    pub(super) fn option(&self, name: &CStr) -> io::Result<String> {
+        // SAFETY: the handle is live, the name outlives the call, and the buffer is passed with its true length.
+        read_c_string(|buffer| unsafe {
+            (self.ceph.rados_conf_get)(self.cluster, name.as_ptr(), buffer, STRING_BUFFER_BYTES)
+        })
     }
 
     /// Returns the cluster's ID.

@@ -5,6 +5,7 @@ mod client;
 mod config;
 mod ffi;
 mod images;
+mod keyring;
 mod location;
 mod read;
 #[cfg(test)]

@@ -294,3 +294,31 @@ async fn what_is_left_of_an_image_that_was_half_made_is_found_and_frees_its_key(
         pool.assert_empty().await;
     }
 }
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_key_that_is_too_new_for_the_library_is_reported_with_its_type() {
+    let mut pool = Pool::new().await;
+    let folder = TempDir::new().unwrap();
+    let file = folder.path().join("secret").display().to_string();
+    let key = format!("AgAAAAAAAAAAACAA{}=", "A".repeat(43));
+    let keyring = format!("[client.{}]\nkey = {key}\n", pool.config.user);
+    for (line, content) in [
+        (format!("keyring = {file}.absent,{file}"), keyring.as_str()),
+        (format!("keyfile = {file}"), key.as_str()),
+        (format!("key = {key}"), ""),
+    ] {
+        fs::write(&file, content).unwrap();
+        configure(&mut pool, &folder, &line);
+        let error = round_trip(&*pool.store()).await.unwrap_err().to_string();
+        assert!(
+            error.contains("aes256k") && error.contains("19.2.6"),
+            "{line}: {error}"
+        );
+        assert!(!error.contains(&key), "{error}");
+    }
+    fs::write(&file, keyring.replace(&key, "damaged")).unwrap();
+    configure(&mut pool, &folder, &format!("keyring = {file}"));
+    let error = round_trip(&*pool.store()).await.unwrap_err().to_string();
+    assert!(error.contains("with the keyring"), "{error}");
+}
