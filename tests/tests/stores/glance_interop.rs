@@ -140,6 +140,17 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
         }
     };
     join_all(backends.iter().map(both_ways)).await;
+
+    // Glance also reads and deletes nested manifests, which the three parts get under this limit.
+    let [.., mut swift] = backends;
+    swift.store["swift"]["max_manifest_segments"] = json!(2);
+    let nesting = setup([&swift]).start().await;
+    let data = large();
+    let id = hand_over(&nesting.client(), &theirs, &swift, &data).await;
+    swift.wait_for_objects_of("-90002", true).await;
+    assert!(theirs.download(&id).await.expect(200).body == data);
+    theirs.remove(&id).await.expect(204);
+    swift.wait_until_empty().await;
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use crate::{
     errors::NotFoundExt as _, upload::SizeCheck,
 };
 
-/// Maximum number of parts per object. It is S3's limit, and also the most that Swift lists in one response.
+/// Maximum number of parts per object. It is S3's limit.
 const MAX_PARTS: u64 = 10_000;
 
 /// Maximum size of a part in bytes, in both S3 and Swift.
@@ -40,6 +40,9 @@ const PART_GROWTH_DIVISOR: u64 = 900;
 /// The protocol-specific requests of an upload.
 #[async_trait]
 pub(crate) trait UploadProtocol: Store + Clone {
+    /// Maximum number of parts per object with this protocol.
+    const PART_LIMIT: u64 = MAX_PARTS;
+
     /// Computes the checksum that the server verifies a part against. Blocks.
     fn checksum(blocks: &[Bytes]) -> String;
     /// Fetches the current metadata of the object under `key`.
@@ -162,13 +165,13 @@ impl Uploads {
 
 /// Returns the size of the part that follows `before` bytes.
 ///
-/// Cloudflare R2 requires that all parts but the last have one size, so parts grow only if `MAX_PARTS` equal ones might
+/// Cloudflare R2 requires that all parts but the last have one size, so parts grow only if `max_parts` equal ones might
 /// not hold the object. They never start larger for a large declared size, or a client could claim memory with a
 /// header.
-fn part_size(min_size: u64, declared: Option<u64>, before: u64) -> u64 {
+fn part_size(min_size: u64, max_parts: u64, declared: Option<u64>, before: u64) -> u64 {
     // Round up to whole blocks, so that no chunk spans two parts.
     let equal = min_size.max(1).next_multiple_of(BLOCK as u64);
-    let fits = declared.is_some_and(|size| size.div_ceil(equal) <= MAX_PARTS);
+    let fits = declared.is_some_and(|size| size.div_ceil(equal) <= max_parts);
     if fits || before / equal < EQUAL_PARTS {
         return equal;
     }
@@ -358,9 +361,10 @@ impl<S: UploadProtocol> Write for PartWrite<S> {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.count.add(data.len())?;
         let min_size = self.target.uploads.settings.part_size;
+        let declared = self.count.declared;
         while !data.is_empty() {
             // Send a full part only once more data has arrived, so that the last part is never empty.
-            if self.filled == part_size(min_size, self.count.declared, self.earlier_bytes) {
+            if self.filled == part_size(min_size, S::PART_LIMIT, declared, self.earlier_bytes) {
                 self.send_part().await?;
             }
             // Copy the data, because the caller has few buffers and cannot wait until the server has the whole part.
@@ -400,25 +404,41 @@ impl<S: UploadProtocol> Drop for PartWrite<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::swift::SwiftStore;
+
+    #[test]
+    fn swift_objects_stay_below_the_limits_for_listing_and_deleting() {
+        let min_size: u64 = 16 << 20;
+        for size in [9_900, 9_990, 10_000, 300_000].map(|parts: u64| parts * min_size) {
+            let mut bytes = 0;
+            let mut parts = 0_u64;
+            while bytes < size {
+                bytes += part_size(min_size, SwiftStore::PART_LIMIT, Some(size), bytes);
+                parts += 1;
+            }
+            assert!(parts + parts.div_ceil(1000) < 10_000, "{size}: {parts}");
+        }
+    }
 
     #[test]
     fn the_largest_object_of_s3_fits_into_its_parts() {
         let (min_size, largest) = (5 << 20, 5 << 40);
         let (mut bytes, mut parts) = (0, 0);
         while bytes < largest {
-            let part = part_size(min_size, None, bytes);
+            let part = part_size(min_size, MAX_PARTS, None, bytes);
             assert!((min_size..=5 << 30).contains(&part));
             (bytes, parts) = (bytes + part, parts + 1);
         }
         assert!(parts <= MAX_PARTS, "{parts}");
-        assert_eq!(part_size(min_size, None, 5 << 30), min_size);
+        assert_eq!(part_size(min_size, MAX_PARTS, None, 5 << 30), min_size);
     }
 
     #[test]
     fn parts_have_one_size_while_they_suffice() {
         let min_size = 16 << 20;
-        let is_equal =
-            |declared, parts: u64| part_size(min_size, declared, parts * min_size) == min_size;
+        let is_equal = |declared, parts: u64| {
+            part_size(min_size, MAX_PARTS, declared, parts * min_size) == min_size
+        };
         let largest = min_size * MAX_PARTS;
         assert!((0..MAX_PARTS).all(|parts| is_equal(Some(largest), parts)));
         for declared in [None, Some(largest + 1), Some(u64::MAX)] {

@@ -50,8 +50,8 @@ pub struct Config {
     pub multiple_containers_seed: usize,
     /// Whether to create a container if an upload finds it missing.
     pub create_container: bool,
-    /// The server's limit on segments per static large object. An object with more segments becomes a dynamic large
-    /// object.
+    /// The server's limit on segments per static large object. An object with more segments gets nested manifests if
+    /// possible, and otherwise becomes a dynamic large object.
     pub max_manifest_segments: usize,
     /// Whether to keep each image in its own container in its owner's account. See [`super::TenantStore`].
     pub multi_tenant: bool,

@@ -1,7 +1,8 @@
 //! The Swift requests of an upload: a single object, or segments and their manifest.
 //!
-//! A static manifest is used whenever the server's segment limit allows it. The server checks it against the segments
-//! on upload, and it does not depend on container listings, which may lag.
+//! A static manifest is used whenever possible. The server checks it against the segments on upload, it does not depend
+//! on container listings, which may lag, and Swift does not throttle it to one segment per second as it does a dynamic
+//! one. If there are too many segments for one manifest, the object's manifest lists nested manifests.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,13 +11,13 @@ use md5::{Digest as _, Md5};
 use reqwest::Response;
 use serde_json::{Value, json};
 
-use super::{MARK_HEADER, SwiftStore, location::Object};
+use super::{MARK_HEADER, SwiftStore, location::Object, segments::Manifest};
 use crate::{
     Attempt, Result, StoreError,
     errors::NotFoundExt as _,
     key::encode,
     remote::{
-        http_client::Request,
+        http_client::{self, Request},
         mark,
         parts::{ObjectHead, Part, UploadProtocol, UploadedPart},
     },
@@ -27,7 +28,97 @@ const CHECKSUM_HEADER: &str = "etag";
 /// How many times, within the store's timeout, an upload checks whether the container listing shows all its segments.
 const MAX_LISTING_POLLS: u32 = 10;
 
+/// Nested manifests are named like segments, so that a failed upload's cleanup finds them. Their numbers start here,
+/// far above those of the parts.
+const FIRST_MANIFEST_NUMBER: u32 = 90_001;
+
+/// The segment numbers of the two manifests that test whether the server supports nesting.
+const PROBE_NUMBERS: [u32; 2] = [99_998, 99_999];
+
+/// Glance deletes a static large object with one request, which Swift refuses if the object has more segments and
+/// manifests than this many times `max_manifest_segments`.
+const BULK_DELETE_FACTOR: usize = 10;
+
+/// Turns a PUT request into one that stores a static manifest with these entries.
+fn with_manifest(request: Request, entries: Vec<Value>) -> Request {
+    request
+        .query("multipart-manifest", "put")
+        .with_timeout_for_parts(entries.len())
+        .body(vec![Value::Array(entries).to_string().into()])
+}
+
 impl SwiftStore {
+    fn manifest_entries(&self, attempt: &Attempt, parts: &[UploadedPart]) -> Vec<Value> {
+        let entry = |UploadedPart { number, size, etag }: &UploadedPart| {
+            let path = self.segment(attempt, *number).path();
+            json!({"path": path, "etag": etag, "size_bytes": size})
+        };
+        parts.iter().map(entry).collect()
+    }
+
+    /// Returns true if the configuration allows nested manifests for an object of `parts` segments.
+    fn may_nest(&self, parts: usize) -> bool {
+        let limit = self.config.max_manifest_segments;
+        // In a project's account, nodes follow no nested manifest and report the object as damaged.
+        if self.config.multi_tenant || limit == 0 {
+            return false;
+        }
+        let manifests = parts.div_ceil(limit);
+        manifests <= limit && parts + manifests < limit.saturating_mul(BULK_DELETE_FACTOR)
+    }
+
+    /// Tests whether the server recognizes a manifest within a manifest. Ceph's gateway takes it for an empty segment.
+    async fn supports_nesting(&self, attempt: &Attempt) -> Result<bool> {
+        let [inner, outer] = PROBE_NUMBERS.map(|number| self.segment(attempt, number));
+        let first = self.segment(attempt, 1);
+        let put = |manifest: &Object, segment: &Object| {
+            with_manifest(
+                manifest.request(Method::PUT),
+                vec![json!({"path": segment.path()})],
+            )
+        };
+        self.account.send(&put(&inner, &first)).await?;
+        self.account.send(&put(&outer, &inner)).await?;
+        let entries = self.segments(&outer, &Manifest::Static).await?;
+        self.remove_one(outer).await?;
+        self.remove_one(inner).await?;
+        Ok(entries.iter().any(|entry| entry.sub_slo))
+    }
+
+    /// Stores a manifest for each `max_manifest_segments` parts, and returns these manifests as the object's parts.
+    async fn put_nested_manifests(
+        &self,
+        attempt: &Attempt,
+        parts: &[UploadedPart],
+    ) -> Result<Vec<UploadedPart>> {
+        let groups = parts.chunks(self.config.max_manifest_segments);
+        let mut manifests = Vec::new();
+        for (number, group) in (FIRST_MANIFEST_NUMBER..).zip(groups) {
+            let request = self.segment(attempt, number).request(Method::PUT);
+            let request = with_manifest(request, self.manifest_entries(attempt, group));
+            let etag = http_client::required_etag(&self.account.send(&request).await?)?;
+            let size = group.iter().map(|part| part.size).sum();
+            manifests.push(UploadedPart { number, size, etag });
+        }
+        Ok(manifests)
+    }
+
+    /// Fails unless one page of a container listing holds more than `segments` names. Otherwise Swift would report no
+    /// size for a dynamic large object.
+    async fn require_listing_limit(&self, attempt: &Attempt, segments: usize) -> Result<()> {
+        let Object { container, name } = self.segment(attempt, 1);
+        let request = Request::new(Method::GET, [container.as_str()])
+            .query("prefix", &name)
+            .query("limit", &(segments + 1).to_string());
+        match self.account.send(&request).await {
+            // Swift refuses the limit with 412, which otherwise means that an object exists.
+            Err(StoreError::Exists) => Err(StoreError::Unavailable(format!(
+                "{segments} segments reach the server's container_listing_limit; raise the store's part_size"
+            ))),
+            listed => listed.map(drop),
+        }
+    }
+
     /// Builds a request that creates the object for `key` and never overwrites an existing one.
     fn create_request(&self, key: &str, mark: &str) -> Request {
         Object::from_key(&self.config, key)
@@ -68,6 +159,10 @@ impl SwiftStore {
 
 #[async_trait]
 impl UploadProtocol for SwiftStore {
+    /// By default, Swift lists fewer than 10,000 segments of a dynamic large object at once, and deletes at most 10,000
+    /// segments and manifests of a static one.
+    const PART_LIMIT: u64 = 9_900;
+
     fn checksum(blocks: &[Bytes]) -> String {
         hex::encode(blocks.iter().fold(Md5::new(), Md5::chain_update).finalize())
     }
@@ -113,16 +208,12 @@ impl UploadProtocol for SwiftStore {
     ) -> Result<()> {
         let request = self.create_request(&attempt.key, mark);
         let request = if parts.len() <= self.config.max_manifest_segments {
-            let line = |UploadedPart { number, size, etag }: &UploadedPart| {
-                let path = self.segment(attempt, *number).path();
-                json!({"path": path, "etag": etag, "size_bytes": size})
-            };
-            let manifest: Value = parts.iter().map(line).collect();
-            let request = request
-                .query("multipart-manifest", "put")
-                .with_timeout_for_parts(parts.len());
-            request.body(vec![manifest.to_string().into()])
+            with_manifest(request, self.manifest_entries(attempt, parts))
+        } else if self.may_nest(parts.len()) && self.supports_nesting(attempt).await? {
+            let manifests = self.put_nested_manifests(attempt, parts).await?;
+            with_manifest(request, self.manifest_entries(attempt, &manifests))
         } else {
+            self.require_listing_limit(attempt, parts.len()).await?;
             self.wait_until_listed(attempt, parts.len()).await?;
             let Object { container, name } = self.prefix(attempt);
             let prefix = format!("{}/{name}", encode(&container));

@@ -203,3 +203,115 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
     round_trip(&*place.store()).await.unwrap();
     place.assert_empty_and_remove().await;
 }
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn manifests_are_nested_only_where_they_can_be_read_and_deleted() {
+    for (server, driver, parts, header) in [
+        (SWIFT, Driver::Swift, 3, "x-static-large-object"),
+        (SWIFT, Driver::Swift, 4, "x-static-large-object"),
+        (SWIFT, Driver::Swift, 5, "x-object-manifest"),
+        (SWIFT, Driver::SwiftTenants, 3, "x-object-manifest"),
+        (GATEWAY, Driver::Swift, 3, "x-object-manifest"),
+    ] {
+        let mut place = TestContainer::new(server, driver).await;
+        place.swift.max_manifest_segments = 2;
+        let store = place.store();
+        let data = sample(parts * MIB - 7, 0);
+        let url = upload(&*store, "image", &data).await.unwrap();
+        let path = &place.list_all().await[0];
+        let whole = send(place.request(Method::GET, path)).await;
+        assert!(
+            whole.headers().contains_key(header),
+            "{server:?} {driver:?} {parts}"
+        );
+        assert!(whole.bytes().await.unwrap() == data);
+        assert_has(&*store, &url, &data).await;
+        assert_eq!(store.attempts(Some("image")).await.unwrap(), []);
+        store.delete(&url).await.unwrap();
+        place.assert_empty_and_remove().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn ranges_of_nested_manifests_go_straight_to_their_segment() {
+    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
+    place.swift.max_manifest_segments = 2;
+    let (proxy, origin) = Proxy::start(place.origin()).await;
+    let store = place.with_origin(&origin).store();
+    let data = sample(3 * MIB + 9, 0);
+    let url = upload(&*store, "image", &data).await.unwrap();
+    assert_has(&*store, &url, &data).await;
+    let of_whole = |request: &Request| request.uri().to_string().ends_with("/image");
+    proxy.inject(Fault::Status(403), FaultTarget::Lasting(of_whole));
+    let start = 3 * MIB + 2;
+    let read = || async {
+        collect(&*store, &url, start as u64..data.len() as u64)
+            .await
+            .ok()
+    };
+    assert_eq!(
+        eventually("the manifest is not needed", read).await,
+        data[start..]
+    );
+    proxy.clear_fault();
+    store.delete(&url).await.unwrap();
+    place.assert_empty_and_remove().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_failed_upload_leaves_no_nested_manifest() {
+    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
+    place.swift.max_manifest_segments = 2;
+    let (proxy, origin) = Proxy::start(place.origin()).await;
+    let store = place.with_origin(&origin).store();
+    let is_last = |request: &Request| request.headers().contains_key("if-none-match");
+    proxy.inject(Fault::Status(507), FaultTarget::Lasting(is_last));
+    let data = sample(3 * MIB, 0);
+    fails!(upload(&*store, "image", &data), StoreError::Full);
+    place.assert_empty_and_remove().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_long_range_of_a_dynamic_object_is_read_from_its_segments() {
+    for server in [SWIFT, GATEWAY] {
+        let place = TestContainer::new(server, Driver::SwiftDynamic).await;
+        let (proxy, origin) = Proxy::start(place.origin()).await;
+        let store = place.with_origin(&origin).store();
+        let data = sample(11 * MIB, 0);
+        let url = upload(&*store, "image", &data).await.unwrap();
+        let end = data.len() - 5;
+        assert!(collect(&*store, &url, 3..end as u64).await.unwrap() == data[3..end]);
+        let of_last = |request: &Request| request.uri().path().ends_with("-00011");
+        proxy.inject(Fault::Status(403), FaultTarget::Lasting(of_last));
+        fails!(collect(&*store, &url, 3..end as u64), StoreError::Denied(_));
+        proxy.clear_fault();
+        store.delete(&url).await.unwrap();
+        place.assert_empty_and_remove().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_dynamic_object_that_reaches_the_listing_limit_is_refused() {
+    let place = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
+    let (proxy, origin) = Proxy::start(place.origin()).await;
+    let store = place.with_origin(&origin).store();
+    // The proxy refuses a limit of 3 in the way that the server refuses one above its own.
+    let refusal = place.request(Method::GET, "?limit=10001");
+    send(place.request(Method::PUT, "")).await;
+    let status = refusal.send().await.unwrap().status().as_u16();
+    let is_excessive = |request: &Request| request.uri().to_string().ends_with("limit=3");
+    proxy.inject(Fault::Status(status), FaultTarget::Lasting(is_excessive));
+    let error = upload(&*store, "image", &sample(2 * MIB, 0))
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("container_listing_limit"),
+        "{error}"
+    );
+    place.assert_empty_and_remove().await;
+}

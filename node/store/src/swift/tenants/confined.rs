@@ -100,9 +100,7 @@ impl SwiftStore {
         }
         let mut reads = Vec::new();
         for segment in &layout.segments {
-            let Range { start, end } = segment.range;
-            let within = range.start.clamp(start, end) - start..range.end.clamp(start, end) - start;
-            if !within.is_empty() {
+            if let Some(within) = segment.overlap(range) {
                 let request = range::with_range(segment.object.request(Method::GET), &within);
                 let request = request.query("multipart-manifest", "get");
                 reads.push((request, within, segment.etag.clone()));
