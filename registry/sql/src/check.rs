@@ -14,7 +14,7 @@ use glimpse_replication::Clock;
 use parking_lot::Mutex;
 
 use crate::{
-    Config, Finding,
+    Config, Finding, UnsupportedStores,
     compare::{MAX_FINDINGS, RowScan, orphans},
     connection::Connection,
     error::{Error, Result},
@@ -36,7 +36,7 @@ pub(crate) struct CheckReport {
 }
 
 /// Finds inconsistent rows in Glance's tables, and registry records that differ from those rows although no change to
-/// them is waiting in `glimpse_inbox`.
+/// them is waiting in `glimpse_inbox`. Also reports images that have copies only in unsupported stores.
 ///
 /// `scratch` must be an empty mirror. This function does blocking I/O on the mirror's file.
 pub async fn check(
@@ -48,6 +48,7 @@ pub async fn check(
     let report = session.check().await?;
     session.db.close().await;
     let mut findings = [report.stale_records, report.inconsistencies].concat();
+    findings.extend(UnsupportedStores::from_records(&session.mirror.view())?.findings());
     findings.sort();
     Ok(findings)
 }

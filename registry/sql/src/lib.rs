@@ -42,9 +42,12 @@ mod session;
 mod soft_deleted;
 mod target;
 mod times;
+mod unsupported_stores;
 mod value;
 mod writes;
 
+#[doc(hidden)]
+pub use crate::unsupported_stores::UnsupportedStores;
 pub use crate::{
     backend::{MIRROR, open},
     check::{check, stats},

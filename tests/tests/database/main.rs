@@ -16,6 +16,7 @@ mod schema;
 mod shared_files;
 mod soft_deleted;
 mod sql_fault_proxy;
+mod unsupported_stores;
 
 use glimpse_tests::{Database, Node, Setup, eventually};
 

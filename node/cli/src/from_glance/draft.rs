@@ -72,6 +72,11 @@ impl Draft {
         self.keys.insert(key.to_owned(), value);
     }
 
+    /// Returns the value of a key that has been set to a string.
+    pub(super) fn string(&self, key: &str) -> Option<&str> {
+        self.keys.get(key)?.0.as_str()
+    }
+
     /// Starts a new store for a Glance group. Store keys that are set afterwards belong to it.
     pub(super) fn add_store(&mut self, group: &str) {
         self.stores.push(StoreDraft {

@@ -20,6 +20,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod types;
+mod unsupported_stores;
 
 use std::path::PathBuf;
 
@@ -125,6 +126,7 @@ fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, dr
     account::add_limits(options, draft);
     database::add(options, arguments, draft);
     stores::add(options, &stores, files, draft);
+    unsupported_stores::report(options, &stores, draft);
     files.report_unused(draft);
     draft.remove_invalid_settings();
 }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use glimpse_sql::UnsupportedStores;
 use toml::Value;
 
 use super::{
@@ -36,13 +37,17 @@ const MAX_STORES: usize = 256;
 /// A store in Glance's configuration.
 pub(super) struct GlanceStore {
     name: String,
-    kind: String,
+    pub(super) kind: String,
     /// The group that holds the store's options.
     pub(super) group: String,
-    is_default: bool,
+    pub(super) is_default: bool,
 }
 
 impl GlanceStore {
+    pub(super) fn is_cinder_or_vmware(&self) -> bool {
+        UnsupportedStores::TYPES.contains(&self.kind.as_str())
+    }
+
     fn is_backend(&self) -> bool {
         self.group != STORE_GROUP
     }
@@ -141,7 +146,7 @@ pub(super) fn add(
     draft: &mut Draft,
 ) {
     let mut accounts = swift::Accounts::default();
-    for store in stores {
+    for store in stores.iter().filter(|store| !store.is_cinder_or_vmware()) {
         let source = match store.is_backend() {
             true => option_label(DEFAULT, "enabled_backends"),
             false if store.is_default => option_label(STORE_GROUP, "default_store"),

@@ -1,0 +1,50 @@
+//! Reports Glance's Cinder and VMware stores. Leaving one out is a loss only if an image has no copy elsewhere.
+
+use glimpse_config::RegistryConfig;
+use glimpse_sql::{Cipher, UnsupportedStores};
+
+use super::{draft::Draft, ini::DEFAULT, options::Options, stores::GlanceStore};
+use crate::{client::block_on, output::CommandError};
+
+/// Reports each such store. Reads Glance's database only if there is one and the draft uses that database.
+pub(super) fn report(options: &Options, stores: &[GlanceStore], draft: &mut Draft) {
+    let mut counted = None;
+    for store in stores.iter().filter(|store| store.is_cinder_or_vmware()) {
+        let source = format!("[{}]", store.group);
+        let why = format!("stores of type {:?} are not supported", store.kind);
+        if store.is_default {
+            draft.lost(
+                &source,
+                "is the default store, so uploads go to another one",
+            );
+        }
+        let images = counted.get_or_insert_with(|| count_images(options, draft));
+        match images.as_ref().map(|images| images.describe(&store.kind)) {
+            Ok(None) => draft.dropped(
+                source,
+                format!("{why}, and no image has its only copy in one"),
+            ),
+            Ok(Some(advice)) => draft.lost(source, format!("{why}; {advice}")),
+            Err(cause) => draft.lost(
+                source,
+                format!("{why}, and their images were not counted: {cause}"),
+            ),
+        }
+    }
+}
+
+fn count_images(options: &Options, draft: &Draft) -> Result<UnsupportedStores, CommandError> {
+    let Some(url) = draft.string("registry.url") else {
+        let advice =
+            "add --with-database, or run `glimpse registry import --dry-run` (docs/migrate.md)";
+        return Err(CommandError::Usage(advice.to_owned()));
+    };
+    let database = RegistryConfig::default().database_at(url, None, None);
+    let mut database = database.map_err(|problem| problem.to_string())?;
+    let key = options.non_empty(DEFAULT, "metadata_encryption_key");
+    database.cipher = key.and_then(|key| Cipher::new(key.as_bytes()));
+    block_on(async {
+        let counted = UnsupportedStores::from_database(&database).await;
+        counted.map_err(|cause| CommandError::Failed(cause.to_string()))
+    })
+}

@@ -1,0 +1,90 @@
+//! Tests how the commands count images whose only copies are in Glance's Cinder or VMware stores.
+
+use glimpse_tests::{Database, Node, Setup, glimpse};
+use serde_json::{Value, json};
+
+use crate::{findings, id, migration::registry, new_image, on_both};
+
+on_both!(only_images_without_another_copy_count_as_lost);
+
+const CREATED: &str = "2020-01-01 00:00:00";
+
+fn add_location(database: &Database, image: u32, url: &str) {
+    database.sql(&format!(
+        "INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted) \
+         VALUES ('{}', '{url}', '{{}}', 'active', '{CREATED}', 0)",
+        id(image)
+    ));
+}
+
+/// Converts a configuration that enables the Cinder store, and returns the report's `lost` entries.
+async fn losses(node: &Node, database: &Database, flags: &[&str]) -> Value {
+    let text = format!(
+        "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = file:file, cinder:cinder\n\
+         [glance_store]\ndefault_backend = file\n[cinder]\ncinder_store_project_name = service\n\
+         [database]\nconnection = {}\n",
+        database.url()
+    );
+    std::fs::write(node.folder().join("glance-api.conf"), text).unwrap();
+    let mut words = vec!["config", "from-glance", "glance-api.conf", "-o", "json"];
+    words.extend_from_slice(flags);
+    let output = glimpse(node.folder(), &words, &[]).await;
+    let report: Value = output.stdout.parse().expect(&output.stderr);
+    report["lost"].clone()
+}
+
+async fn only_images_without_another_copy_count_as_lost(database: Database) {
+    let database = database.migrated();
+    for image in 1..=4 {
+        database.sql(&new_image(&id(image), "active", CREATED));
+        add_location(&database, image, "cinder://cinder/volume");
+    }
+    add_location(&database, 2, "file:///deleted");
+    database.sql(&format!(
+        "UPDATE image_locations SET deleted = 1, status = 'deleted' WHERE value = 'file:///deleted'; \
+         UPDATE images SET deleted = 1, status = 'deleted', deleted_at = '{CREATED}' WHERE id = '{}'",
+        id(4)
+    ));
+    add_location(&database, 3, "rbd://f/images/3/snap");
+    let node = Setup::new().with_database(&database).start().await;
+
+    let importer = Setup::new().prepare();
+    let dry_run = registry(
+        &importer,
+        &["import", "--from", &database.url(), "--dry-run"],
+    )
+    .await;
+    let lost = losses(&node, &database, &["--with-database"]).await;
+    for report in [
+        findings(&node).await,
+        dry_run["flaws"].to_string(),
+        lost.to_string(),
+    ] {
+        for words in [
+            "2 images have their only copy",
+            "copy-image",
+            &id(1),
+            &id(2),
+        ] {
+            assert!(report.contains(words), "{words}: {report}");
+        }
+    }
+    let lost = losses(&node, &database, &[]).await.to_string();
+    assert!(lost.contains("not counted: add --with-database"), "{lost}");
+
+    for image in [1, 2] {
+        add_location(&database, image, &format!("rbd://f/images/{image}/snap"));
+        node.client().show(&id(image)).await.expect(200);
+    }
+    assert_eq!(
+        losses(&node, &database, &["--with-database"]).await,
+        json!([])
+    );
+    assert!(!findings(&node).await.contains("only copy"));
+
+    add_location(&database, 1, "encrypted");
+    let lost = losses(&node, &database, &["--with-database"])
+        .await
+        .to_string();
+    assert!(lost.contains("not counted: a location"), "{lost}");
+}
