@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import re
+import shlex
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
@@ -106,6 +107,25 @@ def the_charts_default_configurations_are_valid(packages: Packages) -> None:
     expect("nodes.founders" in refusal, "fewer pods than founders are refused")
 
 
+def replacing_or_adding_a_node_restarts_no_other(packages: Packages) -> None:
+    def pod_template(nodes: dict[str, Any]) -> Any:
+        return render(packages, {"nodes": nodes})["StatefulSet", "glimpse"]["spec"]["template"]
+
+    usual = pod_template({})
+    expect(pod_template({"replace": ["glimpse-0"]}) == usual, "nodes.replace leaves the pod template unchanged")
+    expect(pod_template({"replicas": 5}) == usual, "nodes.replicas leaves the pod template unchanged")
+    expect(pod_template({"config": SMALL_CACHE}) != usual, "a new configuration restarts the pods")
+
+
+def a_new_edge_starts_first_unless_it_shares_a_directory(packages: Packages) -> None:
+    def daemon_set(host_path: str) -> Any:
+        return render(packages, {"edges": {"enabled": True, "hostPath": host_path}})["DaemonSet", "glimpse-edge"]
+
+    update = daemon_set("")["spec"]["updateStrategy"]["rollingUpdate"]
+    expect(update == {"maxSurge": 1, "maxUnavailable": 0}, "a host keeps an edge during an update")
+    expect("updateStrategy" not in daemon_set("/srv/cache")["spec"], "two edges never share a directory")
+
+
 def expect_members(node: Container, count: int) -> None:
     def are_up() -> bool:
         members = json.loads(node.run(f"glimpse cluster status --config {CONFIG} -o json"))["nodes"]
@@ -132,6 +152,9 @@ def the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume(packages: Pa
         nodes[0].run(f"echo data | {upload} --name first")
         expect(kubelet.start_until_ready("glimpse-edge").run(download) == "data", "the edge serves the image")
 
+        (spec,) = kubelet.template("glimpse-1")["containers"]
+        nodes[1].run(shlex.join(spec["lifecycle"]["preStop"]["exec"]["command"]))
+        expect(nodes[1].run(download) == "data", "a terminating pod serves until its preStop hook has ended")
         expect(nodes[1].stop() == 0, "SIGTERM stops the node")
         expect(kubelet.start_until_ready("glimpse-1").run(download) == "data", "a pod returns at another address")
 
@@ -143,10 +166,10 @@ def the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume(packages: Pa
         nodes[2].stop()
         shutil.rmtree(kubelet.directory / "glimpse-2/data")
         values["nodes"]["replace"] = ["glimpse-2"]
-        manifests["StatefulSet", "glimpse"] = render(packages, values)["StatefulSet", "glimpse"]
+        manifests["ConfigMap", "glimpse"] = render(packages, values)["ConfigMap", "glimpse"]
         replaced = kubelet.start_until_ready("glimpse-2")
         expect_members(replaced, 4)
         replaced.stop()
         values["nodes"]["replace"] = []
-        manifests["StatefulSet", "glimpse"] = render(packages, values)["StatefulSet", "glimpse"]
+        manifests["ConfigMap", "glimpse"] = render(packages, values)["ConfigMap", "glimpse"]
         expect(kubelet.start_until_ready("glimpse-2").run(download) == "data", "a replaced pod restarts")

@@ -34,6 +34,8 @@ GROUPS: list[list[Test]] = [
         image.the_image_starts_without_kolla_and_converts,
         image.the_image_follows_kollas_convention,
         chart.the_charts_default_configurations_are_valid,
+        chart.replacing_or_adding_a_node_restarts_no_other,
+        chart.a_new_edge_starts_first_unless_it_shares_a_directory,
         chart.the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume,
     ],
 ]

@@ -61,8 +61,8 @@ edges:
   nodeSelector: {}
   tolerations: []
 
-# Twice limits.drain_timeout, plus a margin.
-terminationGracePeriodSeconds: 90
+# The 10 seconds for which a terminating pod keeps serving, twice limits.drain_timeout, and a margin.
+terminationGracePeriodSeconds: 100
 
 podAnnotations: {}
 

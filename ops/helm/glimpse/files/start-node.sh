@@ -7,7 +7,7 @@ config=/etc/glimpse/config/glimpse.toml
 options=
 must_join=true
 case " $FOUNDERS" in *" $GLIMPSE_NODE__NAME@"*) must_join=false ;; esac
-case " $REPLACE " in *" $GLIMPSE_NODE__NAME "*) must_join=true options=--replace ;; esac
+case " $(cat /etc/glimpse/config/replace) " in *" $GLIMPSE_NODE__NAME "*) must_join=true options=--replace ;; esac
 
 if ! $must_join; then
     GLIMPSE_CLUSTER__BOOTSTRAP=$(echo "$FOUNDERS" | tr ' ' ,)

@@ -35,6 +35,10 @@ resources: {{ toJson (last .).resources }}
 ports:
   - {name: api, containerPort: 9292}
   - {name: admin, containerPort: 9295}
+# Kubernetes sends new connections to a terminating pod until each host has seen the change of the Service's endpoints.
+lifecycle:
+  preStop:
+    exec: {command: [sleep, "10"]}
 # Allows an hour for the recovery of a large registry.
 startupProbe:
   httpGet: {path: /live, port: admin}

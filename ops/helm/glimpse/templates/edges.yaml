@@ -29,6 +29,12 @@ metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
 spec:
+  {{- if not $edges.hostPath }}
+  # A host's clients have no other edge, so the new pod starts first. Two pods cannot share a hostPath.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  {{- end }}
   selector:
     matchLabels: {{- $labels | nindent 6 }}
   template:

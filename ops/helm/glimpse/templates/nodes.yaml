@@ -19,6 +19,8 @@ metadata:
 data:
   glimpse.toml: {{ toJson $config }}
   start-node.sh: {{ .Files.Get "files/start-node.sh" | toJson }}
+  # This must stay out of the pod template: a change there would restart a healthy node while another one is down.
+  replace: {{ join " " $nodes.replace | quote }}
 ---
 apiVersion: v1
 kind: Service
@@ -63,7 +65,8 @@ metadata:
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ $nodes.replicas }}
-  # The first pod is not ready without a quorum, so the others must not wait for it. Updates still go one at a time.
+  # The first pod is not ready without a quorum, so the others must not wait for it. An update restarts one pod at a
+  # time, but does not wait for a pod with a lower number that is already down.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
@@ -94,7 +97,6 @@ spec:
             - {name: GLIMPSE_CLUSTER__TLS__CERT, value: "/etc/glimpse/cluster/$(GLIMPSE_NODE__NAME).crt"}
             - {name: GLIMPSE_CLUSTER__TLS__KEY, value: "/etc/glimpse/cluster/$(GLIMPSE_NODE__NAME).key"}
             - {name: FOUNDERS, value: {{ join " " $founders | quote }}}
-            - {name: REPLACE, value: {{ join " " $nodes.replace | quote }}}
           volumeMounts:
             {{- include "glimpse.mounts" $nodes | nindent 12 }}
             - {name: cluster, mountPath: /etc/glimpse/cluster, readOnly: true}
