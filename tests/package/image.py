@@ -5,7 +5,7 @@ import os
 import shutil
 from pathlib import Path
 
-from common import Packages
+from common import Packages, run
 from container import USER, Container
 from machine import expect
 from markdown import read_page
@@ -76,6 +76,14 @@ def the_image_follows_kollas_convention(packages: Packages) -> None:
         shutil.rmtree(data / "glimpse-data")
         expect(serve(ALWAYS) == "second", "COPY_ALWAYS copies again")
         container.run("sudo -n kolla_set_configs --check")
+        for old, new, reason in (
+            ("glimpse serve", "glimpse check", "the command differs"),
+            ('"0600"', '"0640"', "owner or mode"),
+            ('"owner": "glimpse"', '"owner": "root"', "owner or mode"),
+            ("config_files/ceph", "config_files/absent", "has no source"),
+        ):
+            (files / "config.json").write_text(KOLLA_EXAMPLE.replace(old, new))
+            expect(reason in container.run("sudo -n kolla_set_configs --check", code=1), f"--check says: {reason}")
         container.stop()
 
         merge = {"source": f"{KOLLA_FILES}/c*h", "dest": "/etc/glimpse", "merge": True, "preserve_properties": True}
@@ -103,3 +111,43 @@ def the_image_follows_kollas_convention(packages: Packages) -> None:
         expect_refusal(ALWAYS, "glimpse.toml does not exist")
         (files / "config.json").write_text("{")
         expect_refusal(ALWAYS, "cannot apply")
+
+
+def kolla_files_and_cas_last_as_long_as_their_entries(packages: Packages) -> None:
+    files = packages.directory / "kolla-entries"
+    (files / "cas").mkdir(parents=True)
+    (files / "text").write_text("copied")
+    key = ["-newkey", "ed25519", "-nodes", "-keyout", str(packages.directory / "ca.key")]
+    run("openssl", "req", "-x509", "-subj", "/CN=kolla", *key, "-out", files / "cas/root.crt")
+    certificate = (files / "cas/root.crt").read_text()
+    with Container(packages, {KOLLA_FILES: files}) as container:
+
+        def apply(**sections: list[dict[str, str]]) -> None:
+            (files / "config.json").write_text(json.dumps({"command": "true", **sections}))
+            container.start(ALWAYS)
+            expect(container.wait() == 0, "the container starts")
+
+        def is_trusted() -> bool:
+            return certificate in (container.root / "etc/ssl/certs/ca-certificates.crt").read_text()
+
+        policy = container.root / "etc/glimpse/policy.yaml"
+        shipped = container.root / "etc/glimpse/edge.toml"
+        original = shipped.read_text()
+        properties = {"owner": "glimpse", "perm": "0600"}
+        entries = [
+            {"source": f"{KOLLA_FILES}/text", "dest": "/etc/glimpse/policy.yaml", **properties},
+            {"source": f"{KOLLA_FILES}/text", "dest": "/etc/glimpse/edge.toml", **properties},
+            {"source": f"{KOLLA_FILES}/cas", "dest": "/var/lib/kolla/share/ca-certificates", **properties},
+        ]
+        for _ in range(2):
+            apply(config_files=entries)
+            expect(policy.read_text() == shipped.read_text() == "copied" and is_trusted(), "the entries apply")
+        apply()
+        expect(not policy.exists() and not is_trusted(), "dropped files and CAs are removed")
+        expect(shipped.read_text() == original, "the image's own file is restored")
+
+        (files / "cas").rename(files / "ca-certificates")
+        apply(directories=[{"path": "/srv/logs", **properties}], files=[{"path": "/srv/logs/api", **properties}])
+        expect(is_trusted(), "CAs beside config.json need no entry")
+        owners = [(container.root / path).stat().st_uid for path in ("srv/logs", "srv/logs/api")]
+        expect(owners == [USER, USER], "directories and files are created")

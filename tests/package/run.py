@@ -33,6 +33,7 @@ GROUPS: list[list[Test]] = [
         archives.the_tarball_is_complete_and_its_binary_runs,
         image.the_image_starts_without_kolla_and_converts,
         image.the_image_follows_kollas_convention,
+        image.kolla_files_and_cas_last_as_long_as_their_entries,
         chart.the_charts_default_configurations_are_valid,
         chart.replacing_or_adding_a_node_restarts_no_other,
         chart.a_new_edge_starts_first_unless_it_shares_a_directory,
