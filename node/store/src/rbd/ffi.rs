@@ -218,8 +218,7 @@ impl Pool {
             }
             let connected = (ceph.rados_connect)(cluster);
             skip_destructors();
-            check_errno(connected)
-                .map_err(|error| (keyring::describe_failure(&pool, &error), error))?;
+            check_errno(connected).map_err(|error| (keyring::describe_failure(&pool), error))?;
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
             at("opening the Ceph pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.

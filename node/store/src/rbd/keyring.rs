@@ -1,18 +1,16 @@
-//! Recognizes keys that are too new for the installed Ceph library, which reports only a generic error for them.
-
-use std::io;
-
-use rustix::io::Errno;
+//! Recognizes keys that may be too new for the installed Ceph library, which reports only a generic error for them.
 
 use super::ffi::Pool;
 
 /// How a key of the type `aes256k` can begin. A key is Base64 text whose first two bytes are its type, here 2 and 0.
 const AES256K_PREFIXES: [&str; 4] = ["AgA", "AgB", "AgC", "AgD"];
 
-/// Describes an attempt to connect that failed with `error`. Blocks.
-pub(super) fn describe_failure(pool: &Pool, error: &io::Error) -> &'static str {
-    let is_parse_error = matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::INVAL));
-    if is_parse_error && has_aes256k_key(pool) {
+/// Describes a failed attempt to connect. Blocks.
+///
+/// The error does not show whether the key was the cause: Ceph 16 stops at a key that it cannot parse, but later
+/// versions try to connect without it.
+pub(super) fn describe_failure(pool: &Pool) -> &'static str {
+    if has_aes256k_key(pool) {
         "connecting to Ceph with a key of the type aes256k, which needs librbd of Ceph 19.2.6, 20.2.4 or later"
     } else {
         "connecting to Ceph with the keyring"
