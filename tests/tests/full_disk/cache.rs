@@ -84,24 +84,51 @@ async fn clearing_the_cache_frees_the_disk() {
     .await;
 }
 
-#[tokio::test]
-#[ignore = "needs root: cargo xtask test --servers"]
-async fn the_cache_makes_room_for_a_resumable_upload_without_keep_free() {
+/// Starts a node with `node.keep_free = 0` and a cached image of 24 MiB. The cache shares a disk of 64 MiB with the
+/// directory that `place` configures.
+async fn start_without_reserve(place: impl FnOnce(Setup, &str) -> Setup) -> (Node, SmallDisk) {
     let setup = Setup::new();
     let root = setup.folder().join("disk");
-    let _disk = SmallDisk::mount(root.clone(), "64m");
+    let disk = SmallDisk::mount(root.clone(), "64m");
     std::fs::create_dir(root.join("cache")).unwrap();
     std::fs::create_dir_all(setup.folder().join("data")).unwrap();
     std::os::unix::fs::symlink(root.join("cache"), setup.folder().join("data/cache")).unwrap();
-    let node = setup
-        .set("import.staging_dir", root.join("staging").to_str().unwrap())
+    let node = place(setup, root.join("files").to_str().unwrap())
         .set("node.keep_free", "0")
-        .set("cache.keep_free", "16MiB")
+        .set("cache.keep_free", "4MiB")
         .set("cache.size", "32MiB")
         .set("cache.memory", "0")
         .start()
         .await;
     cache_an_image(&node).await;
+    (node, disk)
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn upload_reclaims_cache_space_without_reserve() {
+    for is_size_declared in [false, true] {
+        let (node, _disk) = start_without_reserve(|setup, path| setup.store("path", path)).await;
+        let client = node.client();
+        let id = client.create_queued(json!({})).await;
+        let data = random_bytes(20 * MIB, 2);
+        let response = if is_size_declared {
+            client.upload(&id, data).await
+        } else {
+            client
+                .upload_chunked(&id, futures_util::stream::iter([data]))
+                .await
+        };
+        response.expect(204);
+        assert!(cache_bytes(&node) < 24 * MIB);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn the_cache_makes_room_for_a_resumable_upload_without_keep_free() {
+    let (node, _disk) =
+        start_without_reserve(|setup, path| setup.set("import.staging_dir", path)).await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     client

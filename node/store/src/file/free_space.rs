@@ -16,6 +16,9 @@ use crate::{StoreError, errors::SpaceReserved};
 /// Minimum interval between repetitions of a log message.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Free space that a store without a reserve tries to leave for the writes that run beside one.
+const CONCURRENT_WRITE_BYTES: u64 = 4 << 20;
+
 /// The function behind [`reclaim_space`].
 type Reclaimer = Arc<dyn Fn(&Path, u64) -> u64 + Send + Sync>;
 
@@ -66,11 +69,23 @@ impl FreeSpace {
             .keep_free
             .saturating_add(size)
             .saturating_sub(self.disk.free()?);
-        // Without a reserve, later writes do not check the space.
-        if lacking == 0 || (self.has_reserve() && lacking <= reclaim_space(&self.path, 0)) {
+        if lacking == 0 || lacking <= reclaim_space(&self.path, 0) {
             return Ok(());
         }
         self.check(size)
+    }
+
+    /// Takes space from the cache for a write of `more` bytes, and fails if the write would use the reserve. Without a
+    /// reserve the write itself decides, because holes and compressed data need less space than their length.
+    pub(super) fn prepare_write(&self, more: u64) -> io::Result<()> {
+        if self.has_reserve() {
+            return self.check(more);
+        }
+        let wanted = more.saturating_add(CONCURRENT_WRITE_BYTES);
+        if self.disk.free().is_ok_and(|free| free < wanted) {
+            reclaim_space(&self.path, more);
+        }
+        Ok(())
     }
 
     /// Fails if `more` bytes do not fit, or would use the space that must stay free.

@@ -103,20 +103,18 @@ struct WritePlan {
     thin: bool,
     /// The range to preallocate before writing.
     preallocate: Option<Range<u64>>,
-    /// Whether to check first that this write leaves `keep_free` bytes free on the disk.
+    /// Whether this write needs free space, because none is preallocated for it.
     checks_space: bool,
 }
 
 impl WritePlan {
     fn write(&self, file: &dyn File, space: &FreeSpace, run: &[u8]) -> io::Result<()> {
         if self.checks_space {
-            space.check(run.len() as u64)?;
+            space.prepare_write(run.len() as u64)?;
         }
         if let Some(ahead) = &self.preallocate {
             let len = ahead.end.saturating_sub(ahead.start);
-            if space.has_reserve() {
-                space.check(len)?;
-            }
+            space.prepare_write(len)?;
             file.allocate(ahead.start, len)?;
         }
         if !self.thin {
@@ -274,7 +272,7 @@ impl FileWrite {
             offset,
             thin: self.thin,
             preallocate: ahead,
-            checks_space: whole.is_none() && self.free_space.has_reserve(),
+            checks_space: whole.is_none(),
         }
     }
 
