@@ -442,6 +442,10 @@ async fn apply_changes(
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
+    if data.status != image.status {
+        let disk_format = attributes.disk_format.as_deref();
+        patcher.reject_truncated(app, disk_format, &data).await?;
+    }
     let reserved = reserve_response(app, &attributes)?;
     Ok((attributes, data, reserved))
 }

@@ -28,7 +28,8 @@ mod vhd;
 mod vhdx;
 mod vmdk;
 
-use length::LengthCheck;
+#[doc(hidden)]
+pub use length::LengthCheck;
 
 /// The rules for one inspection: the `[image_format]` settings and the formats that the image declares.
 #[derive(Debug, Clone)]
@@ -238,7 +239,7 @@ impl Inspector {
         }
         let has_header = rules.disk_format != RAW && INSPECTABLE.contains(&&*rules.disk_format);
         let mut inspector = Self::for_any_container(rules);
-        inspector.length = Some(LengthCheck::new());
+        inspector.length = Some(LengthCheck::default());
         inspector.allows_empty = !(inspector.rules.require_match && has_header);
         inspector
     }

@@ -671,7 +671,7 @@ async fn unsafe_data_at_a_location_is_never_served() {
 }
 
 #[tokio::test]
-async fn truncated_data_fails_a_verified_location_but_stays_readable_in_an_active_image() {
+async fn truncated_location_leaves_image_queued() {
     let (node, origin) = start().await;
     let client = node.client();
     let cut = samples::iso()[..60_000].to_vec();
@@ -685,6 +685,62 @@ async fn truncated_data_fails_a_verified_location_but_stays_readable_in_an_activ
     assert_eq!(client.show(&id).await.field("status"), "queued");
 
     let id = client.create_queued(json!({"disk_format": "iso"})).await;
-    post_and_wait(&client, &id, &url, None).await;
+    assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
+    let message = client.wait_for_task(&id).await["message"].to_string();
+    assert!(message.contains("5536 bytes are missing"), "{message}");
+    let message = add(&client, &id, location_json(&url))
+        .await
+        .expect(400)
+        .text();
+    assert!(message.contains("5536 bytes are missing"), "{message}");
+    assert_eq!(client.show(&id).await.field("status"), "queued");
+    origin.put("whole", samples::iso());
+    add(&client, &id, location_json(&origin.url("whole")))
+        .await
+        .expect(200);
+}
+
+#[tokio::test]
+async fn truncated_raw_location_stays_readable() {
+    let (node, origin) = start().await;
+    let client = node.client();
+    let cut = samples::iso()[..60_000].to_vec();
+    origin.put("cut", &cut);
+    let id = client.create_queued(json!({})).await;
+    post_and_wait(&client, &id, &origin.url("cut"), None).await;
     assert!(client.download(&id).await.expect(200).body == cut);
+}
+
+#[tokio::test]
+async fn location_with_unreadable_tables_is_accepted() {
+    let (node, origin) = start().await;
+    let client = node.client();
+    origin.put("image", samples::iso());
+    let id = client.create_queued(json!({"disk_format": "iso"})).await;
+    let stalled = location_json(&origin.faulty("stall:1", "image"));
+    assert_eq!(
+        add(&client, &id, stalled).await.expect(200).field("status"),
+        "active"
+    );
+}
+
+#[tokio::test]
+async fn length_check_reads_only_tables() {
+    let (node, origin) = start().await;
+    let client = node.client();
+    // The L2 table is at 4 MiB, and its only cluster at 8 MiB.
+    let mut file = samples::qcow2(1 << 20);
+    file.resize(8 * MIB + 65_536, 0);
+    file[196_608..][..8].copy_from_slice(&(4_u64 << 20).to_be_bytes());
+    file[4 * MIB..][..8].copy_from_slice(&(8_u64 << 20).to_be_bytes());
+    origin.put("cut", &file[..file.len() - 1]);
+    origin.put("whole", &file);
+    let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
+    add(&client, &id, location_json(&origin.faulty("ok", "cut")))
+        .await
+        .expect(400);
+    assert!(origin.bytes_sent() < 2 * MIB);
+    add(&client, &id, location_json(&origin.faulty("ok", "whole")))
+        .await
+        .expect(200);
 }

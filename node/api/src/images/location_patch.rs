@@ -295,6 +295,28 @@ impl<'a> LocationPatcher<'a> {
         Ok(())
     }
 
+    /// Fails if the file with which an image becomes active is truncated. All locations have the same size, so the
+    /// first one stands for the others. The reads count as a name lookup, as in [`Self::query_size`].
+    pub(crate) async fn reject_truncated(
+        &self,
+        app: &ApiState,
+        disk_format: Option<&str>,
+        data: &ImageData,
+    ) -> ApiResult<()> {
+        if external::needs_length_check(disk_format)
+            && let Some(size) = data.size
+            && let Some(location) = data.locations.first()
+            && let Some(store) = app.stores.get(&location.store).cloned()
+        {
+            let url = location.url.clone();
+            let check = async move { external::check_length(&store, &url, size).await };
+            shares::check_url(app, self.shares, self.caller, check)
+                .await?
+                .map_err(|refused| ApiError::new(StatusCode::BAD_REQUEST, refused.to_string()))?;
+        }
+        Ok(())
+    }
+
     /// Asks a store for the size of the data at `url`. If the caller chooses the host, the whole query counts as one of
     /// the project's name lookups, because each redirect needs another.
     async fn query_size(&self, app: &ApiState, store: &NamedStore, url: &str) -> ApiResult<u64> {

@@ -17,13 +17,14 @@ use crate::{FormatError, capture::bytes_at, waiver_hint};
 const SECTOR: u64 = 512;
 
 /// Follows the tables of whichever format a stream is in.
-pub(crate) struct LengthCheck {
+#[doc(hidden)]
+pub struct LengthCheck {
     /// The first format that is recognized decides, so formats that can contain others come first.
     formats: Vec<(&'static str, Box<dyn MinLength>)>,
 }
 
-impl LengthCheck {
-    pub(crate) fn new() -> Self {
+impl Default for LengthCheck {
+    fn default() -> Self {
         Self {
             formats: vec![
                 ("qcow2", qcow::version_2()),
@@ -40,16 +41,27 @@ impl LengthCheck {
             ],
         }
     }
+}
+
+impl LengthCheck {
+    /// Returns the offset of the next byte of a table, or `None` if all tables have been read. After the first piece,
+    /// a caller with random access may skip the bytes before it.
+    pub fn next_offset(&self) -> Option<u64> {
+        self.formats
+            .iter()
+            .filter_map(|(_, format)| format.next_offset())
+            .min()
+    }
 
     /// Examines the next piece of the stream, which starts at offset `at`.
-    pub(crate) fn update(&mut self, at: u64, piece: &[u8]) {
+    pub fn update(&mut self, at: u64, piece: &[u8]) {
         for (_, format) in &mut self.formats {
             format.update(at, piece);
         }
     }
 
     /// Fails if the tables refer to bytes beyond `length`.
-    pub(crate) fn finish(&self, length: u64, checks_partitions: bool) -> Result<(), FormatError> {
+    pub fn finish(&self, length: u64, checks_partitions: bool) -> Result<(), FormatError> {
         let recognized = self
             .formats
             .iter()

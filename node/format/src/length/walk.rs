@@ -16,6 +16,8 @@ pub(super) trait MinLength: Send {
     fn update(&mut self, at: u64, piece: &[u8]);
     /// Returns the length that the tables seen so far demand, which is 0 if the stream is not in this format.
     fn min_length(&self) -> u64;
+    /// Returns the offset of the first byte that the last update left unread in a table.
+    fn next_offset(&self) -> Option<u64>;
 }
 
 /// Parses one entry, given its index and its bytes. Returns the file length that the entry demands, if any.
@@ -161,6 +163,10 @@ impl<S: Send> MinLength for Walk<S> {
                 return;
             }
         }
+    }
+
+    fn next_offset(&self) -> Option<u64> {
+        self.current.as_ref().map(|table| table.next)
     }
 
     fn min_length(&self) -> u64 {

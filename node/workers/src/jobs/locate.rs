@@ -46,11 +46,24 @@ impl ImportJob {
         hash: Option<&(String, String)>,
         status: Status,
     ) -> Result<(), JobFailure> {
-        let size = match self.services.stores.get(&location.store) {
-            Some(store) => external::size_at(&self.services, store, &location.url).await,
-            None => None,
-        };
-        let size = size.ok_or_else(|| failed("Invalid location"))?;
+        let invalid = || failed("Invalid location");
+        let store = self
+            .services
+            .stores
+            .get(&location.store)
+            .ok_or_else(invalid)?;
+        let size = external::size_at(&self.services, store, &location.url)
+            .await
+            .ok_or_else(invalid)?;
+        // An image that stays `importing` is inspected in full before it becomes active.
+        let image = self.image()?;
+        if status == Status::Active
+            && external::needs_length_check(image.attributes.disk_format.as_deref())
+        {
+            external::check_length(store, &location.url, size)
+                .await
+                .map_err(|refused| JobFailure::Failed(refused.to_string()))?;
+        }
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
         let config = &self.services.config;
