@@ -26,11 +26,16 @@ fn reference_entry(name: &[u8], image: &str, index: u32) -> Vec<u8> {
     [&[2], name, image.as_bytes(), &index.to_le_bytes()].concat()
 }
 
-fn data_entry(name: &[u8], data: &[u8]) -> Vec<u8> {
+pub(crate) fn data_entry(name: &[u8], data: &[u8]) -> Vec<u8> {
     [&[1], name, data].concat()
 }
 
-async fn delta(client: &Client, id: &str, size: usize, entries: Vec<u8>) -> TestResponse {
+pub(crate) async fn delta(
+    client: &Client,
+    id: &str,
+    size: usize,
+    entries: Vec<u8>,
+) -> TestResponse {
     client
         .call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"))
         .header("content-type", "application/octet-stream")

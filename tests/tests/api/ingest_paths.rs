@@ -6,6 +6,8 @@ use bytes::Bytes;
 use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually, random_bytes, samples};
 use serde_json::{Value, json};
 
+use crate::chunks;
+
 const MIB: usize = 1 << 20;
 
 /// A way in which data can enter an image.
@@ -15,6 +17,8 @@ enum IngestPath {
     Upload,
     /// `PUT /file` as a resumable upload.
     Parts,
+    /// `PUT /glimpse/v1/delta`
+    Delta,
     /// `PUT /stage`, then `glance-direct`.
     Staged,
     /// `web-download`
@@ -23,9 +27,10 @@ enum IngestPath {
     Task,
 }
 
-const INGEST_PATHS: [IngestPath; 5] = [
+const INGEST_PATHS: [IngestPath; 6] = [
     IngestPath::Upload,
     IngestPath::Parts,
+    IngestPath::Delta,
     IngestPath::Staged,
     IngestPath::Web,
     IngestPath::Task,
@@ -69,6 +74,18 @@ impl IngestPath {
                     201 => second.body(data.slice(half..)).send().await.text(),
                     _ => first.text(),
                 };
+                None
+            }
+            Self::Delta => {
+                let entries = data.chunks(MIB).map(|chunk| {
+                    if chunk.iter().all(|byte| *byte == 0) {
+                        vec![0]
+                    } else {
+                        chunks::data_entry(blake3::hash(chunk).as_bytes(), chunk)
+                    }
+                });
+                let entries = Vec::from_iter(entries).concat();
+                said = chunks::delta(client, &id, data.len(), entries).await.text();
                 None
             }
             Self::Staged => {

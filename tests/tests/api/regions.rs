@@ -5,12 +5,17 @@
 
 use std::{collections::HashSet, path::Path, sync::Mutex, time::Duration};
 
-use glimpse_tests::{Client, Database, Node, Setup, WebPage, WebServer, eventually, random_bytes};
+use bytes::Bytes;
+use glimpse_tests::{
+    Client, Database, Node, Setup, WebPage, WebServer, eventually, random_bytes, sha512_hex,
+};
 use serde_json::{Value, json};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     time::timeout,
 };
+use uuid::Uuid;
 
 use super::{
     cluster::{start_each, with_long_election_timeout},
@@ -44,6 +49,69 @@ fn import(region: &str, image: &str) -> Value {
         "name": "glance-download", "glance_region": region, "glance_image_id": image,
     });
     json!({"method": method})
+}
+
+/// Imports each of the given lengths of `file` from a region that accepts any data, as Glance does. Returns each image's
+/// status and its task's message.
+pub(crate) async fn import_prefixes(
+    format: &str,
+    file: &Bytes,
+    lengths: &[usize],
+) -> Vec<(String, String)> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let keystone = MockKeystone::start().await;
+    region(
+        &keystone,
+        &listener.local_addr().expect("an address").to_string(),
+    );
+    let node = importing_node(&keystone).start().await;
+    let client = client_with_new_token(&node);
+    let mut outcomes = Vec::new();
+    for &length in lengths {
+        let id = client.create_queued(json!({})).await;
+        let request = import("north", &Uuid::new_v4().to_string());
+        let importing = async {
+            client.import(&id, request).await.expect(202);
+            client.wait_for_task(&id).await
+        };
+        let task = tokio::select! {
+            task = importing => task,
+            result = serve_image(&listener, format, &file[..length]) => panic!("{result:?}"),
+        };
+        outcomes.push((
+            client.show(&id).await.field("status"),
+            task["message"].to_string(),
+        ));
+    }
+    outcomes
+}
+
+/// Serves the same record and data for every image ID.
+async fn serve_image(listener: &TcpListener, format: &str, data: &[u8]) -> std::io::Result<()> {
+    let record = json!({
+        "status": "active", "size": data.len(), "disk_format": format, "container_format": "bare",
+        "os_hash_algo": "sha512", "os_hash_value": sha512_hex(data),
+    })
+    .to_string();
+    loop {
+        let (mut connection, _) = listener.accept().await?;
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(connection.read_u8().await?);
+        }
+        let body = if String::from_utf8_lossy(&request).contains("/file") {
+            data
+        } else {
+            record.as_bytes()
+        };
+        let head = format!(
+            "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
+        connection
+            .write_all(&[head.as_bytes(), body].concat())
+            .await?;
+    }
 }
 
 /// Creates an image whose formats and properties differ from those of the remote image.

@@ -4,10 +4,11 @@ use std::process::Command;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Random, random_bytes};
+use glimpse_tests::{Client, Origin, Random, random_bytes};
+use serde_json::json;
 
 use super::{INGEST_PATHS, IngestPath, start};
-use crate::plugins::gzip;
+use crate::{plugins::gzip, regions::import_prefixes};
 
 const CUTS: usize = 200;
 /// Cuts leave at least this much, because less may not be recognizable as any format.
@@ -57,16 +58,33 @@ async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
         };
         lengths.push(MIN_LENGTH + random.below(bound - MIN_LENGTH));
     }
-    let plain = start(|setup| setup).await;
+    let plain = start_with_locations().await;
     let expanding = start(|setup| setup.set("import.plugins", vec!["image_decompression"])).await;
     let converting = start(|setup| setup.set("import.plugins", vec!["image_conversion"])).await;
     let mut ways = Vec::from(INGEST_PATHS.map(|way| (plain.client(), way, false)));
     ways.push((expanding.client(), IngestPath::Staged, true));
-    if format != "ploop" {
+    // The conversion plugin does not read these formats.
+    if !["-O parallels", "-O qcow ", "-O luks"]
+        .iter()
+        .any(|option| script.contains(option))
+    {
         ways.push((converting.client(), IngestPath::Staged, false));
     }
     let file = &file;
-    let lengths = &lengths;
+    let lengths = lengths.as_slice();
+    // These two cuts remove what identifies the format.
+    let is_unrecognizable =
+        move |length: usize| script.contains("fixed") || (format == "iso" && length < 32_900);
+    let assert_refused = move |way: &str, length: usize, status: &str, message: &str| {
+        let what = format!("{script}, cut at {length}, by {way}: {message}");
+        assert_eq!(status, "queued", "{what}");
+        let reason = if is_unrecognizable(length) {
+            "does not match"
+        } else {
+            "bytes are missing"
+        };
+        assert!(message.contains(reason), "{what}");
+    };
     join_all(
         ways.into_iter()
             .map(|(client, way, is_compressed)| async move {
@@ -81,21 +99,54 @@ async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
                 for &length in lengths {
                     let (_, status, message) =
                         way.send(&client, format, pack(file.slice(..length))).await;
-                    let what = format!("{script}, cut at {length}, by {way:?}: {message}");
-                    assert_eq!(status, "queued", "{what}");
-                    // These two cuts remove what identifies the format.
-                    let is_unrecognizable =
-                        script.contains("fixed") || (format == "iso" && length < 32_900);
-                    let reason = if is_unrecognizable {
-                        "does not match"
-                    } else {
-                        "bytes are missing"
-                    };
-                    assert!(message.contains(reason), "{what}");
+                    assert_refused(&format!("{way:?}"), length, &status, &message);
                 }
             }),
     )
     .await;
+    let outcomes = import_prefixes(format, file, &[&[file.len()][..], lengths].concat()).await;
+    assert_eq!(outcomes[0].0, "active", "{script}: {}", outcomes[0].1);
+    for (&length, (status, message)) in lengths.iter().zip(&outcomes[1..]) {
+        assert_refused("glance-download", length, status, message);
+    }
+    if format == "raw" {
+        return;
+    }
+    let origin = Origin::start().await;
+    let client = plain.client();
+    let (status, message) = add_location(&client, &origin, format, file).await;
+    assert_eq!(status, "active", "{script}: {message}");
+    for &length in lengths.iter().filter(|length| !is_unrecognizable(**length)) {
+        let (status, message) = add_location(&client, &origin, format, &file[..length]).await;
+        assert_refused("location", length, &status, &message);
+    }
+}
+
+/// Adds `data` to a new image as a location, and deletes the image. Returns the status that it had, and the response.
+async fn add_location(
+    client: &Client,
+    origin: &Origin,
+    format: &str,
+    data: &[u8],
+) -> (String, String) {
+    let id = client.create_queued(json!({"disk_format": format})).await;
+    origin.put(&id, data);
+    let location = json!({"url": origin.url(&id), "metadata": {}});
+    let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+    let message = client.patch(&id, operation).await.text();
+    let status = client.show(&id).await.field("status");
+    client.remove(&id).await.expect(204);
+    origin.remove(&id);
+    (status, message)
+}
+
+async fn start_with_locations() -> glimpse_tests::Node {
+    start(|setup| {
+        setup
+            .http_store("web")
+            .set("api.show_multiple_locations", true)
+    })
+    .await
 }
 
 #[tokio::test]
@@ -103,6 +154,13 @@ async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
 async fn truncated_virtual_disks_are_refused_on_every_way() {
     for (format, options, padding) in [
         ("qcow2", "qcow2 -o cluster_size=4k", 0),
+        ("raw", "qcow", 0),
+        // LUKS does not record the length of its payload.
+        (
+            "raw",
+            "luks --object secret,id=key,data=test -o key-secret=key,iter-time=10",
+            64 << 10,
+        ),
         ("vmdk", "vmdk", 0),
         ("vmdk", "vmdk -o subformat=streamOptimized", 512),
         ("vhd", "vpc", 0),
@@ -130,7 +188,8 @@ async fn truncated_isos_and_partitioned_disks_are_refused_on_every_way() {
 #[tokio::test]
 #[ignore = "needs qemu-img, genisoimage and xorriso: cargo xtask test --stage tools"]
 async fn sound_output_of_the_usual_tools_is_accepted() {
-    let node = start(|setup| setup).await;
+    let node = start_with_locations().await;
+    let origin = Origin::start().await;
     let client = node.client();
     // The disk has a hole and compressible data, and ends within a block.
     let disk = [
@@ -191,14 +250,10 @@ async fn sound_output_of_the_usual_tools_is_accepted() {
         scripts.push((format, script.to_owned()));
     }
     for (format, script) in scripts {
-        assert_accepted(
-            &client,
-            IngestPath::Upload,
-            format,
-            make(&script, &disk),
-            &script,
-        )
-        .await;
+        let file = make(&script, &disk);
+        let (status, message) = add_location(&client, &origin, format, &file).await;
+        assert_eq!(status, "active", "{script}: {message}");
+        assert_accepted(&client, IngestPath::Upload, format, file, &script).await;
     }
 }
 
@@ -214,7 +269,7 @@ async fn compressed_and_resized_qcow2_and_ova_are_refused_without_their_end() {
         ("ova", "echo x > a.ovf; tar cf out a.ovf disk", 20_000),
     ] {
         let file = make(script, &vec![7; 64 << 10]);
-        let formats = serde_json::json!({"disk_format": "qcow2", "container_format": container});
+        let formats = json!({"disk_format": "qcow2", "container_format": container});
         let id = client.create_queued(formats).await;
         let refused = client.upload(&id, file.slice(..file.len() - lost)).await;
         assert!(refused.expect(415).text().contains("bytes are missing"));
