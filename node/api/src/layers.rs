@@ -289,6 +289,7 @@ async fn handle_request(
                             let body = request.into_body();
                             return Err(reject_unread_body(
                                 &api.app,
+                                &Context::default(),
                                 error,
                                 body,
                                 expects_continue,

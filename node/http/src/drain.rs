@@ -3,10 +3,11 @@
 //! Python clients send their whole body before they read. If the connection closes first, they report only that over
 //! TLS. The body is therefore read for as long as the client keeps sending it at a useful rate.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
+use glimpse_host::fair_share::ProjectSemaphores;
 use http_body_util::BodyExt as _;
 use tokio::{
     sync::Semaphore,
@@ -18,6 +19,10 @@ const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The drains that may last longer than one `RATE_WINDOW`. Refused callers must not be able to occupy all connections.
 static LONG_DRAINS: Semaphore = Semaphore::const_new(32);
+
+/// One project's share of `LONG_DRAINS`. It is less than half, because a client can also use the share of the callers
+/// without a project by omitting its token.
+static PROJECT_DRAINS: LazyLock<ProjectSemaphores> = LazyLock::new(|| ProjectSemaphores::new(8));
 
 /// The size and time limits for draining an unwanted request body.
 #[derive(Clone, Copy)]
@@ -38,7 +43,22 @@ impl DrainLimits {
     }
 
     /// Discards `body` until it ends, fails or stalls, or until the size or time limit is reached.
-    pub async fn discard(self, mut body: Body) {
+    pub async fn discard(self, body: Body) {
+        let permit = LONG_DRAINS.try_acquire();
+        self.read_to_end(body, permit.is_ok()).await;
+    }
+
+    /// Like [`Self::discard`], but within the share of `project`. Callers without a project have one share together.
+    #[doc(hidden)]
+    pub async fn discard_for_project(self, project: Option<String>, body: Body) {
+        let share = PROJECT_DRAINS.of(project.as_deref());
+        match share.try_acquire_owned() {
+            Ok(_permit) => self.discard(body).await,
+            Err(_) => self.read_to_end(body, false).await,
+        }
+    }
+
+    async fn read_to_end(self, mut body: Body, has_permit: bool) {
         let reading = async move {
             let mut left = self.size;
             let mut window_bytes = 0;
@@ -56,8 +76,7 @@ impl DrainLimits {
                 }
             }
         };
-        let permit = LONG_DRAINS.try_acquire();
-        let time = if permit.is_ok() {
+        let time = if has_permit {
             self.time
         } else {
             self.time.min(RATE_WINDOW)
@@ -69,24 +88,54 @@ impl DrainLimits {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::{StreamExt as _, stream};
+    use futures_util::{StreamExt as _, future::join_all, stream};
+    use tokio::sync::Mutex;
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn only_a_limited_number_of_steady_clients_is_drained_to_the_end() {
+    /// Serializes the tests, which use the same static semaphores.
+    static SERIAL: Mutex<()> = Mutex::const_new(());
+
+    /// Drains a body that arrives over 100 simulated seconds, and returns for how many seconds it was read.
+    async fn drained_seconds(project: Option<&str>, bytes_per_second: usize) -> u64 {
         let limits = DrainLimits::from_limits(&glimpse_config::Limits::default());
+        let piece = Bytes::from(vec![0_u8; bytes_per_second]);
+        let pieces = stream::repeat(piece).take(100).then(|piece| async move {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok::<_, std::io::Error>(piece)
+        });
+        let start = Instant::now();
+        let project = project.map(str::to_owned);
+        limits
+            .discard_for_project(project, Body::from_stream(pieces))
+            .await;
+        start.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_or_excess_drains_end_early() {
+        let _serial = SERIAL.lock().await;
         for (bytes_per_second, other_drains, seconds) in
             [(1 << 20, 0, 100), (10, 0, 5), (1 << 20, 32, 5)]
         {
             let _others = LONG_DRAINS.try_acquire_many(other_drains).unwrap();
-            let pieces = stream::iter(0..100).then(move |_| async move {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                Ok::<_, std::io::Error>(vec![0_u8; bytes_per_second])
-            });
-            let start = Instant::now();
-            limits.discard(Body::from_stream(pieces)).await;
-            assert_eq!(start.elapsed().as_secs(), seconds);
+            assert_eq!(drained_seconds(None, bytes_per_second).await, seconds);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_project_cannot_take_every_long_drain() {
+        let _serial = SERIAL.lock().await;
+        let flood = |project| join_all((0..32).map(move |_| drained_seconds(project, 1 << 20)));
+        let other = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            drained_seconds(Some("other"), 1 << 20).await
+        };
+        let (greedy, anonymous, other) = tokio::join!(flood(Some("greedy")), flood(None), other);
+        for drains in [greedy, anonymous] {
+            assert_eq!(drains.iter().filter(|&&seconds| seconds == 100).count(), 8);
+        }
+        assert_eq!(other, 100);
+        assert_eq!(drained_seconds(Some("greedy"), 1 << 20).await, 100);
     }
 }

@@ -84,7 +84,13 @@ async fn receive(
     let accepted = accept_upload(app, context, id, &parts.headers, declared, target).await;
     match accepted {
         Ok(accepted) => store_upload(app, id, accepted, body, expects_continue).await,
-        Err(error) => Err(reject_unread_body(app, error, body, expects_continue)),
+        Err(error) => Err(reject_unread_body(
+            app,
+            context,
+            error,
+            body,
+            expects_continue,
+        )),
     }
 }
 
@@ -393,12 +399,13 @@ fn preferred_stores(query: &str) -> Vec<String> {
 /// Rejects a request whose body has not been read. The body is drained unless the client is waiting for `100 Continue`.
 pub(crate) fn reject_unread_body(
     app: &ApiState,
+    context: &Context,
     error: ApiError,
     body: Body,
     expects_continue: bool,
 ) -> ApiError {
     if !expects_continue {
-        upload::drain(app, body);
+        upload::drain_for_project(app, context.project_id.as_deref(), body);
     }
     with_connection_close(error)
 }

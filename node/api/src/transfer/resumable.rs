@@ -77,7 +77,15 @@ pub(crate) async fn create(
     let part = PartHeaders::parse(&head, 0);
     let (upload, signature, slot) = match begin(app, context, id, &head, &part).await {
         Ok(begun) => begun,
-        Err(error) => return Err(reject_unread_body(app, error, body, part.expects_continue)),
+        Err(error) => {
+            return Err(reject_unread_body(
+                app,
+                context,
+                error,
+                body,
+                part.expects_continue,
+            ));
+        }
     };
     let url = upload_url(base, upload.image, upload.upload);
     send_interim_response(&app.config, &head, &url).await;
@@ -228,7 +236,15 @@ async fn append(
     };
     let (offset, found, signature, slot) = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => return Err(reject_unread_body(app, error, body, part.expects_continue)),
+        Err(error) => {
+            return Err(reject_unread_body(
+                app,
+                context,
+                error,
+                body,
+                part.expects_continue,
+            ));
+        }
     };
     let append = part.append(offset, signature);
     let outcome = match found {
@@ -251,7 +267,7 @@ async fn append(
         }
         FoundUpload::Ended(state) => {
             if !append.expects_continue {
-                upload::drain(app, body);
+                upload::drain_for_project(app, context.project_id.as_deref(), body);
             }
             Ok(resumable::outcome_for_retry(&append, &state))
         }

@@ -6,7 +6,7 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_registry::Error as RegistryError;
 use glimpse_store::StoreError;
 
-use super::{drain, task::UploadTask};
+use super::{drain_for_project, task::UploadTask};
 use crate::stores::objects;
 
 // These retry limits are not configurable. The reaper, whose schedule is configurable, finishes what is left undone.
@@ -105,7 +105,8 @@ impl UploadTask {
     pub(super) fn discard_body(&mut self) {
         let body = std::mem::take(&mut self.job.body);
         if !self.job.expects_continue {
-            drain(&self.plane, body);
+            let owner = self.job.image.attributes.owner.as_deref();
+            drain_for_project(&self.plane, owner, body);
         }
     }
 }

@@ -103,6 +103,17 @@ pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<()
 /// Reads and discards a rejected request's body in the background for a limited time, and then closes the connection.
 /// This lets a client that writes everything before reading see the response.
 pub fn drain(plane: &DataPlane, body: Body) {
+    drain_for_project(plane, None, body);
+}
+
+/// Like [`drain`], but counts against the share of `project`.
+#[doc(hidden)]
+pub fn drain_for_project(plane: &DataPlane, project: Option<&str>, body: Body) {
     let limits = DrainLimits::from_limits(&plane.config.limits);
-    plane.data.tasks.spawn(limits.discard(body));
+    let tasks = &plane.data.tasks;
+    if plane.config.auth.has_project_shares() {
+        tasks.spawn(limits.discard_for_project(project.map(str::to_owned), body));
+    } else {
+        tasks.spawn(limits.discard(body));
+    }
 }

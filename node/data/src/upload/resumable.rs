@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     UploadError, UploadJob,
     dead_upload::{CleanupError, DeadUpload, clean_up_upload},
-    drain,
+    drain_for_project,
     lease::UploadLease,
     task::{RunningUploadGuard, UploadTask},
 };
@@ -282,7 +282,7 @@ impl AppendTask {
     async fn run(self, mut body: Body, slot: Slot) -> AppendOutcome {
         let outcome = self.work(&mut body, slot).await;
         if !self.request.expects_continue && !body.is_end_stream() {
-            drain(&self.plane, body);
+            drain_for_project(&self.plane, self.upload.owner.as_deref(), body);
         }
         outcome
     }
