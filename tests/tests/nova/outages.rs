@@ -7,7 +7,10 @@ use tokio::process::Command;
 
 use crate::{
     host::{Host, MIB},
-    lazy::{assert_block, chunks_fetched, open, read, reconfigure_edge},
+    lazy::{
+        assert_block, assert_not_offered, chunks_fetched, host_without_manifests, open, read,
+        reconfigure_edge, wait_for_reason,
+    },
 };
 
 #[tokio::test]
@@ -140,4 +143,17 @@ async fn touching_a_lazy_image_fills_it() {
         .await;
     assert!(touch.unwrap().success());
     host.complete(&id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn image_held_for_verification_gets_no_link() {
+    let mut host = host_without_manifests().await;
+    let earlier = host.offer("lazy", "raw", &random_bytes(MIB, 7)).await;
+    reconfigure_edge(&mut host, "edge.unverified", "hold").await;
+    let later = host.upload("lazy", "raw", &random_bytes(MIB, 8)).await;
+    for id in [earlier, later] {
+        wait_for_reason(&host, &id, "edge.unverified").await;
+        assert_not_offered(&host, &id).await;
+    }
 }

@@ -8,6 +8,7 @@ use std::{
     time::Instant,
 };
 
+use glimpse_config::Unverified;
 use glimpse_mount::layout::ImageName;
 
 use super::{
@@ -182,8 +183,8 @@ impl Updater {
         evictable
     }
 
-    /// Offers a lazy image again if its state was lost, or if it is unused and may no longer fit. Rejects it if it does
-    /// not fit.
+    /// Offers a lazy image again if its state was lost, or if it is unused and may no longer fit or be verified.
+    /// Rejects it if that offer has failed for good.
     fn recheck_offer(&self, found: &mut SurveyedFile<'_>, host: &HostFacts, outcome: &mut Outcome) {
         let is_wanted = found.file.seeded_as.is_none() && found.facts.is_wanted == Some(true);
         let Some(offer) = found.offer.filter(|_| is_wanted) else {
@@ -196,14 +197,16 @@ impl Updater {
         } else {
             0
         };
-        let may_not_fit = status.is_some_and(|status| {
+        let must_be_verified = self.nova.plane.config.edge.unverified == Unverified::Hold;
+        let needs_check = status.is_some_and(|status| {
             status.state == LazyState::Offered
-                && status.size.saturating_add(extra) > host.room_after_eviction
+                && (must_be_verified
+                    || status.size.saturating_add(extra) > host.room_after_eviction)
         });
-        if status.is_none() || may_not_fit {
+        if status.is_none() || needs_check {
             outcome.offers.push(offer.clone());
         }
-        if may_not_fit
+        if needs_check
             && let Some(
                 reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoRoom),
             ) = self.failed_offers.cause(offer.name)

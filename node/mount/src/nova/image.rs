@@ -2,12 +2,12 @@
 //! answers merely say when to look at the map again, so no answer can make the mount serve a hole as data.
 
 use std::{
-    fs::File,
+    fs::{File, Metadata},
     io,
     ops::Range,
     os::{
         fd::{AsFd as _, BorrowedFd},
-        unix::fs::{FileExt, MetadataExt as _},
+        unix::fs::FileExt,
     },
     sync::{
         Arc,
@@ -21,12 +21,12 @@ use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
-    MIN_USED_BLOCKS,
     connection::{Connection, Subject},
+    is_unused,
 };
 use crate::{
     chunk_map::{ChunkMap, ChunkState, MapState},
@@ -37,9 +37,9 @@ use crate::{
 /// How long an image's first open waits while the edge makes no progress. Nova opens the file in its own process, where
 /// eventlet lets nothing else run meanwhile, and it sends a heartbeat every 10 s.
 const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
-/// The limit for an image that guests depend on. After a reboot, they may start before the edge. Nova counts a host as
-/// down after 60 s.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(40);
+/// The limit for any open, also while the edge makes progress. It is half of Nova's `service_down_time`. An image that
+/// guests depend on always gets this long, because after a reboot they may start before the edge.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long unused images stay hidden after an open has timed out, so that the next boots do not wait too.
 const HIDE_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -112,21 +112,24 @@ impl LazyImage {
         Ok(())
     }
 
-    /// Returns when the edge has made no progress for too long. It shows progress by changing or touching the map.
-    async fn wait_until_stalled(&self) -> io::Result<()> {
-        let is_used = self.file.metadata()?.blocks() >= MIN_USED_BLOCKS;
-        let limit = if is_used {
-            REOPEN_TIMEOUT
-        } else {
-            FIRST_OPEN_TIMEOUT
-        };
+    /// Reads file metadata on a blocking thread.
+    async fn metadata(self: &Arc<Self>, file: fn(&Self) -> &File) -> io::Result<Metadata> {
+        let image = Arc::clone(self);
+        spawn_blocking(move || file(&image).metadata()).await?
+    }
+
+    /// Returns when a first open has made no progress for too long. The edge shows progress by touching the map.
+    async fn wait_until_stalled(self: &Arc<Self>) -> io::Result<()> {
+        if !is_unused(&self.metadata(|image| &image.file).await?) {
+            return std::future::pending().await;
+        }
         let mut modified = None;
         let mut last_progress = Instant::now();
         loop {
-            let current = self.map.file().metadata()?.modified()?;
+            let current = self.metadata(|image| image.map.file()).await?.modified()?;
             if modified.replace(current) != Some(current) {
                 last_progress = Instant::now();
-            } else if last_progress.elapsed() >= limit {
+            } else if last_progress.elapsed() >= FIRST_OPEN_TIMEOUT {
                 return Ok(());
             }
             sleep(PROGRESS_INTERVAL).await;
@@ -171,10 +174,10 @@ impl OpenImage for LazyImage {
     async fn confirm(self: Arc<Self>) -> io::Result<()> {
         tokio::select! {
             result = self.wait_until_opened() => result,
-            stalled = self.wait_until_stalled() => {
-                stalled?;
+            stalled = timeout(OPEN_TIMEOUT, self.wait_until_stalled()) => {
+                stalled.unwrap_or(Ok(()))?;
                 *self.timeouts.0.lock() = Some(Instant::now());
-                Err(io::Error::other("the edge is down, or gets no data from its upstream"))
+                Err(io::Error::other("the edge is down, or gets too little data from its upstream"))
             }
         }
     }

@@ -42,6 +42,11 @@ const READABLE_BY_ALL: u32 = 0o004;
 /// A backing file with fewer 512-byte blocks than this has not been used, because the first use reserves its space.
 const MIN_USED_BLOCKS: u64 = 64;
 
+/// Returns true for a backing file into which the edge has fetched nothing.
+fn is_unused(metadata: &Metadata) -> bool {
+    metadata.blocks() < MIN_USED_BLOCKS
+}
+
 struct NovaView {
     layout: Layout,
     /// The user and group that own the instances directory, and are shown as the owner of everything in the view.
@@ -148,7 +153,7 @@ impl NovaView {
     /// Returns true for an image of which the edge has fetched nothing.
     fn is_unused(&self, backing: &BackingFile) -> bool {
         self.metadata(&self.layout.backing_file(backing.name))
-            .is_ok_and(|metadata| metadata.blocks() < MIN_USED_BLOCKS)
+            .is_ok_and(|metadata| is_unused(&metadata))
     }
 }
 

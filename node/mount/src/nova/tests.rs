@@ -4,7 +4,7 @@ use std::{
     fs::{self, File, Permissions},
     os::unix::fs::{FileExt, PermissionsExt as _, symlink},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
@@ -233,4 +233,17 @@ async fn a_read_is_answered_although_the_reader_that_asked_first_has_gone() {
     }
     let data = second.await.unwrap().unwrap();
     assert!(data.starts_with(b"data") && data.ends_with(b"data"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn progress_cannot_extend_open_indefinitely() {
+    let host = Host::new();
+    let opening = tokio::spawn(host.open().confirm());
+    for second in 0..35 {
+        assert!(second > 25 || !opening.is_finished(), "{second}");
+        host.map.report_progress().unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert!(opening.is_finished());
+    assert!(opening.await.unwrap().is_err());
 }

@@ -7,7 +7,6 @@ use std::{
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::chunk_len;
-use glimpse_config::Unverified;
 use glimpse_http::serve::SocketFile;
 use glimpse_mount::{
     chunk_map::ChunkMap,
@@ -36,8 +35,6 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The bytes from the upstream in one interval that count as progress. Health checks and errors are smaller.
 const MIN_PROGRESS_BYTES: u64 = 16 << 10;
-/// For how long progress extends an open. With the mount's own timeout, it stays below Nova's `service_down_time`.
-const MAX_OPEN_EXTENSION: Duration = Duration::from_secs(35);
 
 /// Maximum number of chunks that one connection fetches for waiting reads. Further requests stay in the socket.
 const MAX_NEEDED_CHUNKS: usize = 256;
@@ -108,13 +105,11 @@ pub(super) async fn serve(
     answer_requests(stream, &image, filler, &boot).await
 }
 
-/// Keeps the mount from failing an open while data arrives over a slow link.
+/// Keeps the mount from failing an open while data arrives over a slow link. The mount limits the total time.
 async fn report_progress(image: &LazyImage) -> Infallible {
     let nova = &image.shared.nova;
-    let began = Instant::now();
-    let waits_for_hash = nova.plane.config.edge.unverified == Unverified::Hold;
     // The mount gives an image that was used before a longer time by itself.
-    while !image.is_reserved() && (waits_for_hash || began.elapsed() < MAX_OPEN_EXTENSION) {
+    while !image.is_reserved() {
         let before = nova.plane.metrics.edge_link.get();
         sleep(PROGRESS_INTERVAL).await;
         if nova.plane.metrics.edge_link.get() - before >= MIN_PROGRESS_BYTES {

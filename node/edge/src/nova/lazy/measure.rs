@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_config::Unverified;
 
 use super::{OfferError, translation};
 use crate::{
@@ -31,6 +32,11 @@ pub(super) struct Measurement {
 /// Authorizes the edge's login for an image, and measures the image.
 pub(super) async fn measure(nova: &Nova, offer: &Offer) -> Result<Measurement, OfferError> {
     let reader = nova.reader(offer.name, Priority::Prefetch).await?;
+    if nova.plane.config.edge.unverified == Unverified::Hold && reader.image.verified_by().is_none()
+    {
+        let reason = "with edge.unverified = \"hold\", an image without a manifest cannot be lazy";
+        return Err(OfferError::Unsuitable(reason.to_owned()));
+    }
     if offer.needs_conversion() {
         return measure_raw_disk(&reader).await;
     }

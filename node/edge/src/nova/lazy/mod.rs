@@ -57,7 +57,7 @@ pub(super) enum OfferError {
     /// Like `Refused`, but because the image exceeds the budget or the free disk space.
     #[error("{}", NO_ROOM)]
     NoRoom,
-    /// The image's data cannot be shown as a raw disk, so the image is left to Nova.
+    /// The image's data cannot be served on demand, so the image is left to Nova.
     #[error("{0}")]
     Unsuitable(String),
     /// The edge cannot decide now. An existing link may stay.
