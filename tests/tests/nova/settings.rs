@@ -119,3 +119,19 @@ async fn doctor_reports_that_selinux_keeps_qemu_from_the_mount() {
         assert_eq!(found.contains("virt_use_fusefs"), is_reported, "{found}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn one_failed_listing_keeps_unused_links() {
+    let mut host = Host::start(true).await;
+    let id = host.offer("lazy", "raw", &random_bytes(MIB, 1)).await;
+    host.edge.kill();
+    host.edge.configure("edge.nova.poll_interval", "1h");
+    host.upstream.stop().await;
+    host.upstream.configure("auth.mode", "trusted-headers");
+    host.upstream.restart().await;
+    host.edge.restart().await;
+    // The edge logs this after the update that follows the listing.
+    host.edge.wait_for_log("cannot list the images").await;
+    assert!(host.nova.entry(&id).is_symlink());
+}

@@ -14,7 +14,10 @@ use glimpse_registry::image::ImageId;
 use http::Method;
 use serde::Deserialize as _;
 use serde_json::Value;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::{
     Nova, blocking,
@@ -57,6 +60,8 @@ pub(super) struct Offer {
 pub(super) struct Listing {
     pub(super) catalog: Option<Arc<Catalog>>,
     pub(super) failure: Option<String>,
+    /// All attempts have failed for at least `edge.nova.poll_interval`.
+    pub(super) keeps_failing: bool,
     /// Nova's settings rule out lazy images.
     pub(super) has_fallback: bool,
 }
@@ -74,6 +79,7 @@ struct Records {
 pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
     let mut reachability = nova.plane.upstream.watch_reachability();
     let mut settings = NovaSettings::default();
+    let mut failing_since: Option<Instant> = None;
     loop {
         if let Some(path) = nova.config.nova_config.clone() {
             // `glimpse doctor` reports files that cannot be read. The last known settings apply meanwhile.
@@ -89,7 +95,12 @@ pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
         {
             listed = list_with_new_token(&nova, &settings).await;
         }
+        failing_since = listed
+            .is_err()
+            .then(|| failing_since.unwrap_or_else(Instant::now));
         listings.send_replace(Listing {
+            keeps_failing: failing_since
+                .is_some_and(|since| since.elapsed() >= nova.config.poll_interval),
             failure: listed.as_ref().err().cloned(),
             catalog: listed.ok().map(Arc::new).or(before),
             has_fallback: fallback(&settings, &nova.config).is_some(),

@@ -31,6 +31,8 @@ pub(super) struct FileFacts {
     pub(super) suits_disks: bool,
     /// Nova can open a link into the view.
     pub(super) can_link: bool,
+    /// Nova has touched or opened the link, and may be about to make a disk although the upstream fails.
+    pub(super) may_be_booting: bool,
 }
 
 /// What to do with one of the edge's files.
@@ -53,7 +55,13 @@ pub(super) enum FileAction {
 pub(super) fn decide_file(file: FileFacts) -> FileAction {
     let is_unwanted = file.is_wanted == Some(false);
     match file.attachment {
-        Attachment::Link if !file.can_link && !file.has_disks => FileAction::RemoveLink,
+        Attachment::Link if !file.can_link && !file.has_disks => {
+            if file.may_be_booting {
+                FileAction::Withdraw
+            } else {
+                FileAction::RemoveLink
+            }
+        }
         Attachment::Link | Attachment::File if !is_unwanted => FileAction::Refresh,
         Attachment::Link | Attachment::File if file.has_disks => FileAction::Keep,
         Attachment::Link | Attachment::File => FileAction::Withdraw,
@@ -97,6 +105,8 @@ pub(super) enum ImageAction {
     Skip(&'static str),
 }
 
+pub(super) const NO_UPSTREAM: &str =
+    "the upstream is unreachable, or the edge cannot list its images";
 pub(super) const NO_ROOM: &str = "it does not fit into edge.nova.budget or the free disk space";
 
 pub(super) fn decide_image(image: ImageFacts<'_>) -> ImageAction {
@@ -136,10 +146,16 @@ mod tests {
         for is_wanted in [None, Some(false), Some(true)] {
             for (attachment, bits) in [Absent, Link, File, Other]
                 .into_iter()
-                .flat_map(|it| (0..32).map(move |bits| (it, bits)))
+                .flat_map(|it| (0..64).map(move |bits| (it, bits)))
             {
-                let [is_complete, is_open, has_disks, suits_disks, can_link] =
-                    [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
+                let [
+                    is_complete,
+                    is_open,
+                    has_disks,
+                    suits_disks,
+                    can_link,
+                    may_be_booting,
+                ] = [1, 2, 4, 8, 16, 32].map(|bit| bits & bit != 0);
                 let file = FileFacts {
                     is_wanted,
                     attachment,
@@ -148,6 +164,7 @@ mod tests {
                     has_disks,
                     suits_disks,
                     can_link,
+                    may_be_booting,
                 };
                 let is_ours = matches!(attachment, Link | File);
                 let may_install = attachment == Absent && is_wanted == Some(true) && suits_disks;
@@ -156,8 +173,13 @@ mod tests {
                     Refresh => is_ours && is_wanted != Some(false),
                     InstallFile => may_install && is_complete,
                     InstallLink => may_install && can_link,
-                    Withdraw => is_ours && !has_disks && is_wanted == Some(false),
-                    RemoveLink => attachment == Link && !has_disks && !can_link,
+                    Withdraw => {
+                        is_ours
+                            && !has_disks
+                            && (is_wanted == Some(false)
+                                || (attachment == Link && !can_link && may_be_booting))
+                    }
+                    RemoveLink => attachment == Link && !has_disks && !can_link && !may_be_booting,
                     Delete => {
                         !is_open && (attachment == Other || (attachment == Absent && !has_disks))
                     }

@@ -13,7 +13,7 @@ use super::{
     disks::{self, BackingFiles},
     inventory::OwnFile,
     lazy::{LazyImages, LazyState, LazyStatus},
-    plan::{Attachment, FileFacts},
+    plan::{Attachment, FileFacts, NO_UPSTREAM},
 };
 
 /// The instances' disks, or the reason why they could not all be read.
@@ -81,7 +81,7 @@ pub(super) fn survey<'a>(
     files: Vec<OwnFile>,
     catalog: Option<&'a Catalog>,
     disks: &Disks,
-    can_link: bool,
+    no_links: Option<&str>,
 ) -> io::Result<Vec<SurveyedFile<'a>>> {
     let status = |file: &OwnFile| lazy.status(file.name).filter(|_| file.seeded_as.is_none());
     let statuses = Vec::from_iter(files.iter().map(status));
@@ -110,7 +110,11 @@ pub(super) fn survey<'a>(
                 is_open: !is_seed && (lazy.is_in_use(file.name) || disks.link_to(file.name)),
                 has_disks: disks.need(file.name.id),
                 suits_disks: offer.is_ok_and(|offer| disks.accept(offer)),
-                can_link: can_link && status.is_some(),
+                can_link: no_links.is_none() && status.is_some(),
+                may_be_booting: no_links == Some(NO_UPSTREAM)
+                    && status
+                        .as_ref()
+                        .is_some_and(|status| status.state != LazyState::Offered),
             },
             file,
             offer: offer.ok(),

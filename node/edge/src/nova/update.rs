@@ -113,8 +113,7 @@ impl Updater {
             let problem = Finding::new("the instances' disks", cause, GRANT_ACCESS);
             outcome.report.problems.push(problem);
         }
-        let can_link = no_links.is_none();
-        let mut files = survey(&nova, &self.lazy, files, catalog, &disks, can_link)?;
+        let mut files = survey(&nova, &self.lazy, files, catalog, &disks, no_links)?;
         self.forget_others(&files, catalog);
         let evictable = self.evict(&mut files, room);
         nova.evictable.store(evictable, Ordering::Relaxed);

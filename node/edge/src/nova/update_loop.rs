@@ -24,6 +24,7 @@ use super::{
     catalog::{self, Listing, Offer},
     inventory,
     lazy::{LazyImages, OfferError},
+    plan::NO_UPSTREAM,
     renewal,
     report::{self, Finding, Report},
     seed::{self, SeedError},
@@ -39,7 +40,6 @@ const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOPPING: &str = "the edge is stopping";
-const NO_UPSTREAM: &str = "the upstream is unreachable, or the edge cannot list its images";
 const NOT_MOUNTED: &str = "the view is not mounted";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
@@ -145,6 +145,7 @@ impl NovaCache {
             let Listing {
                 catalog,
                 failure,
+                keeps_failing,
                 has_fallback,
             } = listing.borrow_and_update().clone();
             let MountState {
@@ -153,7 +154,7 @@ impl NovaCache {
             } = check_mount(nova, &mut mount_check).await;
             let no_view = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
             let is_stopping = stopping.is_cancelled();
-            let cannot_fetch = failure.is_some() || nova.plane.upstream.is_offline();
+            let cannot_fetch = keeps_failing || nova.plane.upstream.is_offline();
             let no_links = no_view
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
