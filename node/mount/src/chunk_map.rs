@@ -24,7 +24,7 @@ use crate::layout::{ImageName, Layout};
 /// The header is this text, the image's size (little-endian), the boot ID, and a byte that is 1 if the image failed.
 const MAGIC: &[u8; 8] = b"GLMPMAP1";
 const BOOT_ID_AT: u64 = 16;
-const BOOT_ID_LEN: usize = 36;
+pub(crate) const BOOT_ID_LEN: usize = 36;
 const FAILED_AT: u64 = BOOT_ID_AT + BOOT_ID_LEN as u64;
 const HEADER_LEN: u64 = 64;
 
@@ -119,14 +119,11 @@ impl ChunkMap {
 
     fn new(file: File, size: u64) -> io::Result<Self> {
         let chunk_count = u32::try_from(size.div_ceil(CHUNK_SIZE.into()));
-        let boot_id = fs::read("/proc/sys/kernel/random/boot_id")?;
         Ok(Self {
             file,
             size,
             chunk_count: chunk_count.map_err(|_| invalid("the image is too large"))?,
-            boot_id: *boot_id
-                .first_chunk()
-                .ok_or_else(|| invalid("the kernel has no boot ID"))?,
+            boot_id: read_boot_id()?,
             was_current: AtomicBool::new(false),
         })
     }
@@ -262,6 +259,14 @@ pub fn lock_if_unused(layout: &Layout, name: ImageName) -> io::Result<Option<Unu
 /// [`UnusedGuard`] for the image exists, which includes a concurrent call of this function.
 pub fn is_open(layout: &Layout, name: ImageName) -> io::Result<bool> {
     Ok(lock_if_unused(layout, name)?.is_none())
+}
+
+/// Returns the kernel's boot ID as this process sees it. A container may show another one than its host.
+pub(crate) fn read_boot_id() -> io::Result<[u8; BOOT_ID_LEN]> {
+    let text = fs::read("/proc/sys/kernel/random/boot_id")?;
+    text.first_chunk()
+        .copied()
+        .ok_or_else(|| invalid("the kernel has no boot ID"))
 }
 
 fn entry_offset(index: u32) -> u64 {

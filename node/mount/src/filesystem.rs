@@ -29,7 +29,8 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
 use crate::{
-    layout::STANDBY_ATTRIBUTE,
+    chunk_map::read_boot_id,
+    layout::{BOOT_ID_ATTRIBUTE, STANDBY_ATTRIBUTE},
     signals::wait_until_killed,
     source::{Attributes, Listing, OpenImage, Source},
     tables::{Handles, Inodes},
@@ -227,12 +228,16 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     }
 
     fn getxattr(&self, _: &Request, _: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if name != STANDBY_ATTRIBUTE || !self.source.has_standby() {
-            reply.error(Errno::EOPNOTSUPP);
-        } else if size == 0 {
-            reply.size(0);
-        } else {
-            reply.data(&[]);
+        let value: Option<Vec<u8>> = match name.to_str() {
+            Some(STANDBY_ATTRIBUTE) => self.source.has_standby().then(Vec::new),
+            Some(BOOT_ID_ATTRIBUTE) => read_boot_id().ok().map(Vec::from),
+            Some(_) | None => None,
+        };
+        match value {
+            None => reply.error(Errno::EOPNOTSUPP),
+            Some(value) if size == 0 => reply.size(value.len() as u32),
+            Some(value) if value.len() > size as usize => reply.error(Errno::ERANGE),
+            Some(value) => reply.data(&value),
         }
     }
 

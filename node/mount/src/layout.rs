@@ -16,10 +16,14 @@ use std::{
 use glimpse_registry::image::ImageId;
 use rustix::fs::{Mode, OFlags};
 
+use crate::chunk_map::{BOOT_ID_LEN, read_boot_id};
+
 pub(crate) const ROOT: &str = ".glimpse";
 pub(crate) const VIEW: &str = "view";
 /// The extended attribute that the view's directory has while the mount has a standby.
 pub(crate) const STANDBY_ATTRIBUTE: &str = "user.glimpse.standby";
+/// The extended attribute with the boot ID that the mount sees.
+pub(crate) const BOOT_ID_ATTRIBUTE: &str = "user.glimpse.boot_id";
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// The file name of a lazy image: `<image id>.<16 hex digits of the data tag>`. One name always means the same data.
@@ -134,6 +138,15 @@ impl Layout {
     #[doc(hidden)]
     pub fn has_standby(&self) -> bool {
         rustix::fs::getxattr(self.view(), STANDBY_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
+    }
+
+    /// Returns true if the mount sees another boot ID than this process, and so takes its chunk maps for stale. This
+    /// call blocks until the mount answers.
+    #[doc(hidden)]
+    pub fn has_other_boot_id(&self) -> bool {
+        let mut boot_id = [0_u8; BOOT_ID_LEN];
+        rustix::fs::getxattr(self.view(), BOOT_ID_ATTRIBUTE, &mut boot_id).is_ok()
+            && read_boot_id().is_ok_and(|own| own != boot_id)
     }
 }
 

@@ -61,9 +61,13 @@ pub(crate) fn edge_setup(setup: Setup, nova: &Compute, rules: &str) -> Setup {
 
 impl Host {
     pub(crate) async fn start(force_raw_images: bool) -> Self {
+        Self::start_with_edge(Setup::on_disk(), force_raw_images).await
+    }
+
+    pub(crate) async fn start_with_edge(setup: Setup, force_raw_images: bool) -> Self {
         let (upstream, nova) = (Node::start().await, Compute::new(force_raw_images));
         let link = FaultProxy::start(upstream.address(), Fault::Cut, 0, 0).await;
-        let edge = edge_setup(Setup::on_disk(), &nova, RULES)
+        let edge = edge_setup(setup, &nova, RULES)
             .set("cache.size", "256MiB")
             .set("edge.upstream", link.url())
             // A paused link is slow, but not down.

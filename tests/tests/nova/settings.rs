@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 use crate::{
     compute::Compute,
     host::{Host, MIB, edge_setup},
+    lazy::wait_for_reason,
 };
 
 /// Copies an image's link into an instance's directory, as `cp -r` does.
@@ -134,4 +135,18 @@ async fn one_failed_listing_keeps_unused_links() {
     // The edge logs this after the update that follows the listing.
     host.edge.wait_for_log("cannot list the images").await;
     assert!(host.nova.entry(&id).is_symlink());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn different_boot_ids_prevent_links() {
+    let script = "id=$(mktemp); printf %036d 0 >$id; \
+                  mount --bind $id /proc/sys/kernel/random/boot_id; rm $id; exec \"$@\"";
+    let setup = Setup::on_disk().wrapped_in(&["unshare", "--mount", "sh", "-ec", script, "sh"]);
+    let host = Host::start_with_edge(setup, true).await;
+    let id = host.upload("lazy", "raw", &random_bytes(MIB, 1)).await;
+    wait_for_reason(&host, &id, "different boot IDs").await;
+    assert!(!host.nova.entry(&id).is_symlink());
+    let found = host.edge.command(&["doctor", "-o", "json"]).await.stdout;
+    assert!(found.contains("random/boot_id"), "{found}");
 }

@@ -41,6 +41,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOPPING: &str = "the edge is stopping";
 const NOT_MOUNTED: &str = "the view is not mounted";
+const OTHER_BOOT_ID: &str = "the edge and the mount see different boot IDs";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
 
@@ -151,8 +152,11 @@ impl NovaCache {
             let MountState {
                 is_mounted,
                 has_standby,
+                has_other_boot_id,
             } = check_mount(nova, &mut mount_check).await;
-            let no_view = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
+            let no_view = unusable
+                .or((!is_mounted).then_some(NOT_MOUNTED))
+                .or(has_other_boot_id.then_some(OTHER_BOOT_ID));
             let is_stopping = stopping.is_cancelled();
             let cannot_fetch = keeps_failing || nova.plane.upstream.is_offline();
             let no_links = no_view
@@ -227,7 +231,11 @@ impl NovaCache {
     ) -> Vec<Finding> {
         let mut found = Vec::new();
         if let Some(reason) = no_view.filter(|_| self.nova.config.has_mode(NovaMode::Lazy)) {
-            let remedy = "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\"";
+            let remedy = if reason == OTHER_BOOT_ID {
+                "unmount /proc/sys/kernel/random/boot_id, which systemd-nspawn covers, and restart both"
+            } else {
+                "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\""
+            };
             found.push(Finding::new("lazy images", reason, remedy));
         }
         if let Some(cause) = listing_failure {
@@ -272,6 +280,7 @@ fn failed(cause: &io::Error) -> Outcome {
 struct MountState {
     is_mounted: bool,
     has_standby: bool,
+    has_other_boot_id: bool,
 }
 
 /// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
@@ -286,6 +295,7 @@ async fn check_mount(
             sender.send(MountState {
                 is_mounted: layout.is_view_mounted(),
                 has_standby: layout.has_standby(),
+                has_other_boot_id: layout.has_other_boot_id(),
             })
         }));
         receiver
