@@ -177,7 +177,7 @@ impl OpenImage for LazyImage {
             stalled = timeout(OPEN_TIMEOUT, self.wait_until_stalled()) => {
                 stalled.unwrap_or(Ok(()))?;
                 *self.timeouts.0.lock() = Some(Instant::now());
-                Err(io::Error::other("the edge is down, or gets too little data from its upstream"))
+                Err(io::Error::other("the edge is down, or gets no data from its upstream in time"))
             }
         }
     }
