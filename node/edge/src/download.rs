@@ -21,7 +21,7 @@ use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{
     batch, delta_base,
-    tickets::{HEADER as TICKET, PROJECT, SUBSCRIBER},
+    tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_value},
 };
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use http_body::{Frame, SizeHint};
@@ -99,6 +99,9 @@ pub(crate) async fn file(
     offline::add_offline_headers(plane, out, granted.age, granted.offline_seconds);
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, granted.age.as_secs().into());
+        if let Some(hides) = granted.hides_properties {
+            out.insert(HIDES_PROPERTIES, boolean_value(hides));
+        }
         if let Some(Ok(ticket)) = granted.ticket.as_deref().map(HeaderValue::from_str) {
             out.insert(TICKET, ticket);
         }

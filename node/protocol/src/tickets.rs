@@ -3,7 +3,7 @@
 //! A node gives an edge a ticket with each authorization, and later reports which tickets a change has revoked. The
 //! other headers here also accompany an authorized download, and serve only edges.
 
-use http::HeaderName;
+use http::{HeaderName, HeaderValue};
 
 /// The header that requests a ticket (with the value `?1`) and carries it in the response.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
@@ -14,6 +14,17 @@ pub const CONTINUATION: HeaderName = HeaderName::from_static("glimpse-continuati
 
 /// The response header that names the caller's project beside a ticket. It is empty for a caller without a project.
 pub const PROJECT: HeaderName = HeaderName::from_static("glimpse-project");
+
+/// The response header that tells a caller who requests a ticket whether property protections can hide properties from
+/// some callers (`?1`) or not (`?0`).
+#[doc(hidden)]
+pub const HIDES_PROPERTIES: HeaderName = HeaderName::from_static("glimpse-hides-properties");
+
+/// Returns the value of a boolean header (RFC 9651).
+#[doc(hidden)]
+pub const fn boolean_value(value: bool) -> HeaderValue {
+    HeaderValue::from_static(if value { "?1" } else { "?0" })
+}
 
 /// The header that carries a subscriber key beside a ticket, and presents it in a request for an event stream. Only
 /// authenticated callers get the key.

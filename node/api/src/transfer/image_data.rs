@@ -281,6 +281,7 @@ async fn authorize_download(
         Some(issuer) => issuer?.headers(app, context, image.id)?,
         None => HeaderMap::new(),
     };
+    edge_headers.extend(tickets::protection_header(app, headers));
     let image = location_repair::repair_and_save(app, image).await;
     check_not_deactivated(context, &image)?;
     if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {

@@ -188,4 +188,21 @@ impl Rules {
     pub fn protects(&self) -> bool {
         self.protections.is_some()
     }
+
+    /// Returns false if every caller is certain to see every property.
+    #[doc(hidden)]
+    pub fn hides_properties(&self) -> bool {
+        let Some(Protections(sections)) = &self.protections else {
+            return false;
+        };
+        !sections
+            .iter()
+            .take_while(|section| {
+                matches!(
+                    section.permissions[Action::Read as usize],
+                    Permission::Everybody
+                )
+            })
+            .any(|section| section.pattern.as_str() == ".*")
+    }
 }

@@ -104,6 +104,7 @@ impl Rules {
                 |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.extra_check.is_some()));
             let mut all: Vec<String> = self.rules.iter().map(describe).collect();
             all.sort_unstable();
+            all.extend(self.protections.iter().map(|found| format!("{found:?}")));
             blake3::hash(all.concat().as_bytes())
         })
     }

@@ -42,23 +42,8 @@ pub(crate) struct Authorization {
     pub(crate) ticket: Option<Ticket>,
     /// The client's project, if it is known.
     pub(crate) project: Option<Project>,
-}
-
-impl Authorization {
-    fn cached(
-        image: Arc<Image>,
-        age: Duration,
-        ticket: Option<Ticket>,
-        project: Option<Project>,
-    ) -> Self {
-        Self {
-            image,
-            age,
-            offline_seconds: None,
-            ticket,
-            project,
-        }
-    }
+    /// Whether the upstream hides properties from some clients, if it has told the edge.
+    pub(crate) hides_properties: Option<bool>,
 }
 
 /// Authorizes clients from the cache, from the upstream, or locally while the edge is offline.
@@ -135,11 +120,15 @@ impl Authorizer {
         }
         let grant = grant.ok_or(EdgeError::Offline)?;
         let image = plane.images.get(id, &grant.tag).ok_or(EdgeError::Offline)?;
-        let age = grant.requested_at.elapsed();
-        Ok((
-            Authorization::cached(image, age, ticket, grant.project),
-            record,
-        ))
+        let authorization = Authorization {
+            image,
+            age: grant.requested_at.elapsed(),
+            offline_seconds: None,
+            ticket,
+            project: grant.project,
+            hides_properties: grant.hides_properties,
+        };
+        Ok((authorization, record))
     }
 
     /// Returns the cached authorization or denial, or `None` if there is no valid one.
@@ -164,6 +153,7 @@ impl Authorizer {
         }
         let (tag, age) = (grant.tag, grant.requested_at.elapsed());
         let project = grant.project.clone();
+        let hides_properties = grant.hides_properties;
         // Renew in the background before expiry, so that a running boot never waits for the upstream.
         let renews = reach.offline_since.is_none()
             && age > ttl / 4 * 3
@@ -175,7 +165,14 @@ impl Authorizer {
             tokio::spawn(async move { this.authorize_upstream(&caller, id).await.map(drop) });
         }
         let image = plane.images.get(id, &tag)?;
-        Some(Ok(Authorization::cached(image, age, ticket, project)))
+        Some(Ok(Authorization {
+            image,
+            age,
+            offline_seconds: None,
+            ticket,
+            project,
+            hides_properties,
+        }))
     }
 
     /// Asks the upstream for an authorization. Concurrent calls for the same client and image share one request, unless

@@ -25,11 +25,6 @@ const BASE_FIELDS: &str = "id name status visibility protected owner size virtua
 /// The properties that only the image's owner and admins see.
 const OWNER_PROPERTIES: [&str; 2] = [LAST_IMPORT_ERROR, "os_glance_data_error"];
 
-/// The properties that OpenStack defines. Without a protection file, they are taken to be no secret.
-const STANDARD_PROPERTIES: &str =
-    "architecture description hypervisor_type kernel_id ramdisk_id vm_mode";
-const STANDARD_PREFIXES: [&str; 5] = ["hw_", "img_", "os_", "trait:", "owner_specified.openstack."];
-
 /// Returns the roles by which property protections judge a client.
 pub(super) fn roles(user: &Context) -> Roles {
     Arc::new(
@@ -54,7 +49,7 @@ pub(super) fn derive(
     for grant in grants {
         let record: Record = serde_json::from_slice(&grant.record).ok()?;
         if record.get("updated_at") == latest.get("updated_at") {
-            views.push((grant.roles.as_deref(), record));
+            views.push((grant, record));
         }
     }
     // Different views of one image show that the upstream has protections.
@@ -62,23 +57,29 @@ pub(super) fn derive(
         .iter()
         .all(|(_, record)| properties(record).eq(properties(latest)));
     let own_roles = roles(user);
-    views.sort_by_key(|(roles, _)| *roles != Some(&*own_roles));
+    views.sort_by_key(|(grant, _)| grant.roles.as_deref() != Some(&*own_roles));
     let sees_locations = policy.allows("get_image_location", user, target);
     let is_owner =
         user.is_admin || (target.owner.is_some() && target.owner == user.project_id.as_deref());
-    views.into_iter().find_map(|(roles, mut record)| {
+    let hides_here = policy.rules().hides_properties();
+    // An upstream that does not tell, such as Glance, may hide properties unless the edge's own file rules that out.
+    let hides_by_default = hides_here || !policy.has_protections();
+    views.into_iter().find_map(|(grant, mut record)| {
+        let roles = grant.roles.as_deref();
+        let hides_upstream = !views_agree || grant.hides_properties.unwrap_or(hides_by_default);
         record.retain(|key, _| match key.as_str() {
             "direct_url" => sees_locations,
             key if OWNER_PROPERTIES.contains(&key) => is_owner,
-            key => !is_property(key) || policy.may(Action::Read, key, user),
+            key => !hides_upstream || !is_property(key) || policy.may(Action::Read, key, user),
         });
         if !sees_locations && let Some(Value::Array(locations)) = record.get_mut("locations") {
             locations.clear();
         }
+        let lacks_locations =
+            sees_locations && record.contains_key("locations") && !has_locations(&record);
         let is_whole = roles.is_some_and(|roles| roles.is_superset(&own_roles))
-            || (views_agree && !policy.has_protections());
-        let may_have_secrets = has_locations(&record)
-            || !(policy.has_protections() || (views_agree && properties(&record).all(is_standard)));
+            || !(hides_upstream || lacks_locations);
+        let may_have_secrets = has_locations(&record) || (hides_upstream && !hides_here);
         let is_allowed =
             !may_have_secrets || roles.is_some_and(|roles| roles.is_subset(&own_roles));
         (is_whole && is_allowed).then(|| Bytes::from(Value::Object(record).to_string()))
@@ -100,11 +101,4 @@ fn properties(record: &Record) -> impl Iterator<Item = &str> {
 /// Returns true for a property that protections can hide.
 fn is_property(key: &str) -> bool {
     !(BASE_FIELDS.split(' ').any(|field| field == key) || key.starts_with("os_glance"))
-}
-
-fn is_standard(property: &str) -> bool {
-    STANDARD_PREFIXES
-        .into_iter()
-        .any(|prefix| property.starts_with(prefix))
-        || STANDARD_PROPERTIES.split(' ').any(|name| name == property)
 }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use glimpse_auth::Context;
 use glimpse_client::header_text;
-use glimpse_protocol::tickets::{HEADER as TICKET, PROJECT, SUBSCRIBER};
+use glimpse_protocol::tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER};
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, timeout};
@@ -43,6 +43,9 @@ pub(super) async fn check_and_cache(
     let mut table = plane.authorizations.table.lock();
     match result {
         Ok((authorization, grant)) => {
+            if authorizer.offline.is_some() && grant.roles.is_none() {
+                tokio::spawn(add_roles(Arc::clone(&authorizer), Arc::clone(&caller), id));
+            }
             if table.changes(id) == changes
                 && table.put(id, caller.key, grant, authorization.ticket.clone())
             {
@@ -146,6 +149,10 @@ async fn request_authorization(
     {
         plane.authorizations.subscriber_keys.insert(key);
     }
+    let hides_properties = download
+        .headers
+        .get(HIDES_PROPERTIES)
+        .map(|value| value != "?0");
     let grant = Grant {
         requested_at,
         tag: image.tag,
@@ -153,6 +160,7 @@ async fn request_authorization(
         record,
         project: project.clone(),
         roles: known_roles.or_else(|| context.as_deref().map(offline_record::roles)),
+        hides_properties,
         caller: Some(Arc::clone(caller)),
         invalidated: false,
         renewing: false,
@@ -168,6 +176,7 @@ async fn request_authorization(
         offline_seconds: header_text(&download.headers, OFFLINE).and_then(|text| text.parse().ok()),
         ticket: ticket.map(Arc::from),
         project,
+        hides_properties,
     };
     Ok((authorization, grant))
 }
@@ -176,6 +185,16 @@ async fn request_authorization(
 async fn look_up(authorizer: &Authorizer, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
     let lookup = authorizer.offline.as_ref()?.authenticate(caller, id);
     timeout(LOOKUP_TIMEOUT, lookup).await.ok()?
+}
+
+/// Adds a client's roles to its authorization, for a Keystone that takes longer than `LOOKUP_TIMEOUT`.
+async fn add_roles(authorizer: Arc<Authorizer>, caller: Arc<Caller>, id: ImageId) {
+    if let Some(offline) = &authorizer.offline
+        && let Some(context) = offline.authenticate(&caller, id).await
+    {
+        let mut table = authorizer.plane.authorizations.table.lock();
+        table.set_roles(id, &caller.key, offline_record::roles(&context));
+    }
 }
 
 /// Returns a hash of the response headers that identify the image's data.

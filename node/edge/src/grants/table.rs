@@ -42,6 +42,8 @@ pub(crate) struct Grant {
     pub(crate) project: Option<Project>,
     /// The client's roles, if the site's Keystone has named them.
     pub(crate) roles: Option<Roles>,
+    /// Whether the upstream hides properties from some clients, if it has told the edge.
+    pub(crate) hides_properties: Option<bool>,
     /// The client's credentials, for revalidation. `None` after a restart.
     pub(crate) caller: Option<Arc<Caller>>,
     /// True if the authorization has been invalidated, for example because the image has changed.
@@ -59,6 +61,7 @@ impl Grant {
             record,
             project: None,
             roles: None,
+            hides_properties: None,
             caller: None,
             invalidated: false,
             renewing: false,
@@ -111,6 +114,8 @@ struct SavedGrant {
     project: Option<Project>,
     #[serde(default)]
     roles: Option<Roles>,
+    #[serde(default)]
+    hides_properties: Option<bool>,
 }
 
 impl GrantTable {
@@ -144,6 +149,13 @@ impl GrantTable {
 
     pub(crate) fn grant_mut(&mut self, id: ImageId, caller: &CallerKey) -> Option<&mut Grant> {
         self.images.get_mut(&id)?.grants.get_mut(caller)
+    }
+
+    pub(crate) fn set_roles(&mut self, id: ImageId, caller: &CallerKey, roles: Roles) {
+        if let Some(grant) = self.grant_mut(id, caller) {
+            grant.roles = Some(roles);
+            self.unsaved = true;
+        }
     }
 
     pub(super) fn latest(&self, id: ImageId) -> Option<&Grant> {
@@ -389,6 +401,7 @@ impl GrantTable {
                     record,
                     project: grant.project.clone(),
                     roles: grant.roles.clone(),
+                    hides_properties: grant.hides_properties,
                 });
             }
         }
@@ -421,6 +434,7 @@ impl GrantTable {
                 let grant = Grant {
                     project: stored.project,
                     roles: stored.roles,
+                    hides_properties: stored.hides_properties,
                     ..Grant::restored(requested_at, stored.tag, record.clone())
                 };
                 let ticket = tickets.get(&stored.image).cloned();

@@ -9,9 +9,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
-use glimpse_protocol::tickets::{HEADER, PROJECT, SUBSCRIBER};
+use glimpse_protocol::tickets::{HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_value};
 use glimpse_registry::{Registry, Result, View, image::ImageId};
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::{edges::EdgeApiState, subscribers};
 use crate::state::ApiState;
@@ -21,6 +21,16 @@ const KEY_NOTE: &str = "tickets/key";
 /// Returns whether the client requested a ticket and the chunk API is enabled.
 pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
+}
+
+/// Returns the header that tells an edge whether all callers see the same properties. It needs no chunk API.
+pub(crate) fn protection_header(
+    app: &ApiState,
+    headers: &HeaderMap,
+) -> Option<(HeaderName, HeaderValue)> {
+    headers.get(HEADER)?;
+    let hides = app.policy.rules().hides_properties();
+    Some((HIDES_PROPERTIES, boolean_value(hides)))
 }
 
 /// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.

@@ -11,8 +11,8 @@ use crate::keystone::{MockKeystone, client_with_new_token, token};
 const MEMBER: &[&str] = &["member", "reader"];
 const ADMIN: &[&str] = &["admin", "member", "reader"];
 
-/// Lets only admins read `secret`.
-const PROTECTIONS: &str = "[^secret$]\ncreate = admin\nread = admin\nupdate = admin\ndelete = admin\n\
+/// Lets only admins read properties that end in `secret`.
+const PROTECTIONS: &str = "[secret$]\ncreate = admin\nread = admin\nupdate = admin\ndelete = admin\n\
                            [.*]\ncreate = @\nread = @\nupdate = @\ndelete = @\n";
 
 fn verifying_edge(keystone: &MockKeystone, upstream: &UpstreamNode) -> Setup {
@@ -108,6 +108,14 @@ async fn the_record_is_whole_or_refused() {
     let protect = |setup: Setup| setup.set("auth.property_protection_file", path.to_str().unwrap());
     let plain = UpstreamNode::from_setup(keystone.setup()).await;
     let protecting = UpstreamNode::from_setup(protect(keystone.setup())).await;
+    let open_path = folder.path().join("open.conf");
+    fs::write(&open_path, PROTECTIONS.replace("read = admin", "read = @")).unwrap();
+    let read_by_all = UpstreamNode::from_setup(
+        keystone
+            .setup()
+            .set("auth.property_protection_file", open_path.to_str().unwrap()),
+    )
+    .await;
     let locating =
         UpstreamNode::from_setup(keystone.setup().set("api.show_image_direct_url", true)).await;
     let cases = [
@@ -120,6 +128,11 @@ async fn the_record_is_whole_or_refused() {
             200,
         ),
         (&plain, false, "custom", MEMBER, ADMIN, 200),
+        (&plain, false, "custom", ADMIN, MEMBER, 200),
+        (&read_by_all, false, "secret", MEMBER, ADMIN, 200),
+        (&protecting, false, "secret", MEMBER, ADMIN, 503),
+        (&protecting, false, "secret", MEMBER, MEMBER, 200),
+        (&protecting, false, "hw_secret", ADMIN, MEMBER, 503),
         (&protecting, false, "secret", ADMIN, MEMBER, 503),
         (&protecting, true, "secret", ADMIN, MEMBER, 200),
         (&protecting, true, "secret", MEMBER, ADMIN, 503),
