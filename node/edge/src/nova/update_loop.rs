@@ -24,6 +24,7 @@ use super::{
     catalog::{self, Listing, Offer},
     inventory,
     lazy::{LazyImages, OfferError},
+    plan::NO_UPSTREAM,
     renewal,
     report::{self, Finding, Report},
     seed::{self, SeedError},
@@ -39,8 +40,8 @@ const MAX_OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOPPING: &str = "the edge is stopping";
-const NO_UPSTREAM: &str = "the upstream is unreachable, or the edge cannot list its images";
 const NOT_MOUNTED: &str = "the view is not mounted";
+const OTHER_BOOT_ID: &str = "the edge and the mount see different boot IDs";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
 
@@ -145,15 +146,19 @@ impl NovaCache {
             let Listing {
                 catalog,
                 failure,
+                keeps_failing,
                 has_fallback,
             } = listing.borrow_and_update().clone();
             let MountState {
                 is_mounted,
                 has_standby,
+                has_other_boot_id,
             } = check_mount(nova, &mut mount_check).await;
-            let no_view = unusable.or((!is_mounted).then_some(NOT_MOUNTED));
+            let no_view = unusable
+                .or((!is_mounted).then_some(NOT_MOUNTED))
+                .or(has_other_boot_id.then_some(OTHER_BOOT_ID));
             let is_stopping = stopping.is_cancelled();
-            let cannot_fetch = failure.is_some() || nova.plane.upstream.is_offline();
+            let cannot_fetch = keeps_failing || nova.plane.upstream.is_offline();
             let no_links = no_view
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
@@ -226,7 +231,11 @@ impl NovaCache {
     ) -> Vec<Finding> {
         let mut found = Vec::new();
         if let Some(reason) = no_view.filter(|_| self.nova.config.has_mode(NovaMode::Lazy)) {
-            let remedy = "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\"";
+            let remedy = if reason == OTHER_BOOT_ID {
+                "unmount /proc/sys/kernel/random/boot_id, which systemd-nspawn covers, and restart both"
+            } else {
+                "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\""
+            };
             found.push(Finding::new("lazy images", reason, remedy));
         }
         if let Some(cause) = listing_failure {
@@ -271,6 +280,7 @@ fn failed(cause: &io::Error) -> Outcome {
 struct MountState {
     is_mounted: bool,
     has_standby: bool,
+    has_other_boot_id: bool,
 }
 
 /// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
@@ -285,6 +295,7 @@ async fn check_mount(
             sender.send(MountState {
                 is_mounted: layout.is_view_mounted(),
                 has_standby: layout.has_standby(),
+                has_other_boot_id: layout.has_other_boot_id(),
             })
         }));
         receiver
