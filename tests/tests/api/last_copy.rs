@@ -208,3 +208,32 @@ async fn an_image_that_was_given_up_blocks_only_the_drain_of_a_node_with_its_fil
     nodes[0].client().remove(&id).await.expect(204);
     wait_for_message("node-1 holds no copies").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn file_from_former_member_blocks_node_removal() {
+    let nodes = start_each(3, || crate::node_local_stores::with_one_copy(Setup::new())).await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
+    let removed = nodes[0]
+        .command(&["cluster", "remove", "node-2", "--lose-data"])
+        .await;
+    assert_eq!(removed.code, Some(0), "{removed:?}");
+    fs::remove_file(nodes[2].images().join(&id)).unwrap();
+    // The content differs, so that the replicator never records the file.
+    let file = nodes[1].images().join(&id);
+    fs::write(&file, "dada").unwrap();
+    let remove = ["cluster", "remove", "node-1"];
+    let message = format!("only node-1 has the data of image {id}");
+    for asked in &nodes[..2] {
+        eventually("the refusal names the image", async || {
+            let refused = asked.command(&remove).await;
+            assert_eq!(refused.code, Some(1), "{refused:?}");
+            refused.stderr.contains(&message).then_some(())
+        })
+        .await;
+    }
+    fs::remove_file(file).unwrap();
+    eventually("the node is removed", async || {
+        (nodes[0].command(&remove).await.code == Some(0)).then_some(())
+    })
+    .await;
+}

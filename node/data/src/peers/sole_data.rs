@@ -11,6 +11,7 @@ use glimpse_registry::{
     Registry, View,
     image::{Image, ImageId, Location},
 };
+use glimpse_store::StoreError;
 
 use crate::{
     copies::proof::{Loss, Unproven, check_size, prove_whole_copy},
@@ -66,14 +67,15 @@ pub async fn images_only_on(
     stores: &Stores,
     node: &str,
 ) -> Result<BTreeSet<ImageId>, CheckError> {
+    let view = registry.read().await?;
+    let mut checked_until = view.time();
     let mut check = Check {
         stores,
         node,
+        members: member_names(&view)?,
         found: BTreeSet::new(),
         unknown: BTreeMap::new(),
     };
-    let view = registry.read().await?;
-    let (members, mut checked_until) = (member_ids(&view)?, view.time());
     for page in view.pages(PAGE) {
         check.add(page?).await;
         tokio::task::yield_now().await;
@@ -81,7 +83,7 @@ pub async fn images_only_on(
     drop(view);
     for _ in 0..MAX_RECHECKS {
         let view = registry.read().await?;
-        if member_ids(&view)? != members {
+        if member_names(&view)? != check.members {
             return Err(CheckError::MembersChanged);
         }
         let changed = view.changed_after(checked_until, usize::MAX)?;
@@ -103,13 +105,38 @@ pub async fn images_only_on(
     }
 }
 
-fn member_ids(view: &View) -> glimpse_registry::Result<Vec<u64>> {
-    Ok(view.cluster()?.live().map(|node| node.raft_id).collect())
+/// Returns the names of the members, by Raft id.
+fn member_names(view: &View) -> glimpse_registry::Result<BTreeMap<u64, String>> {
+    let cluster = view.cluster()?;
+    Ok(cluster
+        .live()
+        .map(|node| (node.raft_id, node.name.clone()))
+        .collect())
+}
+
+/// Returns whether `node` has a file that the replicator could record as a copy of `image`.
+#[doc(hidden)]
+pub async fn has_file(stores: &Stores, node: &str, image: &Image) -> Result<bool, StoreError> {
+    let key = image.id.to_string();
+    for location in &image.locations {
+        if let Some(named) = stores.get(&location.store)
+            && let Some(store) = &named.elsewhere
+        {
+            if store.is_unreachable(node) {
+                return Err(StoreError::unavailable("the node is unreachable"));
+            }
+            if store.is_on_node(node, &location.url, &key).await? {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 struct Check<'a> {
     stores: &'a Stores,
     node: &'a str,
+    members: BTreeMap<u64, String>,
     found: BTreeSet<ImageId>,
     /// The images whose other copies cannot be checked, with the cause.
     unknown: BTreeMap<ImageId, String>,
@@ -122,8 +149,9 @@ impl Check<'_> {
         for image in images {
             self.found.remove(&image.id);
             self.unknown.remove(&image.id);
-            if image.copies().any(|copy| self.may_be_on_node(&copy)) {
-                proofs.push(prove(self.stores, self.node, image));
+            let is_recorded = image.copies().any(|copy| self.may_be_on_node(&copy));
+            if is_recorded || image.copies().any(|copy| self.has_holder_left(&copy)) {
+                proofs.push(prove(self.stores, self.node, image, is_recorded));
             }
         }
         let mut proofs = stream::iter(proofs).buffer_unordered(CONCURRENT_CHECKS);
@@ -136,6 +164,12 @@ impl Check<'_> {
         }
     }
 
+    /// Any node may have taken over the directory of a holder that has left, for example after a restore.
+    fn has_holder_left(&self, copy: &Location) -> bool {
+        copy.holder()
+            .is_some_and(|holder| self.members.values().all(|name| name != holder))
+    }
+
     /// A location that a standalone node wrote does not record its writer, so its data may be on any node's disk.
     fn may_be_on_node(&self, copy: &Location) -> bool {
         match copy.holder() {
@@ -145,8 +179,24 @@ impl Check<'_> {
     }
 }
 
-async fn prove(stores: &Stores, node: &str, image: Arc<Image>) -> (ImageId, Result<(), Unproven>) {
+/// Proves that `image` loses nothing with `node`. If no copy `is_recorded` there, it is enough that the node has no file.
+async fn prove(
+    stores: &Stores,
+    node: &str,
+    image: Arc<Image>,
+    is_recorded: bool,
+) -> (ImageId, Result<(), Unproven>) {
     let check = |copy, store| check_size(image.size, copy, store);
     let proof = prove_whole_copy(stores, image.copies().collect(), Loss::Node(node), check);
-    (image.id, proof.await)
+    let mut proof = proof.await;
+    if proof.is_err() && !is_recorded {
+        proof = match has_file(stores, node, &image).await {
+            Ok(true) => proof,
+            Ok(false) => Ok(()),
+            Err(error) => Err(Unproven::Unknown(format!(
+                "it was on a removed node, and {node} cannot be asked for its file: {error}"
+            ))),
+        };
+    }
+    (image.id, proof)
 }

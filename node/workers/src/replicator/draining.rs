@@ -6,13 +6,10 @@ use std::sync::Arc;
 use glimpse_cluster::wire::DrainBacklog;
 use glimpse_data::{
     copies::{requirements::choose_holders, roster::read_heartbeat},
+    peers::sole_data::has_file,
     services::Services,
 };
-use glimpse_registry::{
-    Error,
-    image::{Image, Location},
-};
-use glimpse_store::StoreError;
+use glimpse_registry::{Error, image::Location};
 
 use crate::{
     Worker as _, copies::storage_context::StorageContext, framework::notes, replicator::Replicator,
@@ -25,20 +22,6 @@ const PAGE: usize = 1000;
 pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, String> {
     let backlog = count(&StorageContext::from_services(services), node).await;
     backlog.map_err(|error| error.to_string())
-}
-
-/// Returns whether `node` has a file that the replicator could record as a copy of `image`.
-async fn has_data(storage: &StorageContext, node: &str, image: &Image) -> Result<bool, StoreError> {
-    let key = image.id.to_string();
-    for location in &image.locations {
-        if let Some(named) = storage.stores.get(&location.store)
-            && let Some(store) = &named.elsewhere
-            && store.is_on_node(node, &location.url, &key).await?
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
@@ -62,7 +45,7 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
             // Such an image was given up, unless `node` has the removed node's directory.
             let have_holders_left = image.copies().all(|copy| roster.has_holder_left(&copy));
             if have_holders_left && can_ask {
-                match has_data(storage, node, image).await {
+                match has_file(&storage.stores, node, image).await {
                     Ok(true) => {}
                     Ok(false) => continue,
                     Err(error) => {
