@@ -204,7 +204,8 @@ async fn receive(
         && cluster.is_known_to_peers(from).await;
     let checked = cluster.members.check(&greeting, &identity, &status, is_new);
     if let Err(cause) = checked.await {
-        if greeting.cluster_id != cluster.members.cluster_id() {
+        // A node that waits to found a cluster belongs to none. It may be a member that has lost its own disk.
+        if !greeting.is_founding && greeting.cluster_id != cluster.members.cluster_id() {
             cluster.record_foreign_probe(registry);
         }
         if cluster.should_log_rejection(&cause) {

@@ -173,6 +173,33 @@ async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn empty_cluster_serves_while_wiped_member_waits() {
+    let (_shared, mut nodes) = start(3).await;
+    // A member rejects the new disk only if it has seen the old one.
+    for node in &nodes {
+        eventually("all disks are known", async || {
+            let members = std::fs::read_to_string(node.data().join("MEMBERS")).ok()?;
+            (members.matches("founder-").count() == 3).then_some(())
+        })
+        .await;
+    }
+    let lost = (leader(&nodes).await + 1) % 3;
+    nodes[lost].kill();
+    std::fs::remove_dir_all(nodes[lost].data()).unwrap();
+    nodes[lost].restart_until(503).await;
+    for kept in [&nodes[(lost + 1) % 3], &nodes[(lost + 2) % 3]] {
+        eventually("the wiped node is rejected", async || {
+            kept.log()
+                .contains("rejected a connection from a node")
+                .then_some(())
+        })
+        .await;
+        kept.client().list("").await.expect(200);
+        kept.client().get("/healthcheck").await.expect(200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
     let (_shared, mut nodes) = start(3).await;
     let id = nodes[0].client().create_queued(json!({})).await;
