@@ -20,6 +20,16 @@ use glimpse_registry::{
 
 use crate::{ApiResult, state::ApiState};
 
+/// What a handler's decision to serve a read depended on. Only a response that comes with a grant can be repeated by a
+/// prepared read.
+pub(crate) struct ReadGrant {
+    /// The record that the handler has served.
+    pub(crate) image: Arc<Image>,
+    /// Runs the handler's own access rules again, and returns true if they allow a repetition. They may depend on
+    /// anything in the registry, the policy and the configuration.
+    pub(crate) recheck: fn(&ApiState, &Context, &Image) -> bool,
+}
+
 /// Returns the scope that restricts a registry query to the images that the caller may see.
 pub(crate) fn scope(context: &Context) -> Scope {
     match context.project_id.clone() {

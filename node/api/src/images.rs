@@ -38,7 +38,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use serde_json::{Map, Value};
 
 use crate::{
-    ApiResult, authorize,
+    ApiResult,
+    authorize::{self, ReadGrant},
     concurrency::{acquire_with_timeout, run_blocking},
     create_rate::CreateRateLimiter,
     discovery::info,
@@ -55,7 +56,6 @@ use crate::{
         staleness::{self, Age},
     },
     responses::{budgeted_json, created_at, no_content},
-    service::Api,
     shares,
     state::ApiState,
 };
@@ -68,13 +68,9 @@ pub(crate) const MAX_ATTEMPTS: usize = 16;
 const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
 const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
 
-/// `POST /v2/images`. `base` is the base URL for the `Location` header.
-pub(crate) async fn create(
-    app: &ApiState,
-    context: &Context,
-    request: Request<Body>,
-    base: &str,
-) -> ApiResult {
+/// `POST /v2/images`.
+pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
+    let base = app.base_url(request.headers());
     let (Value::Object(members), _reserved) = body::json(request, app).await? else {
         return Err(ApiError::bad_request(
             "Request body must be a JSON object of image attributes.",
@@ -140,14 +136,13 @@ fn may_create(app: &ApiState, context: &Context, new: &new_image::NewImage) -> A
 
 /// `GET /v2/images`
 pub(crate) async fn list(
-    api: &Api,
+    app: &Arc<ApiState>,
     context: Arc<Context>,
-    query: Option<&str>,
+    query: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let app = &api.app;
     let scope = authorize::scope(&context);
-    let mut listing = list_query::parse(query.unwrap_or_default(), scope, &app.config.limits)?;
+    let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
     protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
@@ -156,8 +151,8 @@ pub(crate) async fn list(
         return Ok(age.add_header(list_page(app, &context, &view, &listing)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
-    let share = shares::acquire(app, &api.shares.pages, &context).await?;
-    let permit = acquire_with_timeout(app, Arc::clone(&api.page_limiter).acquire_owned()).await?;
+    let share = shares::acquire(app, &app.shares.pages, &context).await?;
+    let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
     let (view, age) = staleness::read(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {
@@ -216,6 +211,7 @@ pub(crate) async fn show(
     context: &Context,
     id: &str,
     headers: &HeaderMap,
+    grant: &mut Option<ReadGrant>,
 ) -> ApiResult {
     let max_age = staleness::allowed_staleness(headers, app.config.limits.max_staleness);
     let (image, age) = match max_age {
@@ -228,23 +224,31 @@ pub(crate) async fn show(
             (authorize::find(&view, context, id)?, age)
         }
     };
-    authorize::check(&app.policy, "get_image", context, &image)?;
+    check_show_access(app, context, &image)?;
     let response = match precondition::check_read(headers, image.version)? {
         ReadOutcome::Modified => show_response(app, context, &image, app.memory.reservation())?,
         ReadOutcome::NotModified => precondition::not_modified(image.version),
     };
+    *grant = Some(ReadGrant {
+        image,
+        recheck: |app, context, image| check_show_access(app, context, image).is_ok(),
+    });
     Ok(age.add_header(response))
+}
+
+/// Applies all access rules for showing an image that is visible to the caller. Prepared reads run it too.
+fn check_show_access(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
+    Ok(authorize::check(&app.policy, "get_image", context, image)?)
 }
 
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
 /// update is lost. The client's preconditions are checked again on each attempt.
 pub(crate) async fn update(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let app: &ApiState = &api.app;
     let headers = request.headers().clone();
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
     let (document, _reserved) = body::json(request, app).await?;
@@ -255,7 +259,7 @@ pub(crate) async fn update(
         return show_response(app, context, &image, app.memory.reservation());
     }
     let mut queued = None;
-    let mut patcher = LocationPatcher::new(&api.shares, context);
+    let mut patcher = LocationPatcher::new(context);
     for _ in 0..MAX_ATTEMPTS {
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
@@ -293,7 +297,7 @@ pub(crate) async fn update(
         match updated {
             Err(Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
-                    let lock = api.retry_locks.lock_for(image.id).lock();
+                    let lock = app.retry_locks.lock_for(image.id).lock();
                     queued = Some(acquire_with_timeout(app, lock).await?);
                 }
             }

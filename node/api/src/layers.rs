@@ -34,10 +34,10 @@ use crate::{
     prepared::Candidate,
     recording,
     request::caller,
-    resource::Resource,
+    resource::{Flag, Resource},
     responses, router,
     service::Api,
-    transfer::{chunks::continuation, image_data::reject_unread_body, resumable},
+    transfer::{image_data::reject_unread_body, resumable},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -213,15 +213,17 @@ async fn handle_request(
         Negotiated::Resource(rest) => Resource::find(rest),
         Negotiated::Versions(_) | Negotiated::Root => None,
     };
+    let resource = resource.as_ref();
+    let has_flag = |flag: Flag| resource.is_some_and(|resource| resource.has_flag(flag));
     line.route = match &negotiated {
         Negotiated::Versions(_) => "/versions",
         Negotiated::Root => "/v2",
-        Negotiated::Resource(_) => resource.map_or("unknown", Resource::template),
+        Negotiated::Resource(_) => resource.map_or("unknown", |resource| resource.route.label),
     };
-    line.image = resource.and_then(Resource::image);
+    line.image = resource.and_then(Resource::image_id);
     if options {
         let mut response = Response::new(Body::empty());
-        if let Some(Resource::File(_)) = resource {
+        if has_flag(Flag::ImageFile) {
             let limits = resumable::new_upload_limits(&api.app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);
         }
@@ -236,76 +238,51 @@ async fn handle_request(
     }
     match negotiated {
         Negotiated::Versions(status) => {
-            let base = api.base_url(request.headers());
-            Ok(versions::document(status, &base, offer))
+            let base = api.app.base_url(request.headers());
+            return Ok(versions::document(status, &base, offer));
         }
-        Negotiated::Root => Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response()),
-        Negotiated::Resource(_) => {
-            let is_data = matches!(
-                resource,
-                Some(Resource::File(_) | Resource::Chunks(_) | Resource::HeldChunks(_))
-            );
-            if is_data && *request.method() == Method::GET {
-                // Shed load before doing any expensive work.
-                let max_delay = api.app.config.limits.max_lateness;
-                if api.app.overload.should_reject(max_delay)
-                    && !(matches!(resource, Some(Resource::File(_)))
-                        && range::is_small(request.headers()))
-                {
-                    api.app.metrics.refuse_download("overload");
-                    return Err(ApiError::busy("requests"));
-                }
-                let chunks = Arc::new(ChunkUse::new(line.id.clone()));
-                request.extensions_mut().insert(Arc::clone(&chunks));
-                line.chunks = Some(chunks);
-            }
-            let call = AuthRequest {
-                method: request.method(),
-                path: &path,
-                headers: request.headers(),
-            };
-            let context = match resource {
-                // Skip authentication: the event stream accepts the tickets from earlier downloads instead of a token.
-                // A hold's token takes the place of an auth token too.
-                Some(Resource::Events | Resource::HeldChunks(_)) => Arc::default(),
-                Some(Resource::Chunks(id)) => {
-                    match continuation::authenticate(&api.app, id, request.headers()) {
-                        Some(context) => context,
-                        None => caller::authenticate_caller(&api.app, &call).await?,
-                    }
-                }
-                Some(
-                    Resource::File(_)
-                    | Resource::Stage(_)
-                    | Resource::Upload(..)
-                    | Resource::Delta(_),
-                ) if matches!(*request.method(), Method::PUT | Method::PATCH) => {
-                    let authenticated = caller::authenticate_caller(&api.app, &call).await;
-                    match authenticated {
-                        Ok(context) => context,
-                        // A client whose token has expired must see the 401 even though it is still sending.
-                        Err(error) => {
-                            let expects_continue = request.headers().contains_key(header::EXPECT);
-                            let body = request.into_body();
-                            return Err(reject_unread_body(
-                                &api.app,
-                                &Context::default(),
-                                error,
-                                body,
-                                expects_continue,
-                            ));
-                        }
-                    }
-                }
-                _ => caller::authenticate_caller(&api.app, &call).await?,
-            };
-            line.caller = Some(context.clone());
-            if let Some(candidate) = candidate {
-                candidate.context = Some(Arc::clone(&context));
-            }
-            router::route_request(api, context, resource, request).await
+        Negotiated::Root => {
+            return Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response());
         }
+        Negotiated::Resource(_) => {}
     }
+    if has_flag(Flag::Download) && request.method() == Method::GET {
+        // Shed load before doing any expensive work.
+        let max_delay = api.app.config.limits.max_lateness;
+        if api.app.overload.should_reject(max_delay)
+            && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))
+        {
+            api.app.metrics.refuse_download("overload");
+            return Err(ApiError::busy("requests"));
+        }
+        let chunks = Arc::new(ChunkUse::new(line.id.clone()));
+        request.extensions_mut().insert(Arc::clone(&chunks));
+        line.chunks = Some(chunks);
+    }
+    let call = AuthRequest {
+        method: request.method(),
+        path: &path,
+        headers: request.headers(),
+    };
+    let is_upload = matches!(*call.method, Method::PUT | Method::PATCH)
+        && resource.is_some_and(Resource::accepts_image_data);
+    let authenticated = caller::authenticate_caller(&api.app, resource, &call).await;
+    let context = match authenticated {
+        Err(error) if is_upload => {
+            let expects_continue = request.headers().contains_key(header::EXPECT);
+            let body = request.into_body();
+            let anonymous = Context::default();
+            return reject_unread_body(&api.app, &anonymous, error, body, expects_continue);
+        }
+        other => other?,
+    };
+    line.caller = Some(context.clone());
+    let mut grant = None;
+    let response = router::route_request(api, &context, resource, request, &mut grant).await?;
+    if let Some(candidate) = candidate {
+        candidate.granted = grant.map(|grant| (context, grant));
+    }
+    Ok(response)
 }
 
 #[cfg(test)]

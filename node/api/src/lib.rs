@@ -1,7 +1,7 @@
 //! The Image API v2. Each resource has its own module, whose handlers parse the request, authorize it, perform the
 //! operation and render the result.
 //!
-//! `layers` receives a request, `resource` identifies what its path names, and `router` calls the handler. The handler
+//! `layers` receives a request, finds its row in `routes`, and has `router` call the row's handler. The handler
 //! returns a response or an [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and
 //! logs the request. `prepared` serves the shows and ranges that a connection repeats.
 //!
@@ -26,6 +26,7 @@ mod request;
 mod resource;
 mod responses;
 mod router;
+mod routes;
 mod schemas;
 mod service;
 mod shares;

@@ -5,12 +5,11 @@
 //! policy rules that differ by kind.
 
 mod bodies;
-mod definitions;
+pub(crate) mod definitions;
 mod list;
-mod namespaces;
+pub(crate) mod namespaces;
 mod render;
 
-use axum::body::Body;
 use glimpse_auth::{
     Context,
     policy::{
@@ -23,89 +22,21 @@ use glimpse_registry::{
     Error as RegistryError,
     Error::Rejected,
     View,
-    metadef::{Kind, MetadefBounds, Namespace},
+    metadef::{MetadefBounds, Namespace},
     outcome::Rejection,
 };
-use http::{HeaderMap, Method, Request};
+use http::HeaderMap;
 use serde_json::Value;
 
 use crate::{
     ApiResult,
-    metadefs::definitions::Definitions,
     request::precondition::{self, ReadOutcome, with_etag},
-    resource::Resource,
     responses::budgeted_value,
-    service::Api,
     state::ApiState,
 };
 
-/// Dispatches a metadefs request by resource and method.
-pub(crate) async fn handle_request(
-    api: &Api,
-    context: &Context,
-    resource: Resource<'_>,
-    method: Method,
-    request: Request<Body>,
-) -> ApiResult {
-    type R<'p> = Resource<'p>;
-    const GET: Method = Method::GET;
-    const POST: Method = Method::POST;
-    const PUT: Method = Method::PUT;
-    const DELETE: Method = Method::DELETE;
-
-    let app = &*api.app;
-    let query = request.uri().query().unwrap_or_default().to_owned();
-    match (resource, method) {
-        (R::Namespaces, GET) => namespaces::list(app, context, &query).await,
-        (R::Namespaces, POST) => {
-            let base = api.base_url(request.headers());
-            namespaces::create(app, context, request, &base).await
-        }
-        (R::Namespace(name), GET) => {
-            namespaces::show(app, context, name, &query, request.headers()).await
-        }
-        (R::Namespace(name), PUT) => namespaces::update(app, context, name, request).await,
-        (R::Namespace(name), DELETE) => {
-            namespaces::delete(app, context, name, request.headers()).await
-        }
-        (R::MetadefTypes, GET) => resource_types(app, context).await,
-        (R::NamespacePart(name, part), method) => {
-            let definitions = Definitions::new(app, context, name, kind(part));
-            match (kind(part), method) {
-                (_, GET) => definitions.list(&query).await,
-                (Kind::Tag, POST) => definitions.add_tags(request).await,
-                (_, POST) => definitions.add(request).await,
-                (Kind::Object | Kind::Property | Kind::Tag, DELETE) => definitions.clear().await,
-                _ => Err(ApiError::method_not_allowed(resource.allow())),
-            }
-        }
-        (R::NamespaceItem(name, part, item), method) => {
-            let definitions = Definitions::new(app, context, name, kind(part));
-            match (kind(part), method) {
-                (_, DELETE) => definitions.remove(item, request.headers()).await,
-                (Kind::ResourceType, _) => Err(ApiError::method_not_allowed(resource.allow())),
-                (_, GET) => definitions.show(item, &query, request.headers()).await,
-                (Kind::Tag, POST) => definitions.add_tag(item).await,
-                (_, PUT) => definitions.update(item, request).await,
-                _ => Err(ApiError::method_not_allowed(resource.allow())),
-            }
-        }
-        (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
-    }
-}
-
-/// Maps a path segment to a kind of definition. The router accepts only the four known segments.
-fn kind(part: &str) -> Kind {
-    match part {
-        "objects" => Kind::Object,
-        "properties" => Kind::Property,
-        "tags" => Kind::Tag,
-        _ => Kind::ResourceType,
-    }
-}
-
 /// `GET /v2/metadefs/resource_types`
-async fn resource_types(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) async fn resource_types(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let types = app.registry.read().await?.resource_types()?;
     let types: Value = types.iter().map(render::resource_type).collect();

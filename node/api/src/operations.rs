@@ -4,18 +4,7 @@ use std::collections::BTreeSet;
 
 use http::Method;
 
-use crate::resource::Resource;
-
-impl Resource<'_> {
-    /// Returns the route template with `{part}` replaced by the kind of definition.
-    fn kind(self) -> String {
-        let template = self.template();
-        if let Self::NamespacePart(_, part) | Self::NamespaceItem(_, part, _) = self {
-            return template.replace("{part}", part);
-        }
-        template.to_owned()
-    }
-}
+use crate::{resource::Resource, routes::PATHS};
 
 /// Glance's operations, one per line: method, path, and `b` if a request body is read or tolerated, or `-` if it is
 /// rejected.
@@ -118,62 +107,6 @@ const BEFORE_THE_ROUTER: [&str; 3] = ["/", "/versions", "/healthcheck"];
 
 const ID: &str = "11111111-2222-3333-4444-555555555555";
 
-/// Returns one example of each resource, including each kind of definition in a namespace.
-pub(crate) fn all_resources() -> Vec<Resource<'static>> {
-    let mut all = vec![
-        Resource::Images,
-        Resource::Image(ID),
-        Resource::File(ID),
-        Resource::Upload(ID, "current"),
-        Resource::Manifest(ID),
-        Resource::Delta(ID),
-        Resource::Chunks(ID),
-        Resource::BootSet(ID),
-        Resource::Hold(ID),
-        Resource::HeldChunks(ID),
-        Resource::Events,
-        Resource::Stage(ID),
-        Resource::Import(ID),
-        Resource::ImageTasks(ID),
-        Resource::Locations(ID),
-        Resource::Deactivate(ID),
-        Resource::Reactivate(ID),
-        Resource::Restore(ID),
-        Resource::DeletedImages,
-        Resource::Tag(ID, "t"),
-        Resource::Members(ID),
-        Resource::Member(ID, "m"),
-        Resource::StoreImage("local", ID),
-        Resource::Schema("image"),
-        Resource::InfoImport,
-        Resource::InfoStores,
-        Resource::InfoStoresDetail,
-        Resource::InfoUsage,
-        Resource::Tasks,
-        Resource::Task(ID),
-        Resource::TaskCancel(ID),
-        Resource::Cache,
-        Resource::CacheImage(ID),
-        Resource::CacheNodes(ID),
-        Resource::CachePin(ID),
-        Resource::CacheExplain(ID),
-        Resource::CacheClean,
-        Resource::CachePrune,
-        Resource::CachedImages,
-        Resource::CachedImage(ID),
-        Resource::QueuedImages,
-        Resource::QueuedImage(ID),
-        Resource::Namespaces,
-        Resource::MetadefTypes,
-        Resource::Namespace("n"),
-    ];
-    for part in ["resource_types", "properties", "objects", "tags"] {
-        all.push(Resource::NamespacePart("n", part));
-        all.push(Resource::NamespaceItem("n", part, "i"));
-    }
-    all
-}
-
 struct Row {
     method: Method,
     /// The path template as written in the table.
@@ -225,12 +158,8 @@ fn every_row_is_routed_and_takes_a_body_or_refuses_it_as_it_says() {
         let Some(resource) = Resource::find(&row.path) else {
             panic!("{what} names nothing");
         };
-        assert!(resource.supports(&row.method), "{what}");
-        assert_eq!(
-            !resource.refuses_body(&row.method),
-            row.takes_body,
-            "{what}"
-        );
+        let rules = resource.method_rules(&row.method).expect(&what);
+        assert_eq!(!resource.refuses_body(rules), row.takes_body, "{what}");
     }
 }
 
@@ -239,53 +168,41 @@ fn every_row_is_routed_and_takes_a_body_or_refuses_it_as_it_says() {
 fn every_operation_of_the_router_has_a_row() {
     let listed: BTreeSet<_> = rows()
         .iter()
-        .filter_map(|row| Some((Resource::find(&row.path)?.kind(), row.method.to_string())))
+        .filter_map(|row| {
+            Some((
+                Resource::find(&row.path)?.route.segments.join("/"),
+                row.method.to_string(),
+            ))
+        })
         .collect();
-    let routed = all_resources().into_iter().flat_map(|resource| {
-        let methods = resource.allow().split(", ").map(str::to_owned);
-        methods.map(move |method| (resource.kind(), method))
+    let routed = PATHS.iter().flat_map(|&path| {
+        let route = Resource::find(path).unwrap().route;
+        let methods = route.allow.split(", ").map(str::to_owned);
+        methods.map(move |method| (path.to_owned(), method))
     });
     // Glimpse extensions that Glance does not have.
     let ours = [
-        (Resource::File(ID), "HEAD"),
-        (Resource::Upload(ID, "current"), "GET"),
-        (Resource::Upload(ID, "current"), "HEAD"),
-        (Resource::Upload(ID, "current"), "PATCH"),
-        (Resource::Upload(ID, "current"), "DELETE"),
-        (Resource::Manifest(ID), "GET"),
-        (Resource::Delta(ID), "PUT"),
-        (Resource::Chunks(ID), "GET"),
-        (Resource::BootSet(ID), "GET"),
-        (Resource::BootSet(ID), "POST"),
-        (Resource::Hold(ID), "POST"),
-        (Resource::HeldChunks(ID), "GET"),
-        (Resource::Events, "POST"),
-        (Resource::TaskCancel(ID), "POST"),
-        (Resource::Restore(ID), "POST"),
-        (Resource::DeletedImages, "GET"),
-        (Resource::CachePin(ID), "PUT"),
-        (Resource::CachePin(ID), "DELETE"),
-        (Resource::CacheExplain(ID), "GET"),
+        ("images/{id}/file", "HEAD"),
+        ("images/{id}/uploads/{upload}", "GET"),
+        ("images/{id}/uploads/{upload}", "HEAD"),
+        ("images/{id}/uploads/{upload}", "PATCH"),
+        ("images/{id}/uploads/{upload}", "DELETE"),
+        ("images/{id}/glimpse/v1/manifest", "GET"),
+        ("images/{id}/glimpse/v1/delta", "PUT"),
+        ("images/{id}/glimpse/v1/chunks", "GET"),
+        ("images/{id}/glimpse/v1/bootset", "GET"),
+        ("images/{id}/glimpse/v1/bootset", "POST"),
+        ("images/{id}/glimpse/v1/hold", "POST"),
+        ("images/{id}/glimpse/v1/hold/chunks", "GET"),
+        ("glimpse/v1/events", "POST"),
+        ("tasks/{id}/actions/cancel", "POST"),
+        ("images/{id}/actions/restore", "POST"),
+        ("deleted_images", "GET"),
+        ("cache/pins/{id}", "PUT"),
+        ("cache/pins/{id}", "DELETE"),
+        ("cache/explain/{id}", "GET"),
     ];
-    let ours = ours.map(|(resource, method)| (resource.kind(), method.to_owned()));
+    let ours = ours.map(|(path, method)| (path.to_owned(), method.to_owned()));
     let routed: BTreeSet<_> = routed.filter(|one| !ours.contains(one)).collect();
     assert_eq!(routed, listed);
-}
-
-/// The list of example resources is maintained by hand, so this test compares it with the enum's source code.
-#[test]
-fn every_kind_of_resource_is_in_the_list() {
-    let source = include_str!("resource.rs");
-    let body = source.split_once("enum Resource<'p> {").unwrap().1;
-    let body = body.split_once("\n}").unwrap().0;
-    let variants = body
-        .lines()
-        .filter_map(|line| line.trim().split(['(', ',']).next())
-        .filter(|word| word.starts_with(|first: char| first.is_ascii_uppercase()));
-    let kinds: BTreeSet<String> = all_resources()
-        .iter()
-        .map(|resource| format!("{resource:?}"))
-        .map(|shown| shown.split('(').next().unwrap().to_owned())
-        .collect();
-    assert_eq!(variants.map(str::to_owned).collect::<BTreeSet<_>>(), kinds);
 }

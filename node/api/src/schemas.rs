@@ -2,8 +2,11 @@
 //! generated once, from the configured formats and properties.
 
 use bytes::Bytes;
+use glimpse_http::error::ApiError;
 use glimpse_protocol::{image_format::ImageFormatConfig, properties::UUID_PATTERN};
 use serde_json::{Value, json};
+
+use crate::{ApiResult, responses};
 
 mod metadefs;
 pub(crate) mod schema_check;
@@ -40,6 +43,12 @@ impl Schemas {
     /// Iterates over the documents and their names.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, &Bytes)> {
         self.0.iter().map(|(name, document)| (*name, document))
+    }
+
+    /// `GET /v2/schemas/{name}`
+    pub(crate) fn show(&self, name: &str) -> ApiResult {
+        let document = self.get(name).ok_or_else(|| ApiError::not_found(""))?;
+        Ok(responses::json(document))
     }
 
     /// Returns the document with the given name.

@@ -16,7 +16,11 @@ use http_body::Body as _;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::{ApiResult, concurrency, resource::Resource, state::ApiState};
+use crate::{
+    ApiResult, concurrency,
+    resource::{BodyRule, Effect, MethodRules, Resource},
+    state::ApiState,
+};
 
 /// How many host names a node resolves at a time for the requests of one project.
 const LOOKUPS_PER_PROJECT: usize = 4;
@@ -139,50 +143,31 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    /// Returns `None` for a request that no share limits. Deleting an image must always be possible.
-    pub(crate) fn of(
+    /// Returns `None` for a request that no share limits.
+    pub(crate) fn from_request(
         app: &ApiState,
         context: &Context,
-        resource: Resource<'_>,
+        resource: &Resource<'_>,
+        rules: &MethodRules,
         request: &Request<Body>,
     ) -> Option<Self> {
+        let events = match rules.effect? {
+            Effect::Change => 1,
+            Effect::Transfer => EVENTS_PER_TRANSFER,
+            Effect::CacheChange => return None,
+        };
         let project = limited_project(app, context)?;
-        let is_deletion = request.method() == Method::DELETE;
-        let is_upload = matches!(
-            resource,
-            Resource::File(_) | Resource::Stage(_) | Resource::Delta(_)
-        );
-        let is_import = matches!(
-            resource,
-            Resource::Import(_) | Resource::Locations(_) | Resource::Tasks
-        );
-        let is_change = matches!(
-            resource,
-            Resource::Images
-                | Resource::Tag(..)
-                | Resource::Members(_)
-                | Resource::Member(..)
-                | Resource::Deactivate(_)
-                | Resource::Reactivate(_)
-                | Resource::Namespaces
-                | Resource::Namespace(_)
-                | Resource::NamespacePart(..)
-                | Resource::NamespaceItem(..)
-        ) || (matches!(resource, Resource::Image(_)) && !is_deletion);
-        if request.method().is_safe() || !(is_upload || is_import || is_change) {
-            return None;
-        }
-        let announced = if is_upload {
+        let announced = if rules.body == BodyRule::ImageData {
             Some(0)
         } else {
             request.body().size_hint().upper()
         };
         Some(Self {
             project: project.to_owned(),
-            image: resource.image(),
+            image: resource.image_id(),
             length: announced.map(|length| length.min(app.config.limits.json_body_bytes as u64)),
-            events: if is_change { 1 } else { EVENTS_PER_TRANSFER },
-            adds_data: !is_deletion,
+            events,
+            adds_data: request.method() != Method::DELETE,
         })
     }
 
@@ -228,11 +213,10 @@ pub(crate) async fn acquire(
 /// disconnects, because the lookup does too.
 pub(crate) async fn check_url<T: Send + 'static>(
     app: &ApiState,
-    shares: &Shares,
     context: &Context,
     check: impl Future<Output = T> + Send + 'static,
 ) -> ApiResult<T> {
-    let permit = acquire(app, &shares.lookups, context).await?;
+    let permit = acquire(app, &app.shares.lookups, context).await?;
     let task = tokio::spawn(glimpse_trace::propagate(async move {
         let _permit = permit;
         check.await

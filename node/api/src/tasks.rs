@@ -21,7 +21,6 @@ use crate::{
     },
     request::body,
     responses::{self, page_link},
-    service::Api,
     state::ApiState,
 };
 
@@ -50,9 +49,9 @@ struct TaskQuery {
 }
 
 /// `GET /v2/tasks`
-pub(crate) async fn list(app: &ApiState, context: &Context, query: Option<&str>) -> ApiResult {
+pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
     check(app, context)?;
-    let query = parse(query.unwrap_or_default())?;
+    let query = parse(query)?;
     let limits = &app.config.limits;
     let limit = query.limit.unwrap_or(limits.limit_param_default);
     let limit = limit.min(limits.api_limit_max);
@@ -115,14 +114,9 @@ fn parse(query: &str) -> ApiResult<TaskQuery> {
 }
 
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
-/// data. `base` is the base URL for the `Location` header.
-pub(crate) async fn create(
-    api: &Api,
-    context: &Context,
-    request: Request<Body>,
-    base: &str,
-) -> ApiResult {
-    let app = &api.app;
+/// data.
+pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
+    let base = app.base_url(request.headers());
     check(app, context)?;
     let headers = request.headers().clone();
     let (body, _reserved) = body::json(request, app).await?;
@@ -157,7 +151,7 @@ pub(crate) async fn create(
             "You are not permitted to import into an image that you do not own.",
         ));
     }
-    import::check_uri(api, context, uri).await?;
+    import::check_uri(app, context, uri).await?;
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
         properties.entry(key).or_insert_with(|| value.into());
@@ -178,7 +172,7 @@ pub(crate) async fn create(
         stores: vec![app.stores.default.clone()],
         must_succeed: true,
     };
-    let begun = import::create_task(api, context, &image, spec, &headers).await;
+    let begun = import::create_task(app, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {

@@ -143,7 +143,7 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
         config.limits.turn_timeout = Duration::from_millis(10);
     });
     let id = node.image(10).await;
-    let page = node.api.page_limiter.acquire().await.unwrap();
+    let page = node.api.app.page_limiter.acquire().await.unwrap();
     assert_rejected(&node.get("/v2/images?sort_key=name").await);
     assert_eq!(node.get("/v2/images").await.status(), 200);
     drop(page);
@@ -151,12 +151,12 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
 
     let turn = super::concurrency::acquire_with_timeout(
         &node.api.app,
-        node.api.retry_locks.lock_for(id).lock(),
+        node.api.app.retry_locks.lock_for(id).lock(),
     );
     let first = turn.await.unwrap();
     let turn = super::concurrency::acquire_with_timeout(
         &node.api.app,
-        node.api.retry_locks.lock_for(id).lock(),
+        node.api.app.retry_locks.lock_for(id).lock(),
     );
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
@@ -171,7 +171,7 @@ async fn expensive_lists_and_name_lookups_are_shared() {
         config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
         config.limits.turn_timeout = Duration::from_millis(10);
     });
-    let shares = &node.api.shares;
+    let shares = &node.api.app.shares;
     let _all = [&shares.pages, &shares.lookups].map(take_all_permits);
     let import = r#"{"method": {"name": "web-download", "uri": "http://127.0.0.1/"}}"#;
     let formats = r#"{"disk_format": "raw", "container_format": "bare"}"#;
@@ -206,7 +206,7 @@ fn take_all_permits(semaphores: &ProjectSemaphores) -> OwnedSemaphorePermit {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_registry_writes_are_shared() {
     let node = Node::with(|config| config.auth.mode = glimpse_config::AuthMode::TrustedHeaders);
-    let all = take_all_permits(&node.api.shares.large_writes);
+    let all = take_all_permits(&node.api.app.shares.large_writes);
     let large = json!({"text": "x".repeat(20_000)}).to_string();
     let mut waiting = Box::pin(node.send(Method::POST, "/v2/images", &large));
     for (project, roles, body) in [

@@ -12,8 +12,8 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{check, contents::epoch_seconds, fan_out::PeerResponses};
-use crate::{ApiResult, authorize, concurrency, resource::Resource, state::ApiState};
+use super::{check, contents::epoch_seconds, fan_out::PeerResponses, path_with_id};
+use crate::{ApiResult, authorize, concurrency, state::ApiState};
 
 #[derive(Default, Serialize, Deserialize)]
 struct ExplainResponse {
@@ -49,7 +49,7 @@ fn download_run(run: ChunkRun) -> ChunkStateRun {
     }
 }
 
-pub(super) async fn explain(
+pub(crate) async fn explain(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -61,7 +61,7 @@ pub(super) async fn explain(
         Err(_) => explain_downloads(app, context, id).await?,
     };
     let mut all = ExplainResponse { explained };
-    let path = Resource::CacheExplain(id).path();
+    let path = path_with_id("/v2/cache/explain/{id}", id);
     let peers = PeerResponses::relay_if_requested(app, request, &Method::GET, &path).await;
     for body in &peers.bodies {
         if let Ok(other) = serde_json::from_slice::<ExplainResponse>(body) {

@@ -1,4 +1,4 @@
-//! Handlers for Glance's legacy cache API, `/v2/cached_images` and `/v2/queued_images`. The dispatcher checks
+//! Handlers for Glance's legacy cache API, `/v2/cached_images` and `/v2/queued_images`. The router checks
 //! the policy rule [`RULE`] before it calls any of them.
 
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use super::{
 use crate::{ApiResult, authorize, responses, state::ApiState};
 
 /// The policy rule for every request to the legacy API.
-pub(super) const RULE: &str = "manage_image_cache";
+pub(crate) const RULE: &str = "manage_image_cache";
 
 /// `GET /v2/cached_images`
-pub(super) async fn cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, others) = cached_everywhere(app, request).await?;
     others.json(app, &json!({ "cached_images": contents.cached_images }))
 }
 
 /// `DELETE /v2/cached_images`
-pub(super) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, _) = cached_everywhere(app, request).await?;
     clear_pool(app).await?;
     save(app).await?;
@@ -35,7 +35,7 @@ pub(super) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiRes
 }
 
 /// `DELETE /v2/cached_images/{id}`
-pub(super) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
+pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
     // Deleting an image that is not cached succeeds, so an ID that does not parse is not an error either.
     if let Ok(id) = id.parse() {
         let waited = app.data.cached.queue().contains(&id);
@@ -49,13 +49,13 @@ pub(super) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
 }
 
 /// `GET /v2/queued_images`
-pub(super) async fn queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, others) = queued_everywhere(app, request).await;
     others.json(app, &json!({ "queued_images": contents.queued_images }))
 }
 
 /// `DELETE /v2/queued_images`
-pub(super) async fn clear_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn clear_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, _) = queued_everywhere(app, request).await;
     app.data.cached.clear_queue();
     save(app).await?;
@@ -63,7 +63,7 @@ pub(super) async fn clear_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResu
 }
 
 /// `PUT /v2/queued_images/{id}`
-pub(super) async fn enqueue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn enqueue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = authorize::find_current(app, context, id).await?;
     check_active(&image)?;
     enqueue(app, &image).await?;
@@ -71,7 +71,7 @@ pub(super) async fn enqueue_image(app: &Arc<ApiState>, context: &Context, id: &s
 }
 
 /// `DELETE /v2/queued_images/{id}`
-pub(super) async fn dequeue(app: &Arc<ApiState>, id: &str) -> ApiResult {
+pub(crate) async fn dequeue(app: &Arc<ApiState>, id: &str) -> ApiResult {
     if let Ok(id) = id.parse() {
         app.data.cached.dequeue(id);
         save(app).await?;

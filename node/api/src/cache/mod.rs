@@ -6,9 +6,9 @@
 //! separately, and only with `detail=true`, because the `glance` command treats every unknown list as queued images.
 
 mod contents;
-mod explain;
+pub(crate) mod explain;
 mod fan_out;
-mod legacy;
+pub(crate) mod legacy;
 
 use std::sync::Arc;
 
@@ -25,12 +25,11 @@ use glimpse_registry::{
     status::Status,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, request::Parts};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use self::fan_out::PeerResponses;
-use crate::{
-    ApiResult, authorize, concurrency, resource::Resource, responses, service::Api, state::ApiState,
-};
+use crate::{ApiResult, authorize, concurrency, resource::Resource, responses, state::ApiState};
 
 /// The path that this node requests from each peer to list the cached images of the whole cluster.
 const LIST_PATH: &str = "/v2/cache?detail=true";
@@ -38,43 +37,13 @@ const LIST_PATH: &str = "/v2/cache?detail=true";
 /// The request header that selects what `DELETE /v2/cache` clears: the cache, the queue or both.
 const CLEAR_TARGET_HEADER: &str = "x-image-cache-clear-target";
 
-/// Dispatches a cache API request.
-pub(crate) async fn handle_request(
-    api: &Api,
-    context: &Context,
-    resource: Resource<'_>,
+/// Relays a request that changes the cache to the peers, if it asks for that. `changed` is this node's result.
+pub(crate) async fn relay_change(
+    app: &ApiState,
+    resource: &Resource<'_>,
     request: &Parts,
+    changed: ApiResult,
 ) -> ApiResult {
-    type R<'p> = Resource<'p>;
-    let app = &api.app;
-    if resource.is_legacy_cache() {
-        check_project(&app.policy, legacy::RULE, context)?;
-    }
-    match (resource, &request.method) {
-        (R::Cache, &Method::GET) => return list(app, context, request).await,
-        (R::CacheNodes(id), &Method::GET) => return nodes(api, context, id, request).await,
-        (R::CacheExplain(id), &Method::GET) => {
-            return explain::explain(app, context, id, request).await;
-        }
-        (R::CachedImages, &Method::GET) => return legacy::cached(app, request).await,
-        (R::QueuedImages, &Method::GET) => return legacy::queue(app, request).await,
-        _ => {}
-    }
-    let changed = match (resource, &request.method) {
-        (R::Cache, &Method::DELETE) => clear(app, context, &request.headers).await,
-        (R::CacheImage(id), &Method::PUT) => queue(app, context, id).await,
-        (R::CacheImage(id), &Method::DELETE) => drop_image(app, context, id).await,
-        (R::CachePin(id), &Method::PUT) => pin(app, context, id).await,
-        (R::CachePin(id), &Method::DELETE) => unpin(app, context, id).await,
-        (R::CacheClean, &Method::POST) => clean(app, context).await,
-        (R::CachePrune, &Method::POST) => prune(app, context),
-        (R::CachedImages, &Method::DELETE) => legacy::clear_cached(app, request).await,
-        (R::CachedImage(id), &Method::DELETE) => legacy::drop_cached(app, id).await,
-        (R::QueuedImages, &Method::DELETE) => legacy::clear_queue(app, request).await,
-        (R::QueuedImage(id), &Method::PUT) => legacy::enqueue_image(app, context, id).await,
-        (R::QueuedImage(id), &Method::DELETE) => legacy::dequeue(app, id).await,
-        (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
-    };
     // Relay a DELETE despite a local 404: a peer may still track a deleted image that this node never cached.
     let may_be_gone = |error: &ApiError| {
         error.status == StatusCode::NOT_FOUND && request.method == Method::DELETE
@@ -90,8 +59,8 @@ pub(crate) async fn handle_request(
     if changed.as_ref().is_err_and(refused) {
         return changed;
     }
-    let mut peers =
-        PeerResponses::relay_if_requested(app, request, &request.method, &resource.path()).await;
+    let path = path_with_id(resource.route.label, resource.id_parameter());
+    let mut peers = PeerResponses::relay_if_requested(app, request, &request.method, &path).await;
     match changed {
         Err(error) if !peers.bodies.is_empty() => {
             if is_full(&error) {
@@ -103,8 +72,13 @@ pub(crate) async fn handle_request(
     }
 }
 
+fn path_with_id(template: &str, id: &str) -> String {
+    let id = utf8_percent_encode(id, NON_ALPHANUMERIC).to_string();
+    template.replace("{id}", &id)
+}
+
 /// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
-async fn list(app: &Arc<ApiState>, context: &Context, request: &Parts) -> ApiResult {
+pub(crate) async fn list(app: &Arc<ApiState>, context: &Context, request: &Parts) -> ApiResult {
     check(app, context, "cache_list")?;
     let own = contents::local_contents(app).await?;
     let (contents, peers) = contents::merge_peers(own, app, request, LIST_PATH).await;
@@ -120,7 +94,11 @@ async fn list(app: &Arc<ApiState>, context: &Context, request: &Parts) -> ApiRes
 }
 
 /// `DELETE /v2/cache`
-async fn clear(app: &Arc<ApiState>, context: &Context, headers: &HeaderMap) -> ApiResult {
+pub(crate) async fn clear(
+    app: &Arc<ApiState>,
+    context: &Context,
+    headers: &HeaderMap,
+) -> ApiResult {
     check(app, context, "cache_delete")?;
     let target = headers.get(CLEAR_TARGET_HEADER).map(HeaderValue::as_bytes);
     let target = target.unwrap_or_default().to_ascii_lowercase();
@@ -145,21 +123,21 @@ async fn clear(app: &Arc<ApiState>, context: &Context, headers: &HeaderMap) -> A
 }
 
 /// `PUT /v2/cache/{id}`
-async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
     enqueue(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// `DELETE /v2/cache/{id}`
-async fn drop_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn drop_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let id = find_evictable(app, context, id).await?;
     evict_images(app, vec![id]).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
-async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
@@ -184,7 +162,7 @@ async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
 }
 
 /// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
-async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let id = find_evictable(app, context, id).await?;
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
@@ -193,17 +171,21 @@ async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
 }
 
 /// `GET /v2/cache/nodes/{id}`: lists the URLs of the nodes that have the image fully cached.
-async fn nodes(api: &Api, context: &Context, id: &str, request: &Parts) -> ApiResult {
-    let app = &api.app;
+pub(crate) async fn nodes(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    request: &Parts,
+) -> ApiResult {
     check(app, context, "list_cached_nodes")?;
     let image = authorize::find_current(app, context, id).await?;
     let image = image.id.to_string();
     let own = contents::local_contents(app).await?.cached_images;
     let mut nodes: Vec<String> = Vec::new();
     if own.iter().any(|entry| entry.image_id == image) {
-        nodes.push(api.node_base_url(&request.headers));
+        nodes.push(app.node_base_url(&request.headers));
     }
-    let path = Resource::CacheNodes(&image).path();
+    let path = path_with_id("/v2/cache/nodes/{id}", &image);
     let peers = PeerResponses::relay(app, request, &Method::GET, &path).await;
     for response in &peers.bodies {
         nodes.extend(serde_json::from_slice::<Vec<String>>(response).unwrap_or_default());
@@ -213,7 +195,7 @@ async fn nodes(api: &Api, context: &Context, id: &str, request: &Parts) -> ApiRe
 
 /// `POST /v2/cache/clean`: drops the cache's records of deleted images. Incomplete or corrupt data needs no cleanup,
 /// because chunks are independent and each is verified before it is served.
-async fn clean(app: &Arc<ApiState>, context: &Context) -> ApiResult {
+pub(crate) async fn clean(app: &Arc<ApiState>, context: &Context) -> ApiResult {
     check(app, context, "cache_clean")?;
     let known = app.data.cached.known();
     let view = app.registry.read().await?;
@@ -224,7 +206,7 @@ async fn clean(app: &Arc<ApiState>, context: &Context) -> ApiResult {
 
 /// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
 /// the cache never exceeds.
-fn prune(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) fn prune(app: &ApiState, context: &Context) -> ApiResult {
     check(app, context, "cache_prune")?;
     Ok(responses::json(
         "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",

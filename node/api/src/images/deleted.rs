@@ -12,13 +12,13 @@ use crate::{ApiResult, responses, state::ApiState};
 
 /// Returns one page of restorable images. The pagination marker is the registry's row number, not an image ID, because
 /// an ID would no longer identify a position once its image is purged.
-pub(crate) async fn list(app: &ApiState, context: &Context, query: Option<&str>) -> ApiResult {
+pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
     if !context.is_admin {
         return Err(ApiError::forbidden("Only admins may list deleted images."));
     }
     let limits = &app.config.limits;
     let (mut first, mut limit) = (0, limits.limit_param_default);
-    for (name, value) in list_query::decode(query.unwrap_or_default())? {
+    for (name, value) in list_query::decode(query)? {
         match name.as_str() {
             "limit" => limit = list_query::parse_limit(&value)?,
             "marker" => {

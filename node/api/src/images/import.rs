@@ -21,7 +21,6 @@ use crate::{
     ApiResult, authorize,
     images::stage_host,
     request::{body, forwarded::header_text, precondition},
-    service::Api,
     shares,
     state::ApiState,
 };
@@ -45,12 +44,11 @@ pub(crate) struct ImportRequest {
 
 /// `POST .../import`
 pub(crate) async fn start(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let app = &api.app;
     let headers = request.headers().clone();
     let (body, _reserved) = body::json(request, app).await?;
     let import = parse(app, &body)?;
@@ -73,7 +71,7 @@ pub(crate) async fn start(
             .await;
     }
     if let Source::Web { uri } = &import.source {
-        check_uri(api, context, uri).await?;
+        check_uri(app, context, uri).await?;
     }
     if import.must_succeed {
         for store in stores.iter().filter_map(|name| app.stores.get(name)) {
@@ -92,7 +90,7 @@ pub(crate) async fn start(
         stores,
         must_succeed: import.must_succeed,
     };
-    create_task(api, context, &image, spec, &headers).await?;
+    create_task(app, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
@@ -119,12 +117,12 @@ async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
 }
 
 /// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
-pub(crate) async fn check_uri(api: &Api, context: &Context, uri: &str) -> ApiResult<()> {
+pub(crate) async fn check_uri(app: &ApiState, context: &Context, uri: &str) -> ApiResult<()> {
     let invalid = || ApiError::bad_request("URI for web-download does not pass filtering");
-    let outbound = Arc::clone(&api.app.outbound);
+    let outbound = Arc::clone(&app.outbound);
     let uri = uri.to_owned();
     let check = async move { outbound.check(&uri).await };
-    let checked = shares::check_url(&api.app, &api.shares, context, check).await?;
+    let checked = shares::check_url(app, context, check).await?;
     checked.map_err(|refused| invalid().with_cause(refused))
 }
 
@@ -144,13 +142,12 @@ pub(crate) struct ImportTaskSpec {
 
 /// Creates an import task and wakes the job runner.
 pub(crate) async fn create_task(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     image: &Image,
     spec: ImportTaskSpec,
     headers: &HeaderMap,
 ) -> ApiResult<Task> {
-    let app = &api.app;
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
     // Fetch a signed image's certificate now: that needs the caller's token, which is not stored with the task.
@@ -186,7 +183,7 @@ pub(crate) async fn create_task(
     let registry = precondition::guarded_registry(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let _permit = shares::acquire(app, &api.shares.task_creations, context).await?;
+    let _permit = shares::acquire(app, &app.shares.task_creations, context).await?;
     let max_jobs = max_open_tasks(app, context)?;
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {

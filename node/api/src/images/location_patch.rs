@@ -22,12 +22,7 @@ use glimpse_registry::{command::ImageData, copies::is_internal, image::Location,
 use http::StatusCode;
 use serde_json::{Map, Value};
 
-use crate::{
-    ApiResult,
-    images::location_access::LocationAuthorizer,
-    shares::{self, Shares},
-    state::ApiState,
-};
+use crate::{ApiResult, images::location_access::LocationAuthorizer, shares, state::ApiState};
 
 /// The reason a location change is rejected. The messages never contain a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -216,15 +211,13 @@ fn string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> 
 /// Applies the location changes of one PATCH request. It remembers the size of the data at each new URL, so that a
 /// retry after a version conflict does not ask the store again.
 pub(crate) struct LocationPatcher<'a> {
-    shares: &'a Shares,
     caller: &'a Context,
     sizes: BTreeMap<String, u64>,
 }
 
 impl<'a> LocationPatcher<'a> {
-    pub(crate) fn new(shares: &'a Shares, caller: &'a Context) -> Self {
+    pub(crate) fn new(caller: &'a Context) -> Self {
         Self {
-            shares,
             caller,
             sizes: BTreeMap::new(),
         }
@@ -305,7 +298,7 @@ impl<'a> LocationPatcher<'a> {
             let store = store.clone();
             let url = url.to_owned();
             let query = async move { external::size_at(&plane, &store, &url).await };
-            shares::check_url(app, self.shares, self.caller, query).await?
+            shares::check_url(app, self.caller, query).await?
         };
         Ok(size.ok_or(BadLocation::Invalid)?)
     }

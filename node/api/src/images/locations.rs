@@ -30,9 +30,7 @@ use crate::{
         location_patch::BadLocation,
     },
     request::{body, precondition},
-    responses,
-    service::Api,
-    shares,
+    responses, shares,
     state::ApiState,
 };
 
@@ -51,12 +49,11 @@ pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResu
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location.
 pub(crate) async fn add(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let app = &api.app;
     let headers = request.headers().clone();
     let (Value::Object(members), _reserved) = body::json(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
@@ -88,7 +85,7 @@ pub(crate) async fn add(
         let url = url.clone();
         async move { external::check_outbound_filter(&plane, &store, &url).await }
     };
-    if let Err(refused) = shares::check_url(app, &api.shares, context, check).await? {
+    if let Err(refused) = shares::check_url(app, context, check).await? {
         let message = "URI for add location does not pass filtering";
         return Err(ApiError::bad_request(message).with_cause(refused));
     }
@@ -109,7 +106,7 @@ pub(crate) async fn add(
         stores: Vec::new(),
         must_succeed: true,
     };
-    import::create_task(api, context, &image, spec, &headers).await?;
+    import::create_task(app, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 

@@ -74,7 +74,7 @@ const fn kind_rules(kind: Kind) -> KindRules {
 }
 
 /// Handles a request on one kind of definition (objects, properties, tags or associations) in one namespace.
-pub(super) struct Definitions<'a> {
+pub(crate) struct Definitions<'a> {
     app: &'a ApiState,
     context: &'a Context,
     namespace: &'a str,
@@ -82,7 +82,7 @@ pub(super) struct Definitions<'a> {
 }
 
 impl<'a> Definitions<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         app: &'a ApiState,
         context: &'a Context,
         namespace: &'a str,
@@ -97,7 +97,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// `GET .../{part}`
-    pub(super) async fn list(&self, query: &str) -> ApiResult {
+    pub(crate) async fn list(&self, query: &str) -> ApiResult {
         let (kind, rules) = (self.kind, kind_rules(self.kind));
         let listing = match kind {
             Kind::Tag => Some(Listing::for_tags(query)?),
@@ -124,14 +124,14 @@ impl<'a> Definitions<'a> {
     }
 
     /// `POST .../{part}` for every kind except tags.
-    pub(super) async fn add(&self, request: Request<Body>) -> ApiResult {
+    pub(crate) async fn add(&self, request: Request<Body>) -> ApiResult {
         let definition = bodies::definition(self.app, request, self.kind).await?;
         let (_, namespace) = self.find_allowed(kind_rules(self.kind).add).await?;
         self.create(&namespace, "", definition).await
     }
 
     /// `POST .../tags/{tag}`
-    pub(super) async fn add_tag(&self, tag: &str) -> ApiResult {
+    pub(crate) async fn add_tag(&self, tag: &str) -> ApiResult {
         let (_, namespace) = find(self.app, self.context, self.namespace).await?;
         let definition = bodies::tag(tag)?;
         check(self.app, "add_metadef_tag", self.context, &namespace)?;
@@ -140,7 +140,7 @@ impl<'a> Definitions<'a> {
 
     /// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty
     /// list changes nothing.
-    pub(super) async fn add_tags(&self, request: Request<Body>) -> ApiResult {
+    pub(crate) async fn add_tags(&self, request: Request<Body>) -> ApiResult {
         let append = header_text(request.headers(), "x-openstack-append").is_some_and(is_true);
         let definitions = bodies::tags(self.app, request).await?;
         let (_, namespace) = self.find_allowed("add_metadef_tags").await?;
@@ -161,7 +161,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
-    pub(super) async fn show(&self, item: &str, query: &str, headers: &HeaderMap) -> ApiResult {
+    pub(crate) async fn show(&self, item: &str, query: &str, headers: &HeaderMap) -> ApiResult {
         let (app, kind) = (self.app, self.kind);
         let query = list_query::decode(query)?;
         let resource_type = query.iter().rev().find(|(name, value)| {
@@ -189,7 +189,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// `PUT .../{part}/{name}`
-    pub(super) async fn update(&self, item: &str, request: Request<Body>) -> ApiResult {
+    pub(crate) async fn update(&self, item: &str, request: Request<Body>) -> ApiResult {
         let headers = request.headers().clone();
         let definition = bodies::definition(self.app, request, self.kind).await?;
         let (view, namespace) = self.find_allowed(kind_rules(self.kind).modify).await?;
@@ -205,7 +205,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// `DELETE .../{part}/{name}`
-    pub(super) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
+    pub(crate) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
         let (view, namespace) = self.find_allowed(kind_rules(self.kind).remove).await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::RemoveDefinition {
@@ -220,7 +220,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// `DELETE .../{part}`
-    pub(super) async fn clear(&self) -> ApiResult {
+    pub(crate) async fn clear(&self) -> ApiResult {
         let (_, namespace) = self.find_allowed("delete_metadef_namespace").await?;
         let (id, kind) = (namespace.id, self.kind);
         if kind == Kind::Tag {

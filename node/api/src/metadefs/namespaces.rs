@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// `GET /v2/metadefs/namespaces`
-pub(super) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
+pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
     let listing = Listing::for_namespaces(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
@@ -71,14 +71,9 @@ pub(super) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
     budgeted_value(app, &page)
 }
 
-/// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions. `base` is the base URL for the
-/// `Location` header.
-pub(super) async fn create(
-    app: &ApiState,
-    context: &Context,
-    request: Request<Body>,
-    base: &str,
-) -> ApiResult {
+/// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions.
+pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
+    let base = app.base_url(request.headers());
     let new = bodies::namespace(app, request, context.project_id.as_deref()).await?;
     check_project(&app.policy, "add_metadef_namespace", context)?;
     for (kind, rule) in [
@@ -116,7 +111,7 @@ pub(super) async fn create(
 }
 
 /// `GET /v2/metadefs/namespaces/{namespace}`: returns the namespace and all its definitions.
-pub(super) async fn show(
+pub(crate) async fn show(
     app: &ApiState,
     context: &Context,
     name: &str,
@@ -195,7 +190,7 @@ fn add_associations(
 
 /// `PUT /v2/metadefs/namespaces/{namespace}`: updates the namespace's own attributes. As in Glance, the rest of the
 /// body is validated but ignored.
-pub(super) async fn update(
+pub(crate) async fn update(
     app: &ApiState,
     context: &Context,
     name: &str,
@@ -220,7 +215,7 @@ pub(super) async fn update(
 }
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
-pub(super) async fn delete(
+pub(crate) async fn delete(
     app: &ApiState,
     context: &Context,
     name: &str,

@@ -14,10 +14,7 @@ use http::StatusCode;
 use serde_json::{Map, Value, json};
 
 use self::operation::{Body, Operation, Parameter};
-use crate::{
-    resource::{PATHS, Resource},
-    schemas::Schemas,
-};
+use crate::{resource::Resource, routes::PATHS, schemas::Schemas};
 
 /// The URL path of the OpenAPI document.
 pub(crate) const PATH: &str = "/openapi.json";
@@ -194,7 +191,7 @@ mod tests {
         let routed: BTreeSet<(String, &str)> = PATHS
             .iter()
             .flat_map(|path| {
-                let methods = Resource::find(path).unwrap().allow().split(", ");
+                let methods = Resource::find(path).unwrap().route.allow.split(", ");
                 methods.map(|method| (method.to_owned(), *path))
             })
             .collect();

@@ -1,5 +1,5 @@
 //! The table that describes the parameters, bodies and statuses of each method on each routed path. A test fails if it
-//! disagrees with the route table in `resource.rs`.
+//! disagrees with the route table in `routes.rs`.
 
 mod metadefs;
 

@@ -1,8 +1,8 @@
 //! Prepared ranges and shows, for a connection that repeats one request (see `glimpse_http::serve::prepared`).
 //!
-//! The usual handlers respond to the request first. If they succeed, their decision is kept together with everything
-//! that it depended on (`decision`). Each repetition checks that none of that has changed, and is then served and
-//! recorded without routing, policy or rendering (`reads`).
+//! The usual handler responds to the request first, and returns a `ReadGrant` with its own access rules. Each
+//! repetition checks that the grant still holds (`decision`), and is then served and recorded without routing or
+//! rendering (`reads`). This module has no access rules.
 
 mod decision;
 mod reads;
@@ -10,25 +10,25 @@ mod reads;
 use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
-use glimpse_auth::Context;
-use glimpse_data::download::cached_ranges::{CachedRanges, MAX_RANGE_BYTES};
+use glimpse_auth::{Context, policy::Rules};
+use glimpse_data::{
+    download::cached_ranges::{CachedRanges, MAX_RANGE_BYTES},
+    stores::location_repair,
+};
 use glimpse_http::{access::AccessLogEntry, serve::Client};
-use http::{HeaderValue, Request, StatusCode, header};
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, Request, header};
 use http_body::Body as _;
 
 use self::{
-    decision::{Decision, Inputs, MAX_RECORD_BYTES},
+    decision::Decision,
     reads::{Content, PreparedImageRead},
 };
-use crate::{
-    images::image_view,
-    resource::Resource,
-    service::Api,
-    transfer::{
-        cache_status,
-        chunks::{continuation, tickets},
-    },
-};
+use crate::{authorize::ReadGrant, images::image_view, service::Api, transfer::cache_status};
+
+/// Size limit for the image record that a prepared read keeps, and for the record's JSON. It is small because idle
+/// connections keep both, outside of any memory budget.
+const MAX_RECORD_BYTES: usize = 8 << 10;
 
 /// The response headers that are known to stay the same while the decision holds, or that are filled in for each
 /// response. Any other, such as `Age` or those of CORS and gzip, rules out a prepared read.
@@ -47,9 +47,11 @@ const REPEATABLE_HEADERS: [&str; 8] = [
 pub(crate) struct Candidate {
     request: Request<()>,
     is_range: bool,
-    inputs: Inputs,
-    /// The caller, once authenticated.
-    pub(crate) context: Option<Arc<Context>>,
+    // These two are read before the handler runs, so if they are unchanged later, the handler has seen the same.
+    config_version: usize,
+    rules: Arc<Rules>,
+    /// The caller and the handler's grant, if it has given one.
+    pub(crate) granted: Option<(Arc<Context>, ReadGrant)>,
 }
 
 impl Candidate {
@@ -61,24 +63,24 @@ impl Candidate {
         let (app, headers) = (&api.app, request.headers());
         let rest = request.uri().path().strip_prefix("/v2/images/")?;
         let file = rest.strip_suffix("/file");
-        let id = file.unwrap_or(rest).parse().ok()?;
+        file.unwrap_or(rest).parse::<ImageId>().ok()?;
         if file.is_some() != headers.contains_key(header::RANGE)
             || request.uri().query().is_some()
             || headers.contains_key(header::IF_RANGE)
             || headers.contains_key("x-service-token")
-            || tickets::is_requested(app, headers)
-            || continuation::is_requested(app, headers)
             || app.stores.has_multi_tenant()
+            // With a database, each request waits for a query, which a prepared read would not save.
+            || app.config.registry.is_database()
         {
             return None;
         }
         client.record_attempt();
-        let inputs = Inputs::read(app, id)?;
         Some(Box::new(Self {
             request: copy_head(request)?,
             is_range: file.is_some(),
-            inputs,
-            context: None,
+            config_version: app.config.version(),
+            rules: app.policy.rules(),
+            granted: None,
         }))
     }
 
@@ -98,20 +100,21 @@ impl Candidate {
         response: &Response,
     ) -> Option<PreparedImageRead> {
         let (app, headers) = (&api.app, response.headers());
-        let (resource, status) = match self.is_range {
-            true => (Resource::File(""), StatusCode::PARTIAL_CONTENT),
-            false => (Resource::Image(""), StatusCode::OK),
-        };
-        let image = &self.inputs.image;
-        if (line.route, line.image) != (resource.template(), Some(image.id))
-            || response.status() != status
+        let (context, grant) = self.granted?;
+        let image = &grant.image;
+        let status = response.status();
+        let repeatable_status = if self.is_range { 206 } else { 200 };
+        if status.as_u16() != repeatable_status
+            || image.weight() > MAX_RECORD_BYTES
+            // A repair and a remote check can give another result although nothing has changed on this node.
+            || !location_repair::never_needs_repair(&app.stores, image)
+            || self.rules.has_remote_checks()
             || !headers
                 .keys()
                 .all(|name| REPEATABLE_HEADERS.contains(&name.as_str()))
         {
             return None;
         }
-        let context = self.context?;
         let length = response.body().size_hint().exact()?;
         let content = if self.is_range {
             // After a miss, the next range is likely to miss too.
@@ -136,7 +139,18 @@ impl Candidate {
             (json.len() as u64 == length).then(|| Content::Record(json.into()))?
         };
         let headers = self.request.headers();
-        let decision = Decision::new(app, self.inputs, context, headers, self.is_range)?;
+        let token = match app.auth.tokens().zip(glimpse_auth::token(headers)) {
+            Some((tokens, _)) => Some(tokens.cached_token(headers, &context)?),
+            None => None,
+        };
+        let decision = Decision {
+            grant,
+            context,
+            token,
+            config_version: self.config_version,
+            rules: self.rules,
+            checked_at: None,
+        };
         Some(PreparedImageRead {
             metrics: app.metrics.route(line.route, self.request.method(), status),
             app: Arc::clone(app),

@@ -107,7 +107,7 @@ impl PreparedImageRead {
                 line.route = self.route;
                 line.client = Some(connection.client().clone());
                 line.caller = Some(self.decision.context.clone());
-                line.image = Some(self.decision.image());
+                line.image = Some(self.decision.grant.image.id);
                 line.chunks = chunks;
                 let bytes = body.iter().map(|piece| piece.len() as u64).sum();
                 line.record_whole_response(self.status, bytes);

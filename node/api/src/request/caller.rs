@@ -7,14 +7,30 @@ use glimpse_auth::{AuthError, AuthRequest, Context};
 use glimpse_http::error::ApiError;
 use http::{HeaderValue, Method, StatusCode, header};
 
-use crate::{ApiResult, state::ApiState};
+use crate::{
+    ApiResult,
+    resource::{Authentication, Resource},
+    state::ApiState,
+    transfer::chunks::continuation,
+};
 
 /// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
 /// and HEAD.
 pub(crate) async fn authenticate_caller(
     app: &ApiState,
+    resource: Option<&Resource<'_>>,
     call: &AuthRequest<'_>,
 ) -> ApiResult<Arc<Context>> {
+    let without_token = resource.and_then(|resource| match resource.route.authentication {
+        Authentication::Token => None,
+        Authentication::TokenOrContinuation => {
+            continuation::authenticate(app, resource.id_parameter(), call.headers)
+        }
+        Authentication::ByHandler => Some(Arc::default()),
+    });
+    if let Some(context) = without_token {
+        return Ok(context);
+    }
     let context = app.auth.caller(call, &app.policy).await;
     let context = context.map_err(|cause| auth_error(app, &cause))?;
     if context.read_only && !matches!(*call.method, Method::GET | Method::HEAD) {

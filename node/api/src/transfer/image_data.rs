@@ -30,7 +30,8 @@ use glimpse_registry::{
 use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
-    ApiResult, authorize,
+    ApiResult,
+    authorize::{self, ReadGrant},
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     shares::staging_error,
@@ -41,10 +42,24 @@ use crate::{
             continuation,
             tickets::{self, TicketIssuer},
         },
+        resumable,
     },
 };
 
 /// `PUT /v2/images/{id}/file`
+pub(crate) async fn start_upload(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    request: Request<Body>,
+) -> ApiResult {
+    if resumable::is_requested(request.headers()) {
+        return Box::pin(resumable::create(app, context, id, request)).await;
+    }
+    upload(app, context, id, request).await
+}
+
+/// `PUT /v2/images/{id}/file`, for an upload that is not resumable.
 pub async fn upload(
     app: &Arc<ApiState>,
     context: &Context,
@@ -84,13 +99,7 @@ async fn receive(
     let accepted = accept_upload(app, context, id, &parts.headers, declared, target).await;
     match accepted {
         Ok(accepted) => store_upload(app, id, accepted, body, expects_continue).await,
-        Err(error) => Err(reject_unread_body(
-            app,
-            context,
-            error,
-            body,
-            expects_continue,
-        )),
+        Err(error) => reject_unread_body(app, context, error, body, expects_continue),
     }
 }
 
@@ -216,11 +225,22 @@ pub async fn download(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
+    download_with_grant(app, context, id, request, &mut None).await
+}
+
+/// Like [`download`], and sets `grant` if a prepared read may repeat the response.
+pub(crate) async fn download_with_grant(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    request: Request<Body>,
+    grant: &mut Option<ReadGrant>,
+) -> ApiResult {
     // Dropping the body is safe, because the router has already rejected downloads that have one.
     let (request, _) = request.into_parts();
     let prefer = preferred_stores(request.uri.query().unwrap_or_default());
     let (image, age, edge_headers) =
-        authorize_download(app, context, id, &request.headers, &prefer).await?;
+        authorize_download(app, context, id, &request.headers, &prefer, grant).await?;
 
     let options = DownloadOptions {
         context,
@@ -266,39 +286,63 @@ pub async fn download(
     Ok(age.add_header(response))
 }
 
-/// Runs the checks that precede a download. Their order matters, because it decides which error the client sees.
-/// Returns the image with its locations repaired, how stale its record may be, and the response headers that an edge
-/// asked for.
+/// Authorizes a download. Returns the image with its locations repaired, how stale its record may be, and the response
+/// headers that an edge asked for.
 async fn authorize_download(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
     prefer: &[String],
+    grant: &mut Option<ReadGrant>,
 ) -> ApiResult<(Arc<Image>, staleness::Age, HeaderMap)> {
     let (view, age) = staleness::read(app, headers).await?;
     let image = authorize::find(&view, context, id)?;
     let issuer = tickets::is_requested(app, headers).then(|| TicketIssuer::new(app, view));
-    authorize::check(&app.policy, "download_image", context, &image)?;
-    if !prefer.is_empty() {
-        authorize::check(&app.policy, "download_from_store", context, &image)?;
+    check_download_access(app, context, &image, prefer)?;
+    let wants_continuation = continuation::is_requested(app, headers);
+    if issuer.is_none() && !wants_continuation && prefer.is_empty() {
+        *grant = Some(ReadGrant {
+            image: Arc::clone(&image),
+            recheck: |app, context, image| {
+                check_download_access(app, context, image, &[]).is_ok()
+                    && has_rejected(app, context, image) == Ok(false)
+            },
+        });
     }
     let mut edge_headers = match issuer {
         Some(issuer) => issuer?.headers(app, context, image.id)?,
         None => HeaderMap::new(),
     };
     let image = location_repair::repair_and_save(app, image).await;
-    check_not_deactivated(context, &image)?;
-    if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {
-        return Err(unknown_store(unknown));
+    // As in Glance, such a download is allowed. Each one is logged, so a prepared read must not repeat it.
+    if has_rejected(app, context, &image)? {
+        let project = context.project_id.as_deref();
+        tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
     }
-    log_rejected_member(app, context, &image)?;
-    if continuation::is_requested(app, headers)
+    if wants_continuation
         && let Some(token) = Box::pin(continuation::issue(app, &image, headers)).await
     {
         edge_headers.insert(CONTINUATION, token);
     }
     Ok((image, age, edge_headers))
+}
+
+/// Applies all access rules for downloading an image that is visible to the caller. Prepared reads run it too. The
+/// order decides which error the client sees.
+fn check_download_access(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    prefer: &[String],
+) -> ApiResult<()> {
+    authorize::check(&app.policy, "download_image", context, image)?;
+    if !prefer.is_empty() {
+        authorize::check(&app.policy, "download_from_store", context, image)?;
+    }
+    check_not_deactivated(context, image)?;
+    let unknown = prefer.iter().find(|name| app.stores.get(name).is_none());
+    unknown.map_or(Ok(()), |name| Err(unknown_store(name)))
 }
 
 /// Fails with 403 if the image is deactivated and the caller is not an admin.
@@ -311,17 +355,8 @@ pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> ApiResu
     Ok(())
 }
 
-/// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
-fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    if has_rejected(app, context, image)? {
-        let project = context.project_id.as_deref();
-        tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
-    }
-    Ok(())
-}
-
 /// Returns whether the caller's project is a member that has rejected the image.
-pub(crate) fn has_rejected(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
+fn has_rejected(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
     let project = context.project_id.as_deref();
     let Some(project) = project.filter(|_| authorize::is_member(context, image)) else {
         return Ok(false);
@@ -403,9 +438,9 @@ pub(crate) fn reject_unread_body(
     error: ApiError,
     body: Body,
     expects_continue: bool,
-) -> ApiError {
+) -> ApiResult {
     if !expects_continue {
         upload::drain_for_project(app, context.project_id.as_deref(), body);
     }
-    with_connection_close(error)
+    Err(with_connection_close(error))
 }

@@ -65,29 +65,21 @@ fn is_supported_version(headers: &HeaderMap) -> bool {
     fields::integer(headers, &VERSION).is_none_or(|version| version == INTEROP_VERSION)
 }
 
-/// `PUT /v2/images/{id}/file` with `Upload-Complete`. `base` is the base URL for the `Location` header.
+/// `PUT /v2/images/{id}/file` with `Upload-Complete`.
 pub(crate) async fn create(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: Request<Body>,
-    base: &str,
 ) -> ApiResult {
+    let base = app.base_url(request.headers());
     let (head, body) = request.into_parts();
     let part = PartHeaders::parse(&head, 0);
     let (upload, signature, slot) = match begin(app, context, id, &head, &part).await {
         Ok(begun) => begun,
-        Err(error) => {
-            return Err(reject_unread_body(
-                app,
-                context,
-                error,
-                body,
-                part.expects_continue,
-            ));
-        }
+        Err(error) => return reject_unread_body(app, context, error, body, part.expects_continue),
     };
-    let url = upload_url(base, upload.image, upload.upload);
+    let url = upload_url(&base, upload.image, upload.upload);
     send_interim_response(&app.config, &head, &url).await;
     let append = part.append(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
@@ -236,15 +228,7 @@ async fn append(
     };
     let (offset, found, signature, slot) = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => {
-            return Err(reject_unread_body(
-                app,
-                context,
-                error,
-                body,
-                part.expects_continue,
-            ));
-        }
+        Err(error) => return reject_unread_body(app, context, error, body, part.expects_continue),
     };
     let append = part.append(offset, signature);
     let outcome = match found {

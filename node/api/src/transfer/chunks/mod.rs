@@ -84,15 +84,7 @@ pub(crate) async fn delta(
     let accepted = image_data::accept_upload(app, context, id, &headers, size, UploadTarget::Store);
     let accepted = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => {
-            return Err(reject_unread_body(
-                app,
-                context,
-                error,
-                body,
-                expects_continue,
-            ));
-        }
+        Err(error) => return reject_unread_body(app, context, error, body, expects_continue),
     };
     let size = accepted.declared.unwrap_or_default();
     let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);

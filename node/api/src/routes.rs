@@ -1,0 +1,279 @@
+//! The route table: one row for each path below `/v2/`, with everything that the router knows about it.
+//!
+//! ```text
+//! path: Authentication [Flag, ...] as LABEL {
+//!     METHOD: BodyRule [Effect] => the handler's future,
+//! }
+//! ```
+//!
+//! Flags, label and effect are optional; `resource.rs` defines the values. A `{name}` in the path is a variable in the
+//! row's handlers. The first matching row wins, and `Allow` lists the methods in the row's order.
+
+use std::{future::ready, sync::Arc};
+
+use axum::body::Body;
+use glimpse_auth::Context;
+use glimpse_http::error::ApiError;
+use glimpse_registry::metadef::Kind;
+use http::{Method, Request, request::Parts};
+
+use crate::{
+    ApiResult,
+    authorize::ReadGrant,
+    cache::{self, explain, legacy},
+    discovery::info,
+    images::{self, actions, deleted, import, locations, members, tags},
+    metadefs::{self, definitions::Definitions, namespaces},
+    resource::{Authentication, BodyRule, Effect, Flag, MethodRules, Resource, Route},
+    service::Api,
+    tasks,
+    transfer::{chunks, image_data, resumable},
+};
+
+/// Expands a path segment to its `text` in a template, or to a pattern that `matches` it or also `binds` its parameter.
+macro_rules! segment {
+    (text {$name:ident}) => {
+        concat!("{", stringify!($name), "}")
+    };
+    (matches {$name:ident}) => {
+        _
+    };
+    (binds {$name:ident}) => {
+        $name
+    };
+    ($mode:ident $word:ident) => {
+        stringify!($word)
+    };
+}
+
+/// Generates `PATHS`, `find_route` and `call_handler`. The first line names the variables that handlers can use.
+/// `[value, default][0]` gives an optional column its default.
+macro_rules! routes {
+    (
+        |$api:ident, $app:ident, $caller:ident, $request:ident, $query:ident, $headers:ident, $grant:ident|
+        $($first:ident $(/ $segment:tt)*: $authentication:ident $([$($route_flag:ident),+])? $(as $label:ident)? {
+            $($($method:ident)|+: $body:ident $([$effect:ident])? => $handler:expr),+ $(,)?
+        })+
+    ) => {
+        /// All path templates below `/v2/`, with parameters in braces.
+        pub(crate) const PATHS: &[&str] = &[$(concat!(stringify!($first) $(, "/", segment!(text $segment))*)),+];
+
+        /// Returns the row for the segments of a path.
+        pub(crate) fn find_route(segments: &[&str]) -> Option<&'static Route> {
+            match *segments {
+                $([stringify!($first) $(, segment!(matches $segment))*] => Some(&const { Route {
+                    segments: &[stringify!($first) $(, segment!(text $segment))*],
+                    label: [$($label,)? concat!("/v2/", stringify!($first) $(, "/", segment!(text $segment))*)][0],
+                    allow: concat!($($(", ", stringify!($method),)+)+).split_at(2).1,
+                    authentication: Authentication::$authentication,
+                    flags: &[$($(Flag::$route_flag),+)?],
+                    methods: &[$(MethodRules {
+                        names: &[$(stringify!($method)),+],
+                        body: BodyRule::$body,
+                        effect: [$(Some(Effect::$effect),)? None][0],
+                    }),+],
+                }}),)+
+                _ => None,
+            }
+        }
+
+        /// Runs the request's handler. Its future is boxed, because the largest one would otherwise determine the size
+        /// of this future, which is moved several times for every request.
+        pub(crate) async fn call_handler(
+            $api: &Api,
+            $caller: &Arc<Context>,
+            resource: &Resource<'_>,
+            $request: Request<Body>,
+            $grant: &mut Option<ReadGrant>,
+        ) -> ApiResult {
+            let $app = &$api.app;
+            let $query = $request.uri().query().unwrap_or_default();
+            let $headers = $request.headers();
+            let method = $request.method().clone();
+            match *resource.segments() {
+                $([stringify!($first) $(, segment!(binds $segment))*] => match method {
+                    $($(Method::$method)|+ => Box::pin($handler).await,)+
+                    _ => Err(ApiError::method_not_allowed(resource.route.allow)),
+                },)+
+                _ => Err(ApiError::not_found("")),
+            }
+        }
+    };
+}
+
+// The labels that several rows share in logs and metrics.
+const SCHEMA: &str = "/v2/schemas/{name}";
+const DEFINITIONS: &str = "/v2/metadefs/namespaces/{namespace}/{part}";
+const DEFINITION: &str = "/v2/metadefs/namespaces/{namespace}/{part}/{name}";
+
+routes! {
+    |api, app, caller, request, query, headers, grant|
+
+    images: Token {
+        GET: Allowed => images::list(app, Arc::clone(caller), query, headers),
+        POST: Allowed [Change] => images::create(app, caller, request),
+    }
+    images/{id}: Token {
+        GET: Refused => images::show(app, caller, id, headers, grant),
+        PATCH: Allowed [Change] => images::update(app, caller, id, request),
+        DELETE: Refused => images::delete(app, caller, id, headers),
+    }
+    images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
+        GET | HEAD: Refused => image_data::download_with_grant(app, caller, id, request, grant),
+        PUT: ImageData [Transfer] => image_data::start_upload(app, caller, id, request),
+    }
+    images/{id}/uploads/{upload}: Token {
+        GET | HEAD: Refused => resumable::handle_request(app, caller, id, upload, request),
+        PATCH: ImageData => resumable::handle_request(app, caller, id, upload, request),
+        DELETE: Refused => resumable::handle_request(app, caller, id, upload, request),
+    }
+    images/{id}/glimpse/v1/manifest: Token [ChunkApi, NeedsTrust] {
+        GET: Refused => chunks::manifest(app, caller, id, Some(query)),
+    }
+    images/{id}/glimpse/v1/delta: Token [ChunkApi] {
+        PUT: ImageData [Transfer] => chunks::delta(app, caller, id, request),
+    }
+    images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust] {
+        GET: Refused => chunks::batch(app, &api.edges, caller, id, &into_head(request)),
+    }
+    images/{id}/glimpse/v1/bootset: Token [ChunkApi] {
+        GET: Refused => chunks::boot_sets::show(app, caller, id),
+        POST: Allowed => chunks::boot_sets::add(app, &api.edges, caller, id, request),
+    }
+    images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi] {
+        POST: Refused => chunks::holds::grant(app, &api.edges, caller, id),
+    }
+    images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
+        GET: Refused => chunks::holds::chunks(app, &api.edges, id, &into_head(request)),
+    }
+    glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
+    images/{id}/stage: Token { PUT: ImageData [Transfer] => image_data::stage(app, caller, id, request) }
+    images/{id}/import: Token { POST: Allowed [Transfer] => import::start(app, caller, id, request) }
+    images/{id}/tasks: Token { GET: Refused => tasks::list_for_image(app, caller, id) }
+    images/{id}/locations: Token {
+        GET: Allowed => locations::list(app, caller, id),
+        POST: Allowed [Transfer] => locations::add(app, caller, id, request),
+    }
+    images/{id}/actions/deactivate: Token {
+        POST: Refused [Change] => actions::set_active(app, caller, id, headers, false),
+    }
+    images/{id}/actions/reactivate: Token {
+        POST: Refused [Change] => actions::set_active(app, caller, id, headers, true),
+    }
+    images/{id}/actions/restore: Token { POST: Refused => actions::restore(app, caller, id) }
+    deleted_images: Token { GET: Refused => deleted::list(app, caller, query) }
+    images/{id}/tags/{tag}: Token {
+        PUT: Refused [Change] => tags::add(app, caller, id, tag, headers),
+        DELETE: Refused [Change] => tags::remove(app, caller, id, tag, headers),
+    }
+    images/{id}/members: Token {
+        GET: Refused => members::list(app, caller, id),
+        POST: Allowed [Change] => members::create(app, caller, id, request),
+    }
+    images/{id}/members/{member}: Token {
+        GET: Refused => members::show(app, caller, id, member),
+        PUT: Allowed [Change] => members::update(app, caller, id, member, request),
+        DELETE: Refused [Change] => members::delete(app, caller, id, member, headers),
+    }
+    stores/{store}/{id}: Token { DELETE: Refused => locations::remove_from_store(app, caller, store, id, headers) }
+
+    schemas/metadefs/{name}: Token as SCHEMA { GET: Refused => ready(api.schemas.show(&format!("metadefs/{name}"))) }
+    schemas/{name}: Token { GET: Refused => ready(api.schemas.show(name)) }
+    info/import: Token { GET: Refused => ready(Ok(info::import(app))) }
+    info/stores: Token { GET: Refused => ready(Ok(info::stores(app))) }
+    info/stores/detail: Token { GET: Refused => ready(info::stores_detail(app, caller)) }
+    info/usage: Token [HidesMethods] { GET: Allowed => info::usage(app, caller) }
+
+    tasks: Token {
+        GET: Allowed => tasks::list(app, caller, query),
+        POST: Allowed [Transfer] => tasks::create(app, caller, request),
+    }
+    tasks/{id}: Token [TaskId] {
+        GET: Allowed => tasks::show(app, caller, id),
+        DELETE: Allowed => ready(tasks::delete(app, caller)),
+    }
+    tasks/{id}/actions/cancel: Token [TaskId] { POST: Refused => tasks::cancel(app, caller, id) }
+
+    cache: Token {
+        GET: Refused => cache::list(app, caller, &into_head(request)),
+        DELETE: Allowed [CacheChange] => cache::clear(app, caller, headers),
+    }
+    cache/clean: Token { POST: Allowed [CacheChange] => cache::clean(app, caller) }
+    cache/prune: Token { POST: Allowed [CacheChange] => ready(cache::prune(app, caller)) }
+    cache/{id}: Token {
+        PUT: Allowed [CacheChange] => cache::queue(app, caller, id),
+        DELETE: Allowed [CacheChange] => cache::drop_image(app, caller, id),
+    }
+    cache/nodes/{id}: Token { GET: Refused => cache::nodes(app, caller, id, &into_head(request)) }
+    cache/pins/{id}: Token {
+        PUT: Refused [CacheChange] => cache::pin(app, caller, id),
+        DELETE: Refused [CacheChange] => cache::unpin(app, caller, id),
+    }
+    cache/explain/{id}: Token { GET: Refused => explain::explain(app, caller, id, &into_head(request)) }
+    cached_images: Token [LegacyCacheApi] {
+        GET: Allowed => legacy::cached(app, &into_head(request)),
+        DELETE: Allowed [CacheChange] => legacy::clear_cached(app, &into_head(request)),
+    }
+    cached_images/{id}: Token [LegacyCacheApi] { DELETE: Allowed [CacheChange] => legacy::drop_cached(app, id) }
+    queued_images: Token [LegacyCacheApi] {
+        GET: Allowed => legacy::queue(app, &into_head(request)),
+        DELETE: Allowed [CacheChange] => legacy::clear_queue(app, &into_head(request)),
+    }
+    queued_images/{id}: Token [LegacyCacheApi] {
+        PUT: Allowed [CacheChange] => legacy::enqueue_image(app, caller, id),
+        DELETE: Allowed [CacheChange] => legacy::dequeue(app, id),
+    }
+
+    metadefs/namespaces: Token {
+        GET: Allowed => namespaces::list(app, caller, query),
+        POST: Allowed [Change] => namespaces::create(app, caller, request),
+    }
+    metadefs/resource_types: Token { GET: Refused => metadefs::resource_types(app, caller) }
+    metadefs/namespaces/{namespace}: Token {
+        GET: Refused => namespaces::show(app, caller, namespace, query, headers),
+        PUT: Allowed [Change] => namespaces::update(app, caller, namespace, request),
+        DELETE: Refused [Change] => namespaces::delete(app, caller, namespace, headers),
+    }
+    metadefs/namespaces/{namespace}/resource_types: Token as DEFINITIONS {
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::ResourceType).list(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::ResourceType).add(request),
+    }
+    metadefs/namespaces/{namespace}/properties: Token as DEFINITIONS {
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Property).list(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).add(request),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).clear(),
+    }
+    metadefs/namespaces/{namespace}/objects: Token as DEFINITIONS {
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Object).list(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).add(request),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).clear(),
+    }
+    metadefs/namespaces/{namespace}/tags: Token as DEFINITIONS {
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Tag).list(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).add_tags(request),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).clear(),
+    }
+    metadefs/namespaces/{namespace}/resource_types/{name}: Token as DEFINITION {
+        DELETE: Refused [Change] => Definitions::new(app, caller, namespace, Kind::ResourceType).remove(name, headers),
+    }
+    metadefs/namespaces/{namespace}/properties/{name}: Token as DEFINITION {
+        GET: Allowed => Definitions::new(app, caller, namespace, Kind::Property).show(name, query, headers),
+        PUT: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).update(name, request),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).remove(name, headers),
+    }
+    metadefs/namespaces/{namespace}/objects/{name}: Token as DEFINITION {
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Object).show(name, query, headers),
+        PUT: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).update(name, request),
+        DELETE: Refused [Change] => Definitions::new(app, caller, namespace, Kind::Object).remove(name, headers),
+    }
+    metadefs/namespaces/{namespace}/tags/{name}: Token as DEFINITION {
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Tag).show(name, query, headers),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).add_tag(name),
+        PUT: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).update(name, request),
+        DELETE: Refused [Change] => Definitions::new(app, caller, namespace, Kind::Tag).remove(name, headers),
+    }
+}
+
+fn into_head(request: Request<Body>) -> Parts {
+    request.into_parts().0
+}
