@@ -52,7 +52,7 @@ use crate::{
     request::{
         body,
         forwarded::header_text,
-        precondition::{self, ReadOutcome},
+        precondition,
         staleness::{self, Age},
     },
     responses::{budgeted_json, created_at, no_content},
@@ -225,10 +225,8 @@ pub(crate) async fn show(
         }
     };
     check_show_access(app, context, &image)?;
-    let response = match precondition::check_read(headers, image.version)? {
-        ReadOutcome::Modified => show_response(app, context, &image, app.memory.reservation())?,
-        ReadOutcome::NotModified => precondition::not_modified(image.version),
-    };
+    let render = || show_response(app, context, &image, app.memory.reservation());
+    let response = precondition::respond_if_modified(headers, image.version, render)?;
     *grant = Some(ReadGrant {
         image,
         recheck: |app, context, image| check_show_access(app, context, image).is_ok(),

@@ -83,19 +83,19 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         // Pass the ID to the handler, because a task records the ID of the request that created it.
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
-    let mut line = AccessLogEntry::new(api.log, method.clone(), id.clone());
-    line.client = client;
+    let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
+    entry.client = client;
     let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
-    let trace = line.start_span(&request);
+    let trace = entry.start_span(&request);
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
             let answer = pin!(handle_request(
                 api,
                 request,
-                &mut line,
+                &mut entry,
                 candidate.as_deref_mut()
             ));
             let answer = AssertUnwindSafe(trace.scope(answer));
@@ -108,7 +108,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     };
     let result = match result {
         Ok(response) if uses_gzip => {
-            let project = line
+            let project = entry
                 .caller
                 .as_deref()
                 .and_then(|caller| caller.project_id());
@@ -123,33 +123,33 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     };
     let mut response = result.unwrap_or_else(|error| {
         if matches!(error.status.as_u16(), 401 | 403) {
-            log_denial(&line, &error);
+            log_denial(&entry, &error);
         }
         error.render(accept.as_ref())
     });
     let route = api
         .app
         .metrics
-        .route(line.route, &method, response.status());
-    recording::record_request(&api.app, &route, line.elapsed());
+        .route(entry.route, &method, response.status());
+    recording::record_request(&api.app, &route, entry.elapsed());
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
         cors_headers.apply(response.headers_mut());
     }
     if let Some(candidate) = candidate {
-        response = candidate.offer(api, &line, response);
+        response = candidate.offer(api, &entry, response);
     }
-    line.record_response(response)
+    entry.record_response(response)
 }
 
 /// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
 /// policy.
-fn log_denial(line: &AccessLogEntry, error: &ApiError) {
-    let caller = line.caller.as_deref();
+fn log_denial(entry: &AccessLogEntry, error: &ApiError) {
+    let caller = entry.caller.as_deref();
     tracing::debug!(
-        request.id = line.id.to_str().unwrap_or_default(),
-        http.route = line.route,
+        request.id = entry.id.to_str().unwrap_or_default(),
+        http.route = entry.route,
         user.id = caller.and_then(|caller| caller.user_id()),
         project.id = caller.and_then(|caller| caller.project_id()),
         roles = caller.map(|caller| caller.roles()),
@@ -171,7 +171,7 @@ fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiErro
 async fn handle_request(
     api: &Api,
     mut request: Request<Body>,
-    line: &mut AccessLogEntry,
+    entry: &mut AccessLogEntry,
     candidate: Option<&mut Candidate>,
 ) -> ApiResult {
     framing::check(&request)?;
@@ -189,17 +189,17 @@ async fn handle_request(
         }
     };
     if path == "/healthcheck" {
-        line.route = "/healthcheck";
+        entry.route = "/healthcheck";
         if options {
             return Ok(Response::new(Body::empty()));
         }
-        let client = line.client.as_ref().map(Client::address);
+        let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
         let (config, failure) = (&api.app.config.api, healthcheck::node_failure(&api.app));
         return healthcheck::handle_request(method, headers, client, config, failure).await;
     }
     if path == openapi::PATH {
-        line.route = openapi::PATH;
+        entry.route = openapi::PATH;
         return match *request.method() {
             Method::GET => Ok(responses::json(api.openapi.clone())),
             Method::OPTIONS => Ok(Response::new(Body::empty())),
@@ -215,12 +215,12 @@ async fn handle_request(
     };
     let resource = resource.as_ref();
     let has_flag = |flag: Flag| resource.is_some_and(|resource| resource.has_flag(flag));
-    line.route = match &negotiated {
+    entry.route = match &negotiated {
         Negotiated::Versions(_) => "/versions",
         Negotiated::Root => "/v2",
         Negotiated::Resource(_) => resource.map_or("unknown", |resource| resource.route.label),
     };
-    line.image = resource.and_then(Resource::image_id);
+    entry.image = resource.and_then(Resource::image_id);
     if options {
         let mut response = Response::new(Body::empty());
         if has_flag(Flag::ImageFile) {
@@ -255,9 +255,9 @@ async fn handle_request(
             api.app.metrics.refuse_download("overload");
             return Err(ApiError::busy("requests"));
         }
-        let chunks = Arc::new(ChunkUse::new(line.id.clone()));
+        let chunks = Arc::new(ChunkUse::new(entry.id.clone()));
         request.extensions_mut().insert(Arc::clone(&chunks));
-        line.chunks = Some(chunks);
+        entry.chunks = Some(chunks);
     }
     let call = AuthRequest {
         method: request.method(),
@@ -276,7 +276,7 @@ async fn handle_request(
         }
         other => other?,
     };
-    line.caller = Some(context.clone());
+    entry.caller = Some(context.clone());
     let mut grant = None;
     let response = router::route_request(api, &context, resource, request, &mut grant).await?;
     if let Some(candidate) = candidate {

@@ -54,9 +54,9 @@ struct Reserved {
 }
 
 impl MemoryBudget {
-    /// Creates an unused budget of `bound` bytes.
-    pub fn new(bound: usize) -> Arc<Self> {
-        Self::with_project_limit(bound, bound)
+    /// Creates an unused budget of `limit` bytes.
+    pub fn new(limit: usize) -> Arc<Self> {
+        Self::with_project_limit(limit, limit)
     }
 
     pub(crate) fn with_project_limit(limit: usize, project_limit: usize) -> Arc<Self> {
@@ -198,10 +198,10 @@ mod tests {
     #[test]
     fn an_answer_is_counted_for_as_long_as_a_part_of_it_is_held() {
         let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
-        let answer = vec![7; 2 * MAX_UNCOUNTED_BYTES];
-        let mut room = memory.reservation();
-        room.resize(answer.len()).unwrap();
-        let bytes = room.attach(answer);
+        let response = vec![7; 2 * MAX_UNCOUNTED_BYTES];
+        let mut reservation = memory.reservation();
+        reservation.resize(response.len()).unwrap();
+        let bytes = reservation.attach(response);
         // Keep a slice, as a connection's write queue would.
         let part = bytes.slice(2 * MAX_UNCOUNTED_BYTES - 1..);
         drop(bytes);

@@ -30,7 +30,7 @@ use serde_json::Value;
 
 use crate::{
     ApiResult,
-    request::precondition::{self, ReadOutcome, with_etag},
+    request::precondition::{self, with_etag},
     responses::budgeted_value,
     state::ApiState,
 };
@@ -89,10 +89,8 @@ fn metadef_limits(app: &ApiState) -> MetadefBounds {
 
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
 fn record_response(app: &ApiState, headers: &HeaderMap, version: u64, value: &Value) -> ApiResult {
-    match precondition::check_read(headers, version)? {
-        ReadOutcome::Modified => Ok(with_etag(budgeted_value(app, value)?, version)),
-        ReadOutcome::NotModified => Ok(precondition::not_modified(version)),
-    }
+    let render = || Ok(with_etag(budgeted_value(app, value)?, version));
+    precondition::respond_if_modified(headers, version, render)
 }
 
 /// Checks `If-Match` and `If-None-Match` against a record's `version`. Returns the version that the record must still

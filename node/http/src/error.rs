@@ -128,15 +128,15 @@ impl ApiError {
     /// Converts a registry error. If the registry rejected a change of the image's status, the HTTP status is
     /// `refused`: callers pass 409 for an upload, 403 for deactivation or reactivation, and 400 for a delete.
     pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
-        let moved = matches!(
+        let is_status_change = matches!(
             error,
             RegistryError::Rejected(Rejection::ForbiddenMove { .. })
         );
-        let mut answer = Self::from(error);
-        if moved {
-            answer.status = refused;
+        let mut converted = Self::from(error);
+        if is_status_change {
+            converted.status = refused;
         }
-        answer
+        converted
     }
 
     /// Converts an invalid range request for image data of `length` bytes.

@@ -15,16 +15,16 @@ pub fn boolean(headers: &HeaderMap, name: &HeaderName) -> Option<bool> {
 /// Parses a header as a non-negative integer of up to 15 digits.
 pub fn integer(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let digits = item(headers, name)?;
-    let plain = digits.len() <= 15 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|_| plain)
+    let is_valid = digits.len() <= 15 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    digits.parse().ok().filter(|_| is_valid)
 }
 
 fn item<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
     // RFC 9651 treats a repeated header as a list, not a single item, so ignore it.
-    let alone = values.next().is_none();
-    value.split(';').next().filter(|_| alone).map(str::trim)
+    let is_single = values.next().is_none();
+    value.split(';').next().filter(|_| is_single).map(str::trim)
 }
 
 #[cfg(test)]

@@ -5,14 +5,13 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_data::cached::{self, CacheSurvey, CachedImage, PrefetchFailure};
-use glimpse_http::error::ApiError;
+use glimpse_data::cached::{self, CachedImage, PrefetchFailure};
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::fan_out::PeerResponses;
-use crate::{ApiResult, concurrency, state::ApiState};
+use super::{fan_out::PeerResponses, scan_cache};
+use crate::{ApiResult, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
 #[derive(Default, Serialize, Deserialize)]
@@ -91,7 +90,9 @@ pub(super) fn local_queue(app: &ApiState) -> CacheContents {
 pub(super) async fn local_contents(app: &Arc<ApiState>) -> ApiResult<CacheContents> {
     // Read the queue before the cache, so that an image fetched in between is listed twice rather than not at all.
     let queued = local_queue(app);
-    let survey = survey_cache(app).await?;
+    let view = app.registry.read().await?;
+    let local = cached::verified_local_images(app, &view).await?;
+    let survey = scan_cache(app, move |app| cached::survey(app, &view, &local)).await??;
     let node = &app.config.node.name;
     let entries =
         |images: Vec<CachedImage>| images.iter().map(|i| Entry::from_cached(i, node)).collect();
@@ -108,21 +109,6 @@ pub(super) async fn local_contents(app: &Arc<ApiState>) -> ApiResult<CacheConten
         images_left_out: survey.left_out,
         ..queued
     })
-}
-
-async fn survey_cache(app: &Arc<ApiState>) -> ApiResult<CacheSurvey> {
-    let view = app.registry.read().await?;
-    let local = cached::verified_local_images(app, &view).await?;
-    let acquire = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
-    let permit = concurrency::acquire_with_timeout(app, acquire).await?;
-    let app = Arc::clone(app);
-    concurrency::run_blocking(move || {
-        // The scan continues if the client disconnects, so it must own the permit.
-        let _permit = permit;
-        cached::survey(&app, &view, &local)
-    })
-    .await?
-    .map_err(ApiError::from)
 }
 
 impl CacheContents {

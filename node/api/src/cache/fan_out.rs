@@ -3,7 +3,7 @@
 //! are named in a response header. Without the parameter, a request applies to one node's cache, as Glance clients
 //! expect.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use axum::{
     body::{Body, to_bytes},
@@ -24,6 +24,21 @@ const MISSED_NODES_HEADER: HeaderName = HeaderName::from_static("x-glimpse-misse
 
 /// Maximum size in bytes of a peer's response.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+/// Why a peer did not carry out a request.
+#[derive(Debug, thiserror::Error)]
+enum RelayError {
+    #[error("not responding")]
+    Unresponsive,
+    #[error("the request path is invalid")]
+    InvalidPath,
+    #[error("timed out")]
+    TimedOut,
+    #[error("{0}")]
+    Status(StatusCode),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// The peers' responses to a relayed request.
 #[derive(Default)]
@@ -55,10 +70,10 @@ impl PeerResponses {
         method: &Method,
         path: &str,
     ) -> Self {
-        let mut others = Self::default();
+        let mut results = Self::default();
         let is_relayed = request.extensions.get::<Relayed>().is_some();
         let Some(cluster) = app.cluster.as_ref().filter(|_| !is_relayed) else {
-            return others;
+            return results;
         };
         let peers = cluster.others(None);
         let calls = peers.iter().map(|peer| {
@@ -67,9 +82,10 @@ impl PeerResponses {
         });
         for (peer, response) in peers.iter().zip(join_all(calls).await) {
             match response {
-                Ok(response) => others.bodies.extend(response),
+                Ok(response) => results.bodies.extend(response),
                 Err(error) => {
-                    others.record_miss(&peer.name, &error);
+                    let error = error.to_string();
+                    results.record_miss(&peer.name, &error);
                     tracing::warn!(
                         peer.name = peer.name,
                         path,
@@ -79,7 +95,7 @@ impl PeerResponses {
                 }
             }
         }
-        others
+        results
     }
 
     /// Records that a node did not carry out the request.
@@ -135,23 +151,22 @@ async fn relay_to_peer(
     cluster: &Arc<Cluster>,
     peer: &Peer,
     request: Option<Request<Body>>,
-) -> Result<Option<Bytes>, String> {
+) -> Result<Option<Bytes>, RelayError> {
     if !cluster.is_responsive(peer) {
-        return Err("not responding".to_owned());
+        return Err(RelayError::Unresponsive);
     }
-    let request = request.ok_or("the request path is invalid")?;
+    let request = request.ok_or(RelayError::InvalidPath)?;
     let response = async {
-        let response = cluster.relay(peer.raft_id, request).await;
-        let response = response.map_err(|error| error.to_string())?;
+        let response = cluster.relay(peer.raft_id, request).await?;
         let status = response.status();
         let body = to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
-        let body = body.map_err(|error| error.to_string())?;
+        let body = body.map_err(io::Error::other)?;
         match status {
             _ if status.is_success() => Ok(Some(body)),
             StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(status.to_string()),
+            _ => Err(RelayError::Status(status)),
         }
     };
     let response = timeout(cluster.request_timeout(), response).await;
-    response.unwrap_or_else(|_| Err("timed out".to_owned()))
+    response.unwrap_or(Err(RelayError::TimedOut))
 }

@@ -22,8 +22,8 @@ pub(crate) const RULE: &str = "manage_image_cache";
 
 /// `GET /v2/cached_images`
 pub(crate) async fn cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, others) = cached_everywhere(app, request).await?;
-    others.json(app, &json!({ "cached_images": contents.cached_images }))
+    let (contents, peers) = cached_everywhere(app, request).await?;
+    peers.json(app, &json!({ "cached_images": contents.cached_images }))
 }
 
 /// `DELETE /v2/cached_images`
@@ -38,9 +38,9 @@ pub(crate) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiRes
 pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
     // Deleting an image that is not cached succeeds, so an ID that does not parse is not an error either.
     if let Ok(id) = id.parse() {
-        let waited = app.data.cached.queue().contains(&id);
+        let was_queued = app.data.cached.queue().contains(&id);
         evict_images(app, vec![id]).await?;
-        if waited {
+        if was_queued {
             app.data.cached.enqueue(id);
             save(app).await?;
         }
@@ -50,8 +50,8 @@ pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
 
 /// `GET /v2/queued_images`
 pub(crate) async fn queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, others) = queued_everywhere(app, request).await;
-    others.json(app, &json!({ "queued_images": contents.queued_images }))
+    let (contents, peers) = queued_everywhere(app, request).await;
+    peers.json(app, &json!({ "queued_images": contents.queued_images }))
 }
 
 /// `DELETE /v2/queued_images`

@@ -270,16 +270,25 @@ async fn enqueue(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
     save(app).await
 }
 
-async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> ApiResult<()> {
-    drop(app.registry.read().await?);
+/// Runs `scan` on a blocking thread, with a permit to scan the whole cache.
+async fn scan_cache<T: Send + 'static>(
+    app: &Arc<ApiState>,
+    scan: impl FnOnce(&ApiState) -> T + Send + 'static,
+) -> ApiResult<T> {
     let acquire = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
     let permit = concurrency::acquire_with_timeout(app, acquire).await?;
-    let state = Arc::clone(app);
-    let dropped = concurrency::run_blocking(move || {
+    let app = Arc::clone(app);
+    concurrency::run_blocking(move || {
+        // The scan continues if the client disconnects, so it must own the permit.
         let _permit = permit;
-        cached::evict_images(&state, &images)
-    });
-    dropped.await??;
+        scan(&app)
+    })
+    .await
+}
+
+async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> ApiResult<()> {
+    drop(app.registry.read().await?);
+    scan_cache(app, move |app| cached::evict_images(app, &images)).await??;
     apply_pins(app).await?;
     save(app).await
 }

@@ -26,7 +26,7 @@ pub(crate) fn import(app: &ApiState) -> Response {
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
 pub(crate) async fn usage(app: &ApiState, context: &Context) -> ApiResult {
     let project = context.project_id.as_deref();
-    let mut shown = Map::new();
+    let mut rendered = Map::new();
     if let Some(project) = project.filter(|project| !project.is_empty())
         && let Some(limits) = app.quotas.limits(project).await?
     {
@@ -39,10 +39,10 @@ pub(crate) async fn usage(app: &ApiState, context: &Context) -> ApiResult {
             (quotas::COUNT_UPLOADING, owned.transfers),
         ] {
             let limit = limits.get(name).copied().unwrap_or(0);
-            shown.insert(name.into(), json!({"usage": usage, "limit": limit}));
+            rendered.insert(name.into(), json!({"usage": usage, "limit": limit}));
         }
     }
-    Ok(responses::json(json!({"usage": shown}).to_string()))
+    Ok(responses::json(json!({"usage": rendered}).to_string()))
 }
 
 /// `GET /v2/info/stores`
@@ -54,11 +54,11 @@ pub(crate) fn stores(app: &ApiState) -> Response {
 pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "stores_info_detail", context)?;
     Ok(stores_response(configured_stores(app).map(|store| {
-        let mut shown = store_summary(app, store);
-        shown.insert("type".into(), store.store.kind().into());
-        shown.insert("weight".into(), store.weight.into());
-        shown.insert("properties".into(), properties(app, store));
-        shown
+        let mut rendered = store_summary(app, store);
+        rendered.insert("type".into(), store.store.kind().into());
+        rendered.insert("weight".into(), store.weight.into());
+        rendered.insert("properties".into(), properties(app, store));
+        rendered
     })))
 }
 
@@ -76,18 +76,18 @@ fn stores_response(stores: impl Iterator<Item = Map<String, Value>>) -> Response
 }
 
 fn store_summary(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
-    let mut shown = Map::new();
-    shown.insert("id".into(), store.name.as_str().into());
+    let mut rendered = Map::new();
+    rendered.insert("id".into(), store.name.as_str().into());
     if !store.description.is_empty() {
-        shown.insert("description".into(), store.description.as_str().into());
+        rendered.insert("description".into(), store.description.as_str().into());
     }
     if store.name == app.stores.default {
-        shown.insert("default".into(), "true".into());
+        rendered.insert("default".into(), "true".into());
     }
     if !store.store.capabilities().writable {
-        shown.insert("read-only".into(), "true".into());
+        rendered.insert("read-only".into(), "true".into());
     }
-    shown
+    rendered
 }
 
 /// Returns a store's driver options, excluding secrets.

@@ -54,9 +54,9 @@ pub(crate) fn write(out: &mut Vec<u8>, app: &ApiState, context: &Context, image:
     out.extend_from_slice(b"\",\"visibility\":\"");
     out.extend_from_slice(attributes.visibility.as_str().as_bytes());
     out.extend_from_slice(b"\",\"protected\":");
-    write_bool(out, attributes.protected);
+    write_scalar(out, attributes.protected);
     out.extend_from_slice(b",\"os_hidden\":");
-    write_bool(out, attributes.os_hidden);
+    write_scalar(out, attributes.os_hidden);
     out.extend_from_slice(b",\"owner\":");
     write_optional_string(out, attributes.owner.as_deref());
     out.extend_from_slice(b",\"disk_format\":");
@@ -64,13 +64,13 @@ pub(crate) fn write(out: &mut Vec<u8>, app: &ApiState, context: &Context, image:
     out.extend_from_slice(b",\"container_format\":");
     write_optional_string(out, attributes.container_format.as_deref());
     out.extend_from_slice(b",\"min_disk\":");
-    write_number(out, u64::from(attributes.min_disk));
+    write_scalar(out, attributes.min_disk);
     out.extend_from_slice(b",\"min_ram\":");
-    write_number(out, u64::from(attributes.min_ram));
+    write_scalar(out, attributes.min_ram);
     out.extend_from_slice(b",\"size\":");
-    write_optional_number(out, image.size);
+    write_scalar(out, image.size);
     out.extend_from_slice(b",\"virtual_size\":");
-    write_optional_number(out, image.virtual_size);
+    write_scalar(out, image.virtual_size);
     out.extend_from_slice(b",\"checksum\":");
     write_optional_string(out, image.checksum.as_deref());
     out.extend_from_slice(b",\"os_hash_algo\":");
@@ -287,21 +287,10 @@ fn write_optional_string(out: &mut Vec<u8>, text: Option<&str>) {
     }
 }
 
-fn write_bool(out: &mut Vec<u8>, value: bool) {
-    out.extend_from_slice(if value { b"true" } else { b"false" });
-}
-
-fn write_number(out: &mut Vec<u8>, value: u64) {
-    use std::io::Write;
+/// Appends a boolean, a number or null.
+fn write_scalar(out: &mut Vec<u8>, value: impl serde::Serialize) {
     // Writing to a `Vec` cannot fail.
-    let _ = write!(out, "{value}");
-}
-
-fn write_optional_number(out: &mut Vec<u8>, value: Option<u64>) {
-    match value {
-        Some(value) => write_number(out, value),
-        None => out.extend_from_slice(b"null"),
-    }
+    let _ = serde_json::to_writer(out, &value);
 }
 
 #[cfg(test)]

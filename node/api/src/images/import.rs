@@ -266,7 +266,7 @@ fn parse(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
     let must_succeed = flag("all_stores_must_succeed", true)?;
     let all_stores = flag("all_stores", false)?;
     let stores = body.get("stores").map(parse_store_names).transpose()?;
-    let mut shown = Map::new();
+    let mut rendered = Map::new();
     for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
         let value = match (key, body.get(key)) {
             ("method", _) => known_keys(method)?,
@@ -274,14 +274,14 @@ fn parse(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
             (_, Some(value)) => value.clone(),
             (_, None) => continue,
         };
-        shown.insert(key.to_owned(), value);
+        rendered.insert(key.to_owned(), value);
     }
     Ok(ImportRequest {
         source,
         stores,
         all_stores,
         must_succeed,
-        task_input: Value::Object(shown),
+        task_input: Value::Object(rendered),
     })
 }
 

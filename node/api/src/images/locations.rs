@@ -58,7 +58,7 @@ pub(crate) async fn add(
     let (Value::Object(members), _reserved) = body::json(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
-    let (url, hash) = parse_location(&members).map_err(ApiError::bad_request)?;
+    let (url, hash) = parse_location(&members)?;
     let image = authorize::find_current(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
@@ -114,52 +114,46 @@ pub(crate) async fn add(
 type ExpectedHash = (String, String);
 
 /// Parses the URL and the expected hash of a location to add.
-fn parse_location(members: &Map<String, Value>) -> Result<(&str, Option<ExpectedHash>), String> {
+fn parse_location(members: &Map<String, Value>) -> ApiResult<(&str, Option<ExpectedHash>)> {
     let url = members.get("url").and_then(Value::as_str);
-    let url = url.ok_or("A location must have a 'url' of type string.")?;
+    let url =
+        url.ok_or_else(|| ApiError::bad_request("A location must have a 'url' of type string."))?;
     Ok((url, parse_validation_data(members)?))
 }
 
 /// Parses `validation_data`, which must have both `os_hash_algo` and `os_hash_value` or neither.
-fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<ExpectedHash>, String> {
+fn parse_validation_data(members: &Map<String, Value>) -> ApiResult<Option<ExpectedHash>> {
+    let invalid = |text: &str| Err(ApiError::bad_request(text));
     let data = match members.get("validation_data") {
         None => return Ok(None),
         Some(Value::Object(data)) => data,
-        Some(_) => return Err("'validation_data' must be an object.".to_owned()),
+        Some(_) => return invalid("'validation_data' must be an object."),
     };
-    if let Some(other) = data
-        .keys()
-        .find(|key| !matches!(key.as_str(), "os_hash_algo" | "os_hash_value"))
-    {
-        return Err(format!(
-            "'validation_data' does not accept the key '{other}'."
+    let is_unknown = |key: &&String| !matches!(key.as_str(), "os_hash_algo" | "os_hash_value");
+    if let Some(key) = data.keys().find(is_unknown) {
+        return invalid(&format!(
+            "'validation_data' does not accept the key '{key}'."
         ));
     }
-    let (algorithm, value, length) = match (data.get("os_hash_algo"), data.get("os_hash_value")) {
+    let (name, value) = match (data.get("os_hash_algo"), data.get("os_hash_value")) {
         (None, None) => return Ok(None),
-        (Some(Value::String(algorithm)), Some(Value::String(value))) => {
-            let known = Algorithm::parse(algorithm);
-            let known =
-                known.ok_or_else(|| format!("os_hash_algo: '{algorithm}' is not supported."))?;
-            (algorithm, value, known.hex_digits())
-        }
-        _ => {
-            return Err(
-                "os_hash_algo and os_hash_value must both be given, as strings.".to_owned(),
-            );
-        }
+        (Some(Value::String(name)), Some(Value::String(value))) => (name, value),
+        _ => return invalid("os_hash_algo and os_hash_value must both be given, as strings."),
+    };
+    let Some(length) = Algorithm::parse(name).map(|algorithm| algorithm.hex_digits()) else {
+        return invalid(&format!("os_hash_algo: '{name}' is not supported."));
     };
     if !value.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(format!(
+        return invalid(&format!(
             "os_hash_value ({value}) is not a valid hexadecimal value"
         ));
     }
     if value.len() != length {
-        return Err(format!(
+        return invalid(&format!(
             "os_hash_value ({value}) must have {length} hexadecimal digits"
         ));
     }
-    Ok(Some((algorithm.clone(), value.to_ascii_lowercase())))
+    Ok(Some((name.clone(), value.to_ascii_lowercase())))
 }
 
 /// `DELETE /v2/stores/{store}/{id}`: removes the copy in that store, unless it is the last whole one.

@@ -103,7 +103,7 @@ async fn read(
             "Attribute '{name}' is read-only."
         )));
     }
-    schema_check::check(schema, &value).map_err(ApiError::bad_request)?;
+    schema_check::check(schema, &value)?;
     let Value::Object(members) = value else {
         return Err(ApiError::bad_request("The body must be a JSON object."));
     };

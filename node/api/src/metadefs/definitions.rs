@@ -145,7 +145,7 @@ impl<'a> Definitions<'a> {
         let definitions = bodies::tags(self.app, request).await?;
         let (_, namespace) = self.find_allowed("add_metadef_tags").await?;
         let names = definitions.iter().map(|tag| tag.name.as_str());
-        let shown = json!({"tags": render::tags(names)});
+        let rendered = json!({"tags": render::tags(names)});
         if !definitions.is_empty() {
             let command = MetadefCommand::AddDefinitions {
                 id: namespace.id,
@@ -156,7 +156,7 @@ impl<'a> Definitions<'a> {
             let added = self.app.registry.change_metadefs(command).await;
             added.map_err(|error| self.change_error(error, &namespace, ""))?;
         }
-        let response = budgeted_value(self.app, &shown)?;
+        let response = budgeted_value(self.app, &rendered)?;
         Ok(with_status(response, StatusCode::CREATED))
     }
 
@@ -184,8 +184,8 @@ impl<'a> Definitions<'a> {
             })?;
         }
         let found = find_definition(&view, &namespace, kind, wanted)?;
-        let shown = render_definition(&namespace, kind, &found);
-        record_response(app, headers, found.version, &shown)
+        let rendered = render_definition(&namespace, kind, &found);
+        record_response(app, headers, found.version, &rendered)
     }
 
     /// `PUT .../{part}/{name}`
@@ -258,11 +258,11 @@ impl<'a> Definitions<'a> {
     ) -> ApiResult {
         let changed = self.app.registry.change_definition(command).await;
         let changed = changed.map_err(|error| self.change_error(error, namespace, item))?;
-        let shown = match self.kind == Kind::Object {
+        let rendered = match self.kind == Kind::Object {
             true => render::changed_object(namespace, &changed),
             false => render_definition(namespace, self.kind, &changed),
         };
-        let response = budgeted_value(self.app, &shown)?;
+        let response = budgeted_value(self.app, &rendered)?;
         Ok(with_etag(response, changed.version))
     }
 

@@ -45,7 +45,7 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
     listing.page(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
     found.retain(|namespace| metadef::is_listed(&app.policy, context, namespace));
-    let (mut shown, mut bytes, mut last) = (Vec::new(), 0, None);
+    let (mut rendered, mut bytes, mut last) = (Vec::new(), 0, None);
     for namespace in &found {
         // End the page early if the namespaces are large.
         if bytes >= app.config.limits.page_bytes {
@@ -56,11 +56,11 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
         add_associations(&view, namespace, &mut item)?;
         let item = Value::Object(item);
         bytes += item.to_string().len();
-        shown.push(item);
+        rendered.push(item);
         last = Some(namespace);
     }
     let mut page = json!({
-        "namespaces": shown,
+        "namespaces": rendered,
         "first": listing.link("/v2/metadefs/namespaces", None),
         "schema": "/v2/schemas/metadefs/namespaces",
     });
@@ -93,7 +93,7 @@ pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<B
         definitions: new.definitions,
         bounds: metadef_limits(app),
     };
-    let made = match app.registry.change_namespace(command).await {
+    let created = match app.registry.change_namespace(command).await {
         Err(Rejected(Rejection::NamespaceExists)) => return Err(already_exists(&name)),
         Err(Rejected(Rejection::DefinitionExists { name: duplicate })) => {
             return Err(ApiError::conflict(format!(
@@ -102,12 +102,12 @@ pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<B
         }
         result => result?,
     };
-    let mut shown = render::namespace(&made);
-    shown.extend(new.children);
+    let mut rendered = render::namespace(&created);
+    rendered.extend(new.children);
     let name = utf8_percent_encode(&name, NON_ALPHANUMERIC);
     let url = format!("{base}/v2/metadefs/namespaces/{name}");
-    let response = responses::created_at(budgeted_value(app, &Value::Object(shown))?, url);
-    Ok(with_etag(response, made.version))
+    let response = responses::created_at(budgeted_value(app, &Value::Object(rendered))?, url);
+    Ok(with_etag(response, created.version))
 }
 
 /// `GET /v2/metadefs/namespaces/{namespace}`: returns the namespace and all its definitions.
@@ -147,13 +147,13 @@ pub(crate) async fn show(
         }
         None => None,
     };
-    let shown = render_full(&view, &namespace, &prefix.unwrap_or_default())?;
-    record_response(app, headers, namespace.version, &Value::Object(shown))
+    let rendered = render_full(&view, &namespace, &prefix.unwrap_or_default())?;
+    record_response(app, headers, namespace.version, &Value::Object(rendered))
 }
 
 /// Renders a namespace with all its definitions, prepending `prefix` to property names.
 fn render_full(view: &View, namespace: &Namespace, prefix: &str) -> ApiResult<Map<String, Value>> {
-    let mut shown = render::namespace(namespace);
+    let mut rendered = render::namespace(namespace);
     let id = namespace.id;
     let objects = view.definitions(id, Kind::Object)?;
     let properties = view.definitions(id, Kind::Property)?;
@@ -161,29 +161,29 @@ fn render_full(view: &View, namespace: &Namespace, prefix: &str) -> ApiResult<Ma
     if !objects.is_empty() {
         let objects = objects.iter();
         let objects = objects.map(|object| render::object(namespace, object, prefix));
-        shown.insert("objects".to_owned(), objects.collect());
+        rendered.insert("objects".to_owned(), objects.collect());
     }
     if !properties.is_empty() {
         let properties = render::properties(&properties, prefix);
-        shown.insert("properties".to_owned(), properties);
+        rendered.insert("properties".to_owned(), properties);
     }
     if !tags.is_empty() {
         let names = tags.iter().rev().map(|tag| tag.name.as_str());
-        shown.insert("tags".to_owned(), render::tags(names));
+        rendered.insert("tags".to_owned(), render::tags(names));
     }
-    add_associations(view, namespace, &mut shown)?;
-    Ok(shown)
+    add_associations(view, namespace, &mut rendered)?;
+    Ok(rendered)
 }
 
 fn add_associations(
     view: &View,
     namespace: &Namespace,
-    shown: &mut Map<String, Value>,
+    rendered: &mut Map<String, Value>,
 ) -> ApiResult<()> {
     let found = view.definitions(namespace.id, Kind::ResourceType)?;
     if !found.is_empty() {
         let found = found.iter().map(render::association).collect();
-        shown.insert("resource_type_associations".to_owned(), found);
+        rendered.insert("resource_type_associations".to_owned(), found);
     }
     Ok(())
 }
@@ -210,8 +210,8 @@ pub(crate) async fn update(
         Err(Rejected(Rejection::NamespaceExists)) => return Err(already_exists(&wanted)),
         result => result.map_err(|error| map_registry_error(error, name))?,
     };
-    let shown = Value::Object(render::namespace(&updated));
-    Ok(with_etag(budgeted_value(app, &shown)?, updated.version))
+    let rendered = Value::Object(render::namespace(&updated));
+    Ok(with_etag(budgeted_value(app, &rendered)?, updated.version))
 }
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.

@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 /// Renders a namespace without its definitions.
 pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     let attributes = &namespace.attributes;
-    let mut shown = Map::new();
-    let mut put = |name: &str, value: Value| shown.insert(name.to_owned(), value);
+    let mut rendered = Map::new();
+    let mut put = |name: &str, value: Value| rendered.insert(name.to_owned(), value);
     put("namespace", attributes.name.as_str().into());
     for (name, text) in [
         ("display_name", &attributes.display_name),
@@ -28,8 +28,8 @@ pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     put("created_at", time(namespace.created_at));
     put("self", path(namespace).into());
     put("schema", "/v2/schemas/metadefs/namespace".into());
-    shown.extend(updated(namespace.updated_at));
-    shown
+    rendered.extend(updated(namespace.updated_at));
+    rendered
 }
 
 /// Returns the link to a namespace. As in Glance, the name is not escaped.
@@ -44,41 +44,41 @@ pub(super) fn changed_object(parent: &Namespace, definition: &Definition) -> Val
 
 /// Renders an object, prepending `prefix` to its property names.
 pub(super) fn object(parent: &Namespace, definition: &Definition, prefix: &str) -> Value {
-    let mut shown = body(definition);
-    let mut required = shown.remove("required").unwrap_or_else(|| json!([]));
+    let mut rendered = body(definition);
+    let mut required = rendered.remove("required").unwrap_or_else(|| json!([]));
     for name in required.as_array_mut().into_iter().flatten() {
         if let Value::String(name) = name {
             name.insert_str(0, prefix);
         }
     }
-    let properties = match shown.remove("properties") {
+    let properties = match rendered.remove("properties") {
         Some(Value::Object(properties)) => properties,
         _ => Map::new(),
     };
     let properties = properties
         .into_iter()
         .map(|(name, property)| (format!("{prefix}{name}"), property));
-    shown.insert("required".to_owned(), required);
-    shown.insert("properties".to_owned(), properties.collect());
-    full_object(parent, definition, shown)
+    rendered.insert("required".to_owned(), required);
+    rendered.insert("properties".to_owned(), properties.collect());
+    full_object(parent, definition, rendered)
 }
 
 fn full_object(
     parent: &Namespace,
     definition: &Definition,
-    mut shown: Map<String, Value>,
+    mut rendered: Map<String, Value>,
 ) -> Value {
-    name_and_times(&mut shown, definition);
+    name_and_times(&mut rendered, definition);
     let link = format!("{}/objects/{}", path(parent), definition.name);
-    shown.insert("self".to_owned(), link.into());
-    shown.insert("schema".to_owned(), "/v2/schemas/metadefs/object".into());
-    Value::Object(shown)
+    rendered.insert("self".to_owned(), link.into());
+    rendered.insert("schema".to_owned(), "/v2/schemas/metadefs/object".into());
+    Value::Object(rendered)
 }
 
 pub(super) fn property(definition: &Definition) -> Value {
-    let mut shown = body(definition);
-    shown.insert("name".to_owned(), definition.name.as_str().into());
-    Value::Object(shown)
+    let mut rendered = body(definition);
+    rendered.insert("name".to_owned(), definition.name.as_str().into());
+    Value::Object(rendered)
 }
 
 /// Renders properties as a map keyed by name, prepending `prefix` to each name.
@@ -88,9 +88,9 @@ pub(super) fn properties(definitions: &[Definition], prefix: &str) -> Value {
 }
 
 pub(super) fn tag(definition: &Definition) -> Value {
-    let mut shown = Map::new();
-    name_and_times(&mut shown, definition);
-    Value::Object(shown)
+    let mut rendered = Map::new();
+    name_and_times(&mut rendered, definition);
+    Value::Object(rendered)
 }
 
 /// Renders a list of tags, with names only.
@@ -100,9 +100,9 @@ pub(super) fn tags<'n>(names: impl Iterator<Item = &'n str>) -> Value {
 
 /// Renders a resource type association.
 pub(super) fn association(definition: &Definition) -> Value {
-    let mut shown = body(definition);
-    name_and_times(&mut shown, definition);
-    Value::Object(shown)
+    let mut rendered = body(definition);
+    name_and_times(&mut rendered, definition);
+    Value::Object(rendered)
 }
 
 /// Returns the property name prefix of a resource type association.
@@ -114,10 +114,10 @@ pub(super) fn prefix(association: &Definition) -> Option<String> {
 }
 
 pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
-    let mut shown = Map::from_iter(updated(resource_type.updated_at));
-    shown.insert("name".to_owned(), resource_type.name.as_str().into());
-    shown.insert("created_at".to_owned(), time(resource_type.created_at));
-    Value::Object(shown)
+    let mut rendered = Map::from_iter(updated(resource_type.updated_at));
+    rendered.insert("name".to_owned(), resource_type.name.as_str().into());
+    rendered.insert("created_at".to_owned(), time(resource_type.created_at));
+    Value::Object(rendered)
 }
 
 /// Returns the `updated_at` field, or `None` for a record that `glance-manage` loaded and that has never been updated.
@@ -125,10 +125,10 @@ fn updated(at: Timestamp) -> Option<(String, Value)> {
     (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), time(at)))
 }
 
-fn name_and_times(shown: &mut Map<String, Value>, definition: &Definition) {
-    shown.insert("name".to_owned(), definition.name.as_str().into());
-    shown.insert("created_at".to_owned(), time(definition.created_at));
-    shown.extend(updated(definition.updated_at));
+fn name_and_times(rendered: &mut Map<String, Value>, definition: &Definition) {
+    rendered.insert("name".to_owned(), definition.name.as_str().into());
+    rendered.insert("created_at".to_owned(), time(definition.created_at));
+    rendered.extend(updated(definition.updated_at));
 }
 
 /// Parses the JSON stored with a definition. Only JSON objects are ever stored, so the empty fallback is never used.

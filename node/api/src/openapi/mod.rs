@@ -72,21 +72,21 @@ fn operation(op: &Operation) -> Value {
         responses.insert(status.to_string(), error_response(*status));
     }
     let parameters: Vec<Value> = op.parameters.iter().map(parameter).collect();
-    let mut shown = json!({
+    let mut rendered = json!({
         "operationId": format!("{} {}", op.method.to_ascii_lowercase(), op.path),
         "summary": op.summary,
         "responses": responses,
     });
     if !op.rule.is_empty() {
-        shown["x-policy-rule"] = op.rule.into();
+        rendered["x-policy-rule"] = op.rule.into();
     }
     if !parameters.is_empty() {
-        shown["parameters"] = parameters.into();
+        rendered["parameters"] = parameters.into();
     }
     if let Some(content) = content(op.body) {
-        shown["requestBody"] = json!({"required": true, "content": content});
+        rendered["requestBody"] = json!({"required": true, "content": content});
     }
-    shown
+    rendered
 }
 
 fn content(body: Body) -> Option<Value> {
@@ -144,14 +144,14 @@ fn path_parameters(path: &str) -> Value {
     let names = path
         .split('/')
         .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let shown = names.map(|name| {
+    let rendered = names.map(|name| {
         let schema = match name {
             "id" => json!({"type": "string", "format": "uuid"}),
             _ => json!({"type": "string", "minLength": 1}),
         };
         json!({"in": "path", "name": name, "required": true, "schema": schema})
     });
-    shown.collect()
+    rendered.collect()
 }
 
 /// Adds the unauthenticated paths outside `/v2/`.

@@ -85,9 +85,9 @@ impl Candidate {
     }
 
     /// Offers the connection a prepared read, if the finished response can be repeated.
-    pub(crate) fn offer(self, api: &Api, line: &AccessLogEntry, response: Response) -> Response {
+    pub(crate) fn offer(self, api: &Api, entry: &AccessLogEntry, response: Response) -> Response {
         let request = self.request.clone();
-        match (&line.client, self.prepare(api, line, &response)) {
+        match (&entry.client, self.prepare(api, entry, &response)) {
             (Some(client), Some(reads)) => client.offer(Box::new(reads), &request, response),
             _ => response,
         }
@@ -96,7 +96,7 @@ impl Candidate {
     fn prepare(
         self,
         api: &Api,
-        line: &AccessLogEntry,
+        entry: &AccessLogEntry,
         response: &Response,
     ) -> Option<PreparedImageRead> {
         let (app, headers) = (&api.app, response.headers());
@@ -119,14 +119,14 @@ impl Candidate {
         let content = if self.is_range {
             // After a miss, the next range is likely to miss too.
             if length > MAX_RANGE_BYTES
-                || line.chunks.as_ref()?.waited()
+                || entry.chunks.as_ref()?.waited()
                 || headers
                     .get("cache-status")
                     .is_some_and(|value| value != cache_status::HIT)
             {
                 return None;
             }
-            let (project, client) = (context.project_id.as_deref(), line.client.as_ref()?);
+            let (project, client) = (context.project_id.as_deref(), entry.client.as_ref()?);
             let etag = headers.get(header::ETAG)?;
             let ranges = CachedRanges::new(&app.plane, image, etag, project, client.address())?;
             Content::Ranges(ranges)
@@ -152,10 +152,12 @@ impl Candidate {
             checked_at: None,
         };
         Some(PreparedImageRead {
-            metrics: app.metrics.route(line.route, self.request.method(), status),
+            metrics: app
+                .metrics
+                .route(entry.route, self.request.method(), status),
             app: Arc::clone(app),
             log: api.log,
-            route: line.route,
+            route: entry.route,
             status,
             request: self.request,
             decision,

@@ -59,7 +59,7 @@ impl PreparedRead for PreparedImageRead {
 impl PreparedImageRead {
     /// Responds to requests until one needs the usual handlers. Nothing is recorded of that one.
     async fn serve_all(&mut self, mut connection: PreparedConnection<'_>) -> io::Result<()> {
-        let (app, nothing) = (&*self.app, Bytes::new());
+        let (app, empty) = (&*self.app, Bytes::new());
         while let Some(request) = connection.next_request().await? {
             let started = Instant::now();
             let limits = &app.config.limits;
@@ -74,7 +74,7 @@ impl PreparedImageRead {
             }
             let pieces;
             let (body, content_range, chunks) = match &self.content {
-                Content::Record(json) => ([json, &nothing], None, None),
+                Content::Record(json) => ([json, &empty], None, None),
                 Content::Ranges(ranges) => {
                     let wanted = request.range.unwrap_or_default();
                     let Some(part) = range::parse_range(wanted, ranges.length()) else {
@@ -102,15 +102,16 @@ impl PreparedImageRead {
             if let Some(token) = &self.decision.token {
                 token.count_hit();
             }
-            let mut line = AccessLogEntry::begin_if_recorded(started, self.log, &self.request, &id);
-            if let Some(line) = &mut line {
-                line.route = self.route;
-                line.client = Some(connection.client().clone());
-                line.caller = Some(self.decision.context.clone());
-                line.image = Some(self.decision.grant.image.id);
-                line.chunks = chunks;
+            let mut entry =
+                AccessLogEntry::begin_if_recorded(started, self.log, &self.request, &id);
+            if let Some(entry) = &mut entry {
+                entry.route = self.route;
+                entry.client = Some(connection.client().clone());
+                entry.caller = Some(self.decision.context.clone());
+                entry.image = Some(self.decision.grant.image.id);
+                entry.chunks = chunks;
                 let bytes = body.iter().map(|piece| piece.len() as u64).sum();
-                line.record_whole_response(self.status, bytes);
+                entry.record_whole_response(self.status, bytes);
             }
             let parts = ResponseParts {
                 request_id: &id,
@@ -123,8 +124,8 @@ impl PreparedImageRead {
                 }
                 return Err(error);
             }
-            if let Some(line) = line {
-                line.complete();
+            if let Some(entry) = entry {
+                entry.complete();
             }
         }
         Ok(())

@@ -12,20 +12,11 @@ use glimpse_registry::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use crate::responses;
+use crate::{ApiResult, responses};
 
 /// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PreconditionFailed;
-
-/// The outcome of a conditional read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadOutcome {
-    /// Send the record.
-    Modified,
-    /// Send 304, because the client's copy is current.
-    NotModified,
-}
 
 /// Formats a record version as an `ETag`.
 fn etag(version: Version) -> HeaderValue {
@@ -38,25 +29,21 @@ pub(crate) fn with_etag(response: Response, version: Version) -> Response {
     responses::with_header(response, header::ETAG, etag(version))
 }
 
-/// Builds the 304 for a record that the client already has.
-pub(crate) fn not_modified(version: Version) -> Response {
-    with_etag(StatusCode::NOT_MODIFIED.into_response(), version)
-}
-
 /// Returns whether the request has `If-Match` or `If-None-Match`.
 pub(crate) fn is_conditional(headers: &HeaderMap) -> bool {
     headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH)
 }
 
-/// Evaluates the preconditions of a GET.
-pub(crate) fn check_read(
+/// Evaluates the preconditions of a GET. Calls `render` unless the client already has this version of the record.
+pub(crate) fn respond_if_modified(
     headers: &HeaderMap,
     version: Version,
-) -> Result<ReadOutcome, PreconditionFailed> {
+    render: impl FnOnce() -> ApiResult,
+) -> ApiResult {
     match evaluate_conditions(&Method::GET, headers, version) {
-        Condition::Proceed => Ok(ReadOutcome::Modified),
-        Condition::NotModified => Ok(ReadOutcome::NotModified),
-        Condition::Failed => Err(PreconditionFailed),
+        Condition::Proceed => render(),
+        Condition::NotModified => Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version)),
+        Condition::Failed => Err(PreconditionFailed.into()),
     }
 }
 
@@ -126,6 +113,12 @@ mod tests {
         map
     }
 
+    fn read_status(headers: &HeaderMap, version: Version) -> Result<u16, u16> {
+        respond_if_modified(headers, version, || Ok(StatusCode::OK.into_response()))
+            .map(|response| response.status().as_u16())
+            .map_err(|error| error.status.as_u16())
+    }
+
     #[test]
     fn the_etag_is_the_quoted_version() {
         assert_eq!(etag(0), "\"0\"");
@@ -147,7 +140,7 @@ mod tests {
         ] {
             let headers = headers(&[(header::IF_MATCH, value)]);
             assert_eq!(check_write(&headers, 7).is_ok(), holds, "{value}");
-            assert_eq!(check_read(&headers, 7).is_ok(), holds, "{value}");
+            assert_eq!(read_status(&headers, 7).is_ok(), holds, "{value}");
         }
     }
 
@@ -160,12 +153,8 @@ mod tests {
             ("\"8\"", false),
         ] {
             let headers = headers(&[(header::IF_NONE_MATCH, value)]);
-            let expected = if matches {
-                ReadOutcome::NotModified
-            } else {
-                ReadOutcome::Modified
-            };
-            assert_eq!(check_read(&headers, 7), Ok(expected), "{value}");
+            let expected = if matches { 304 } else { 200 };
+            assert_eq!(read_status(&headers, 7), Ok(expected), "{value}");
             assert_eq!(check_write(&headers, 7).is_err(), matches, "{value}");
         }
     }
@@ -182,8 +171,8 @@ mod tests {
             (header::IF_MATCH, "\"8\""),
             (header::IF_NONE_MATCH, "\"7\""),
         ]);
-        assert_eq!(check_read(&both, 7), Err(PreconditionFailed));
-        assert_eq!(check_read(&headers(&[]), 7), Ok(ReadOutcome::Modified));
+        assert_eq!(read_status(&both, 7), Err(412));
+        assert_eq!(read_status(&headers(&[]), 7), Ok(200));
         assert!(!is_conditional(&headers(&[])));
     }
 }

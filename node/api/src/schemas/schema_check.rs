@@ -2,29 +2,29 @@
 //! keywords they use: `type`, `enum`, `required`, `properties`, `additionalProperties`, `items`, `uniqueItems`,
 //! `minItems`, `minimum`, `maxLength`, `$ref` to `#/definitions/...` and `allOf`. All other keywords are ignored.
 
+use glimpse_http::error::ApiError;
 use serde_json::{Map, Value};
 
-/// A message for the client that says where and how a body violates its schema.
-pub(crate) type Mismatch = String;
+use crate::ApiResult;
 
-/// Validates `value` against `schema`. References are resolved against the schema's own `definitions`.
-pub(crate) fn check(schema: &Value, value: &Value) -> Result<(), Mismatch> {
-    let root = RootSchema {
-        definitions: schema.get("definitions"),
-    };
-    let name = text(schema, "name");
-    root.check(schema, value, "")
-        .map_err(|cause| format!("Provided object does not match schema '{name}': {cause}"))
+/// Validates `value` against `schema`, or fails with 400. References are resolved against the schema's `definitions`.
+pub(crate) fn check(schema: &Value, value: &Value) -> ApiResult<()> {
+    RootSchema(schema).check(schema, value, "")
 }
 
-struct RootSchema<'s> {
-    definitions: Option<&'s Value>,
-}
+struct RootSchema<'s>(&'s Value);
 
 impl RootSchema<'_> {
-    fn check(&self, schema: &Value, value: &Value, at: &str) -> Result<(), Mismatch> {
+    /// Fails with a message that says where and how the body violates the schema.
+    fn reject_body(&self, cause: String) -> ApiResult<()> {
+        let name = text(self.0, "name");
+        let message = format!("Provided object does not match schema '{name}': {cause}");
+        Err(ApiError::bad_request(message))
+    }
+
+    fn check(&self, schema: &Value, value: &Value, at: &str) -> ApiResult<()> {
         if let Some(name) = text(schema, "$ref").strip_prefix("#/definitions/") {
-            let definition = self.definitions.and_then(|all| all.get(name));
+            let definition = self.0["definitions"].get(name);
             return definition.map_or(Ok(()), |schema| self.check(schema, value, at));
         }
         for part in list(schema, "allOf") {
@@ -33,25 +33,25 @@ impl RootSchema<'_> {
         let mismatch = |problem: &str| format!("{at}{} {problem}", quote_value(value));
         let kind = text(schema, "type");
         if !kind.is_empty() && !has_type(kind, value) {
-            return Err(mismatch(&format!("is not of type '{kind}'")));
+            return self.reject_body(mismatch(&format!("is not of type '{kind}'")));
         }
         let allowed = list(schema, "enum");
         if !allowed.is_empty() && !allowed.contains(value) {
             let allowed = Value::from(allowed.to_vec());
-            return Err(mismatch(&format!("is not one of {allowed}")));
+            return self.reject_body(mismatch(&format!("is not one of {allowed}")));
         }
         match value {
             Value::String(text) => {
                 let max_length = schema.get("maxLength").and_then(Value::as_u64);
                 if max_length.is_some_and(|max_length| text.chars().count() as u64 > max_length) {
-                    return Err(mismatch("is too long"));
+                    return self.reject_body(mismatch("is too long"));
                 }
                 Ok(())
             }
             Value::Number(number) => {
                 let minimum = schema.get("minimum").and_then(Value::as_f64);
                 match (minimum, number.as_f64()) {
-                    (Some(minimum), Some(number)) if number < minimum => Err(format!(
+                    (Some(minimum), Some(number)) if number < minimum => self.reject_body(format!(
                         "{at}{number} is less than the minimum of {minimum}"
                     )),
                     _ => Ok(()),
@@ -63,10 +63,10 @@ impl RootSchema<'_> {
         }
     }
 
-    fn check_items(&self, schema: &Value, items: &[Value], at: &str) -> Result<(), Mismatch> {
+    fn check_items(&self, schema: &Value, items: &[Value], at: &str) -> ApiResult<()> {
         let minimum = schema.get("minItems").and_then(Value::as_u64).unwrap_or(0);
         if (items.len() as u64) < minimum {
-            return Err(format!("{at}the list is too short"));
+            return self.reject_body(format!("{at}the list is too short"));
         }
         if schema.get("uniqueItems") == Some(&Value::Bool(true)) {
             // Comparing only strings is enough: our schemas use `uniqueItems` only for string arrays, and the check of
@@ -74,7 +74,7 @@ impl RootSchema<'_> {
             let mut texts: Vec<_> = items.iter().filter_map(Value::as_str).collect();
             texts.sort_unstable();
             if texts.windows(2).any(|pair| pair.first() == pair.last()) {
-                return Err(format!("{at}the list has non-unique elements"));
+                return self.reject_body(format!("{at}the list has non-unique elements"));
             }
         }
         let Some(item) = schema.get("items") else {
@@ -91,10 +91,10 @@ impl RootSchema<'_> {
         schema: &Value,
         members: &Map<String, Value>,
         at: &str,
-    ) -> Result<(), Mismatch> {
+    ) -> ApiResult<()> {
         for name in list(schema, "required").iter().filter_map(Value::as_str) {
             if !members.contains_key(name) {
-                return Err(format!("{at}'{name}' is a required property"));
+                return self.reject_body(format!("{at}'{name}' is a required property"));
             }
         }
         for (name, value) in members {
@@ -102,7 +102,7 @@ impl RootSchema<'_> {
             let schema = match (known, schema.get("additionalProperties")) {
                 (Some(known), _) => known,
                 (None, Some(Value::Bool(false))) => {
-                    return Err(format!(
+                    return self.reject_body(format!(
                         "{at}Additional properties are not allowed ('{name}' was unexpected)"
                     ));
                 }
@@ -203,7 +203,7 @@ mod tests {
             (json!({"name": "n", "list": [1]}), ".list[0]: 1 is not"),
             (json!({"name": "n", "map": {"k": {}}}), ".map.k: 'x' is a"),
         ] {
-            let refused = check(&schema(), &bad).unwrap_err();
+            let refused = check(&schema(), &bad).unwrap_err().message;
             assert!(refused.contains(cause), "{bad}: {refused}");
             assert!(refused.starts_with("Provided object does not match schema 'thing': "));
         }

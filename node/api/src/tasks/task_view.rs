@@ -9,8 +9,8 @@ use serde_json::{Map, Value, json};
 
 /// Renders the summary used in task lists, which omits the input, result and message.
 pub(crate) fn render_summary(task: &Task) -> Map<String, Value> {
-    let mut shown = Map::new();
-    let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
+    let mut rendered = Map::new();
+    let mut put = |key: &str, value: Value| rendered.insert(key.to_owned(), value);
     put("id", task.id.to_string().into());
     put("type", task.made.kind.as_str().into());
     put("status", task.status.as_str().into());
@@ -22,13 +22,13 @@ pub(crate) fn render_summary(task: &Task) -> Map<String, Value> {
     }
     put("self", format!("/v2/tasks/{}", task.id).into());
     put("schema", "/v2/schemas/task".into());
-    shown
+    rendered
 }
 
 /// Renders a task in full.
 pub(crate) fn render_full(task: &Task) -> Value {
-    let mut shown = render_summary(task);
-    let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
+    let mut rendered = render_summary(task);
+    let mut put = |key: &str, value: Value| rendered.insert(key.to_owned(), value);
     put("input", input(task));
     put("result", result(task));
     put("message", task.message.as_str().into());
@@ -39,7 +39,7 @@ pub(crate) fn render_full(task: &Task) -> Value {
     if let Some(user) = &task.made.user {
         put("user_id", user.as_str().into());
     }
-    Value::Object(shown)
+    Value::Object(rendered)
 }
 
 /// Renders a task for `/v2/images/{id}/tasks`. As in Glance, timestamps there have microseconds and no time zone.

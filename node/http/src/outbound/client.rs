@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use axum::BoxError;
 use glimpse_config::{Config, OutboundConfig, UriFilter};
 use glimpse_host::values::Secret;
 use glimpse_tls::Trust;
@@ -59,7 +60,7 @@ pub struct Outbound {
     pub(super) config: OutboundConfig,
     tls: TlsVerification,
     /// The lazily built clients for `http` and for `https`.
-    clients: [OnceLock<Result<Client, String>>; 2],
+    clients: [OnceLock<Result<Client, BoxError>>; 2],
     retry_after: RetryAfterTable,
     /// The value of `import.max_retry_after`.
     pub(super) max_import_wait: Duration,
@@ -311,10 +312,10 @@ impl Outbound {
         let built = client.get_or_init(|| self.build(self.proxy(scheme)));
         built
             .as_ref()
-            .map_err(|cause| FetchError::Unreachable(cause.clone()))
+            .map_err(|cause| FetchError::Unreachable(cause.to_string()))
     }
 
-    fn build(&self, proxy: &Secret) -> Result<Client, String> {
+    fn build(&self, proxy: &Secret) -> Result<Client, BoxError> {
         let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
         let tls = match glimpse_tls::client_config(trust, None) {
             // The system has no CA certificates. Continue without trusting any, so that plain HTTP still works.
@@ -326,8 +327,7 @@ impl Outbound {
                 glimpse_tls::client_config(Trust::Nothing, None)
             }
             tls => tls,
-        };
-        let tls = tls.map_err(|error| error.to_string())?;
+        }?;
         let builder = Client::builder().no_proxy();
         // A client with a proxy connects only to the proxy, so it needs no filtering resolver.
         let builder = match proxy.reveal() {
@@ -352,7 +352,7 @@ impl Outbound {
             .pool_idle_timeout(Duration::from_secs(30))
             .tls_backend_preconfigured(tls)
             .build()
-            .map_err(format_request_error)
+            .map_err(|error| format_request_error(error).into())
     }
 }
 

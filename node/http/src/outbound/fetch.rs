@@ -202,7 +202,7 @@ impl Fetch {
             let chunk = timeout_at(until, self.response.chunk()).await;
             let waited = started.elapsed();
             self.progress.time = self.progress.time.saturating_add(waited);
-            let cut = match chunk {
+            let failure = match chunk {
                 Ok(Ok(Some(bytes))) => {
                     match self.min_rate.add(waited, bytes.len(), idle, minimum) {
                         Err(_) => "the transfer was slower than outbound.min_rate".to_owned(),
@@ -219,7 +219,7 @@ impl Fetch {
                 Err(_) if Instant::now() >= self.deadline => return Err(FetchError::Slow),
                 Err(_) => "no data arrived within outbound.idle_timeout".to_owned(),
             };
-            self.resume(cut).await?;
+            self.resume(failure).await?;
         }
     }
 
@@ -250,10 +250,10 @@ impl Fetch {
     }
 
     /// Resumes an interrupted transfer at the current offset, provided that the source's data has not changed.
-    async fn resume(&mut self, mut cut: String) -> Result<(), FetchError> {
+    async fn resume(&mut self, mut failure: String) -> Result<(), FetchError> {
         let Some(validator) = self.head.validator.clone() else {
             self.needs_restart = true;
-            return Err(FetchError::Cut(cut));
+            return Err(FetchError::Cut(failure));
         };
         let config = &self.source.outbound.config;
         let max_resumes = config.resumes;
@@ -273,13 +273,13 @@ impl Fetch {
             headers.insert(header::IF_RANGE, validator.clone());
             let response = match self.source.send(headers, self.deadline).await {
                 Ok(response) if matches!(response.status().as_u16(), 429 | 500..=599) => {
-                    cut = format!("status {}", response.status());
+                    failure = format!("status {}", response.status());
                     wait = self.source.requested_wait(&response).unwrap_or_default();
                     continue;
                 }
                 Ok(response) => response,
                 Err(FetchError::Unreachable(cause)) => {
-                    cut = cause;
+                    failure = cause;
                     continue;
                 }
                 Err(other) => return Err(other),
@@ -308,7 +308,7 @@ impl Fetch {
             self.progress.time = self.progress.time.saturating_add(began.elapsed());
             return Ok(());
         }
-        Err(FetchError::Cut(cut))
+        Err(FetchError::Cut(failure))
     }
 }
 

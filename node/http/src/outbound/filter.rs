@@ -42,15 +42,14 @@ impl UrlFilter {
     /// Parses a URL and applies every check that needs no DNS lookup.
     pub fn url(&self, text: &str) -> Result<Url, UrlRejected> {
         let url = Url::parse(text).map_err(|_| UrlRejected("the URL is invalid"))?;
-        let spelled =
-            RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
+        let raw = RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
         let (rules, scheme) = (&self.0, url.scheme());
         if !matches!(scheme, "http" | "https")
             || !passes_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme)
         {
             return Err(UrlRejected("scheme"));
         }
-        if let Some(port) = spelled.port {
+        if let Some(port) = raw.port {
             let port = port
                 .parse()
                 .map_err(|_| UrlRejected("the port is invalid"))?;
@@ -62,9 +61,9 @@ impl UrlFilter {
         }
         let host = url.host().ok_or(UrlRejected("the URL has no host"))?;
         let is_standard_form = match host {
-            Host::Ipv4(address) => spelled.host.parse() == Ok(address),
+            Host::Ipv4(address) => raw.host.parse() == Ok(address),
             Host::Ipv6(address) => {
-                let inner = spelled.host.strip_prefix('[');
+                let inner = raw.host.strip_prefix('[');
                 let inner = inner.and_then(|host| host.strip_suffix(']'));
                 inner.is_some_and(|inner| inner.parse() == Ok(address))
             }
@@ -113,12 +112,12 @@ impl UrlFilter {
     }
 }
 
-/// Returns true if `what` is in `allowed` or, when that list is empty, if it is not in `disallowed`.
-fn passes_lists<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], what: &U) -> bool {
+/// Returns true if `value` is in `allowed` or, when that list is empty, if it is not in `disallowed`.
+fn passes_lists<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], value: &U) -> bool {
     if allowed.is_empty() {
-        !disallowed.iter().any(|denied| denied == what)
+        !disallowed.iter().any(|denied| denied == value)
     } else {
-        allowed.iter().any(|allowed| allowed == what)
+        allowed.iter().any(|allowed| allowed == value)
     }
 }
 

@@ -91,8 +91,8 @@ impl Client {
 
     /// Takes the pending interim response, if there is one.
     pub(super) fn take_interim(&self) -> Option<Interim> {
-        let has_one = self.0.has_interim.load(Ordering::Acquire);
-        has_one.then(|| self.0.interim.lock().take()).flatten()
+        let is_pending = self.0.has_interim.load(Ordering::Acquire);
+        is_pending.then(|| self.0.interim.lock().take()).flatten()
     }
 
     /// Puts back the unsent rest of an interim response. `None` means that it was sent completely.
@@ -135,8 +135,8 @@ impl Client {
             self.0.slow.store(true, Ordering::Relaxed);
         }
         // Sockets never return EIO or an unexpected EOF on their own, so these come from the cache file being sent.
-        let of_disk = Errno::from_io_error(error) == Some(Errno::IO);
-        if of_disk || error.kind() == io::ErrorKind::UnexpectedEof {
+        let is_disk_error = Errno::from_io_error(error) == Some(Errno::IO);
+        if is_disk_error || error.kind() == io::ErrorKind::UnexpectedEof {
             self.0.unreadable.store(true, Ordering::Relaxed);
             tracing::error!(%error, "cannot send cached data: reading its file failed");
         }

@@ -104,10 +104,7 @@ pub(super) struct ListenerState<S> {
     counters: Counters,
     mappings: Mappings,
     tls: Option<Tls>,
-    header_bytes: usize,
-    header_timeout: Duration,
-    idle_grace: Duration,
-    slow_client_timeout: Duration,
+    settings: Settings,
     draining: Arc<AtomicBool>,
     drain: Notify,
     aborted: Arc<AtomicBool>,
@@ -138,10 +135,7 @@ impl<S: Service> ListenerState<S> {
             counters,
             mappings,
             tls,
-            header_bytes: settings.header_bytes,
-            header_timeout: settings.header_timeout,
-            idle_grace: settings.idle_grace,
-            slow_client_timeout: settings.slow_client_timeout,
+            settings: settings.clone(),
             draining: Arc::default(),
             drain: Notify::new(),
             aborted: Arc::default(),
@@ -231,7 +225,7 @@ impl<S: Service> ListenerState<S> {
             &self.counters,
             client,
             self.mappings.clone(),
-            (peer == LOCAL).then_some(self.slow_client_timeout),
+            (peer == LOCAL).then_some(self.settings.slow_client_timeout),
         );
         // Poll `drained` once, so that a drain wakes this task. After that only the `draining` flag is checked, which
         // adds almost no cost to a request.
@@ -246,7 +240,7 @@ impl<S: Service> ListenerState<S> {
             };
             let draining = Arc::clone(&self.draining);
             offers.add(offer);
-            let served = offers.serve(idle, self.header_bytes, self.header_timeout, draining);
+            let served = offers.serve(idle, &self.settings, draining);
             stream = served
                 .await
                 .map_err(|cause| failed(FailureCause::PreparedRead(cause)))?;
@@ -275,7 +269,7 @@ impl<S: Service> ListenerState<S> {
                 && !finishing
                 && self.draining.load(Ordering::Acquire)
                 && grace
-                    .get_or_insert_with(|| Box::pin(sleep(self.idle_grace)))
+                    .get_or_insert_with(|| Box::pin(sleep(self.settings.idle_grace)))
                     .as_mut()
                     .poll(context)
                     .is_ready()
@@ -333,14 +327,14 @@ impl<S: Service> ListenerState<S> {
         stream: &mut TcpStream,
         peer: SocketAddr,
     ) -> Result<Option<SocketAddr>, HeaderError> {
-        let header = proxy::read_source(stream, peer, self.header_bytes);
+        let header = proxy::read_source(stream, peer, self.settings.header_bytes);
         let grace = async {
             self.wait_for_drain().await;
-            sleep(self.idle_grace).await;
+            sleep(self.settings.idle_grace).await;
         };
         tokio::select! {
             biased;
-            header = timeout(self.header_timeout, header) => header.unwrap_or(Err(HeaderError::TimedOut)),
+            header = timeout(self.settings.header_timeout, header) => header.unwrap_or(Err(HeaderError::TimedOut)),
             () = grace => Ok(None),
         }
     }

@@ -17,28 +17,29 @@ pub fn fit_connection_limits(config: &mut Config) {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    let now = match setrlimit(Resource::Nofile, raised) {
+    let max_files = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    let Some(now) = now else { return };
-    let room = connection_capacity(config, usize::try_from(now).unwrap_or(usize::MAX));
+    let Some(max_files) = max_files else { return };
+    let capacity = connection_capacity(config, usize::try_from(max_files).unwrap_or(usize::MAX));
     let limits = &mut config.limits;
-    if room >= limits.connections {
+    if capacity >= limits.connections {
         return;
     }
     tracing::warn!(
-        open_files = now,
-        "limits.connections is {room} instead of {} because the open file limit is too low; \
+        open_files = max_files,
+        "limits.connections is {capacity} instead of {} because the open file limit is too low; \
          raise it (ulimit -n, or LimitNOFILE in the systemd unit)",
         limits.connections,
     );
     // Scale the per-peer limit so that one peer's share stays the same.
     if limits.connections_per_peer != 0 {
-        let share = limits.connections_per_peer.saturating_mul(room) / limits.connections.max(1);
+        let share =
+            limits.connections_per_peer.saturating_mul(capacity) / limits.connections.max(1);
         limits.connections_per_peer = share.max(1);
     }
-    limits.connections = room;
+    limits.connections = capacity;
 }
 
 /// Returns the number of connections that fit within a limit of `files` open files.
@@ -91,11 +92,11 @@ mod tests {
             + 400
             + 10;
         for files in [others + 20, 1024, 4096, 1 << 20] {
-            let room = connection_capacity(&config, files);
-            let uploads = config.limits.concurrent_uploads.min(room);
+            let capacity = connection_capacity(&config, files);
+            let uploads = config.limits.concurrent_uploads.min(capacity);
             assert!(
-                room > 8 && others + room + uploads <= files + 1,
-                "{files}: {room}"
+                capacity > 8 && others + capacity + uploads <= files + 1,
+                "{files}: {capacity}"
             );
         }
         assert_eq!(connection_capacity(&config, 0), 8);

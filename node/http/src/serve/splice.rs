@@ -56,12 +56,12 @@ pub(super) fn send(
         return Ok(rustix::fs::sendfile(socket, file, Some(&mut offset), len)?);
     };
     let (blocking, nonblocking) = (SpliceFlags::empty(), SpliceFlags::NONBLOCK);
-    let held = splice(file, Some(&mut offset), &pipe.writer, None, len, blocking)?;
-    let sent = match held {
+    let buffered = splice(file, Some(&mut offset), &pipe.writer, None, len, blocking)?;
+    let sent = match buffered {
         0 => Ok(0),
-        _ => splice(&pipe.reader, None, socket, None, held, nonblocking),
+        _ => splice(&pipe.reader, None, socket, None, buffered, nonblocking),
     };
-    pipe.drop_bytes(held - sent.unwrap_or(0))?;
+    pipe.drop_bytes(buffered - sent.unwrap_or(0))?;
     PIPE.replace(Some(pipe));
     Ok(sent?)
 }

@@ -25,6 +25,20 @@ const fn read(path: &'static str, rule: &'static str) -> Operation {
         .with_errors(&[400, 403, 404])
 }
 
+/// Describes a `POST` that creates a definition, or a `PUT` that updates one. `schema` names the request body.
+const fn describe_write(
+    method: &'static str,
+    path: &'static str,
+    rule: &'static str,
+    schema: &'static str,
+) -> Operation {
+    let is_creation = matches!(method.as_bytes(), b"POST");
+    op(method, path, rule)
+        .with_body(Json(schema))
+        .with_response(if is_creation { 201 } else { 200 }, Json("any"))
+        .with_errors(&[400, 403, 404, 408, 409, 413])
+}
+
 /// Describes a `DELETE` operation on the contents of a namespace.
 const fn delete(path: &'static str, rule: &'static str) -> Operation {
     op(DELETE, path, rule)
@@ -84,20 +98,19 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_response(201, Json("metadefs.resource_type"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
     read(PROPERTIES, "get_metadef_properties").with_summary("List properties"),
-    op(POST, PROPERTIES, "add_metadef_property")
-        .with_summary("Create a property")
-        .with_body(Json("metadefs.property"))
-        .with_response(201, Json("any"))
-        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    describe_write(
+        POST,
+        PROPERTIES,
+        "add_metadef_property",
+        "metadefs.property",
+    )
+    .with_summary("Create a property"),
     delete(PROPERTIES, "delete_metadef_namespace").with_summary("Delete all properties"),
     read(OBJECTS, "get_metadef_objects")
         .with_summary("List objects")
         .with_parameters(PAGE),
-    op(POST, OBJECTS, "add_metadef_object")
-        .with_summary("Create an object")
-        .with_body(Json("metadefs.object"))
-        .with_response(201, Json("any"))
-        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    describe_write(POST, OBJECTS, "add_metadef_object", "metadefs.object")
+        .with_summary("Create an object"),
     delete(OBJECTS, "delete_metadef_namespace").with_summary("Delete all objects"),
     read(TAGS, "get_metadef_tags")
         .with_summary("List tags")
@@ -117,29 +130,24 @@ pub(super) const OPERATIONS: &[Operation] = &[
     read(PROPERTY, "get_metadef_property")
         .with_summary("Show a property")
         .with_parameters(RESOURCE_TYPE),
-    op(PUT, PROPERTY, "modify_metadef_property")
-        .with_summary("Update a property")
-        .with_body(Json("metadefs.property"))
-        .with_response(200, Json("any"))
-        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    describe_write(
+        PUT,
+        PROPERTY,
+        "modify_metadef_property",
+        "metadefs.property",
+    )
+    .with_summary("Update a property"),
     delete(PROPERTY, "remove_metadef_property").with_summary("Delete a property"),
     read(OBJECT, "get_metadef_object").with_summary("Show an object"),
-    op(PUT, OBJECT, "modify_metadef_object")
-        .with_summary("Update an object")
-        .with_body(Json("metadefs.object"))
-        .with_response(200, Json("any"))
-        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    describe_write(PUT, OBJECT, "modify_metadef_object", "metadefs.object")
+        .with_summary("Update an object"),
     delete(OBJECT, "delete_metadef_object").with_summary("Delete an object"),
     read(TAG, "get_metadef_tag").with_summary("Show a tag"),
     op(POST, TAG, "add_metadef_tag")
         .with_summary("Create a tag")
         .with_response(201, Json("any"))
         .with_errors(&[400, 403, 404, 409]),
-    op(PUT, TAG, "modify_metadef_tag")
-        .with_summary("Rename a tag")
-        .with_body(Json("metadefs.tag"))
-        .with_response(200, Json("any"))
-        .with_errors(&[400, 403, 404, 408, 409, 413]),
+    describe_write(PUT, TAG, "modify_metadef_tag", "metadefs.tag").with_summary("Rename a tag"),
     delete(TAG, "delete_metadef_tag").with_summary("Delete a tag"),
 ];
 

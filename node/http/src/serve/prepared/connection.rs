@@ -22,7 +22,7 @@ use super::{
     MAX_READS, Offer, READ_BUFFER, RepeatedRequest, RequestTemplate, ResponseParts,
     ResponseTemplate,
 };
-use crate::serve::{Client, CountedStream};
+use crate::serve::{Client, CountedStream, Settings};
 
 /// The prepared reads of one connection, newest first. They are kept while hyper serves the connection, which is safe
 /// because each checks for every request that it is still valid.
@@ -66,21 +66,20 @@ impl Offers {
     pub(in crate::serve) async fn serve(
         &mut self,
         stream: CountedStream,
-        header_bytes: usize,
-        header_timeout: Duration,
+        settings: &Settings,
         draining: Arc<AtomicBool>,
     ) -> io::Result<CountedStream> {
         let mut io = BufferedStream {
             stream,
             // A request that fits into the buffer is within the limit on headers.
-            buffer: vec![0; READ_BUFFER.min(header_bytes)],
+            buffer: vec![0; READ_BUFFER.min(settings.header_bytes)],
             unread: 0..0,
             request_bytes: 0,
             head: Vec::new(),
             has_responded: false,
             draining,
-            header_timeout,
-            timer: Box::pin(sleep(header_timeout)),
+            header_timeout: settings.header_timeout,
+            timer: Box::pin(sleep(settings.header_timeout)),
         };
         io.receive().await?;
         while let Some(index) = self.find(&io) {
