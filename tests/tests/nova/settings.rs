@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 use crate::{
     compute::Compute,
     host::{Host, MIB, edge_setup},
+    lazy::wait_for_reason,
 };
 
 /// Copies an image's link into an instance's directory, as `cp -r` does.
@@ -118,4 +119,34 @@ async fn doctor_reports_that_selinux_keeps_qemu_from_the_mount() {
         let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
         assert_eq!(found.contains("virt_use_fusefs"), is_reported, "{found}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn one_failed_listing_keeps_unused_links() {
+    let mut host = Host::start(true).await;
+    let id = host.offer("lazy", "raw", &random_bytes(MIB, 1)).await;
+    host.edge.kill();
+    host.edge.configure("edge.nova.poll_interval", "1h");
+    host.upstream.stop().await;
+    host.upstream.configure("auth.mode", "trusted-headers");
+    host.upstream.restart().await;
+    host.edge.restart().await;
+    // The edge logs this after the update that follows the listing.
+    host.edge.wait_for_log("cannot list the images").await;
+    assert!(host.nova.entry(&id).is_symlink());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn different_boot_ids_prevent_links() {
+    let script = "id=$(mktemp); printf %036d 0 >$id; \
+                  mount --bind $id /proc/sys/kernel/random/boot_id; rm $id; exec \"$@\"";
+    let setup = Setup::on_disk().wrapped_in(&["unshare", "--mount", "sh", "-ec", script, "sh"]);
+    let host = Host::start_with_edge(setup, true).await;
+    let id = host.upload("lazy", "raw", &random_bytes(MIB, 1)).await;
+    wait_for_reason(&host, &id, "different boot IDs").await;
+    assert!(!host.nova.entry(&id).is_symlink());
+    let found = host.edge.command(&["doctor", "-o", "json"]).await.stdout;
+    assert!(found.contains("random/boot_id"), "{found}");
 }

@@ -314,6 +314,7 @@ async fn authorize_download(
         Some(issuer) => issuer?.headers(app, context, image.id)?,
         None => HeaderMap::new(),
     };
+    edge_headers.extend(tickets::protection_header(app, headers));
     let image = location_repair::repair_and_save(app, image).await;
     // As in Glance, such a download is allowed. Each one is logged, so a prepared read must not repeat it.
     if has_rejected(app, context, &image)? {
