@@ -68,7 +68,7 @@ pub(crate) const MAX_ATTEMPTS: usize = 16;
 const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
 const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
 
-/// `POST /v2/images`.
+/// `POST /v2/images`
 pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
     let base = app.base_url(request.headers());
     let (Value::Object(members), _reserved) = body::json(request, app).await? else {

@@ -303,7 +303,7 @@ impl<'a> LocationPatcher<'a> {
         {
             let url = location.url.clone();
             let check = async move { external::check_length(&store, &url, size).await };
-            shares::check_url(app, self.shares, self.caller, check)
+            shares::check_url(app, self.caller, check)
                 .await?
                 .map_err(|refused| ApiError::new(StatusCode::BAD_REQUEST, refused.to_string()))?;
         }
