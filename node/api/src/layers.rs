@@ -34,10 +34,10 @@ use crate::{
     prepared::Candidate,
     recording,
     request::caller,
-    resource::Resource,
+    resource::{Flag, Resource},
     responses, router,
     service::Api,
-    transfer::{chunks::continuation, image_data::reject_unread_body, resumable},
+    transfer::{image_data::reject_unread_body, resumable},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -83,19 +83,19 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         // Pass the ID to the handler, because a task records the ID of the request that created it.
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
-    let mut line = AccessLogEntry::new(api.log, method.clone(), id.clone());
-    line.client = client;
+    let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
+    entry.client = client;
     let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
-    let trace = line.start_span(&request);
+    let trace = entry.start_span(&request);
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
             let answer = pin!(handle_request(
                 api,
                 request,
-                &mut line,
+                &mut entry,
                 candidate.as_deref_mut()
             ));
             let answer = AssertUnwindSafe(trace.scope(answer));
@@ -108,7 +108,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     };
     let result = match result {
         Ok(response) if uses_gzip => {
-            let project = line
+            let project = entry
                 .caller
                 .as_deref()
                 .and_then(|caller| caller.project_id());
@@ -123,33 +123,33 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     };
     let mut response = result.unwrap_or_else(|error| {
         if matches!(error.status.as_u16(), 401 | 403) {
-            log_denial(&line, &error);
+            log_denial(&entry, &error);
         }
         error.render(accept.as_ref())
     });
     let route = api
         .app
         .metrics
-        .route(line.route, &method, response.status());
-    recording::record_request(&api.app, &route, line.elapsed());
+        .route(entry.route, &method, response.status());
+    recording::record_request(&api.app, &route, entry.elapsed());
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
         cors_headers.apply(response.headers_mut());
     }
     if let Some(candidate) = candidate {
-        response = candidate.offer(api, &line, response);
+        response = candidate.offer(api, &entry, response);
     }
-    line.record_response(response)
+    entry.record_response(response)
 }
 
 /// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
 /// policy.
-fn log_denial(line: &AccessLogEntry, error: &ApiError) {
-    let caller = line.caller.as_deref();
+fn log_denial(entry: &AccessLogEntry, error: &ApiError) {
+    let caller = entry.caller.as_deref();
     tracing::debug!(
-        request.id = line.id.to_str().unwrap_or_default(),
-        http.route = line.route,
+        request.id = entry.id.to_str().unwrap_or_default(),
+        http.route = entry.route,
         user.id = caller.and_then(|caller| caller.user_id()),
         project.id = caller.and_then(|caller| caller.project_id()),
         roles = caller.map(|caller| caller.roles()),
@@ -171,7 +171,7 @@ fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiErro
 async fn handle_request(
     api: &Api,
     mut request: Request<Body>,
-    line: &mut AccessLogEntry,
+    entry: &mut AccessLogEntry,
     candidate: Option<&mut Candidate>,
 ) -> ApiResult {
     framing::check(&request)?;
@@ -189,17 +189,17 @@ async fn handle_request(
         }
     };
     if path == "/healthcheck" {
-        line.route = "/healthcheck";
+        entry.route = "/healthcheck";
         if options {
             return Ok(Response::new(Body::empty()));
         }
-        let client = line.client.as_ref().map(Client::address);
+        let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
         let (config, failure) = (&api.app.config.api, healthcheck::node_failure(&api.app));
         return healthcheck::handle_request(method, headers, client, config, failure).await;
     }
     if path == openapi::PATH {
-        line.route = openapi::PATH;
+        entry.route = openapi::PATH;
         return match *request.method() {
             Method::GET => Ok(responses::json(api.openapi.clone())),
             Method::OPTIONS => Ok(Response::new(Body::empty())),
@@ -213,15 +213,17 @@ async fn handle_request(
         Negotiated::Resource(rest) => Resource::find(rest),
         Negotiated::Versions(_) | Negotiated::Root => None,
     };
-    line.route = match &negotiated {
+    let resource = resource.as_ref();
+    let has_flag = |flag: Flag| resource.is_some_and(|resource| resource.has_flag(flag));
+    entry.route = match &negotiated {
         Negotiated::Versions(_) => "/versions",
         Negotiated::Root => "/v2",
-        Negotiated::Resource(_) => resource.map_or("unknown", Resource::template),
+        Negotiated::Resource(_) => resource.map_or("unknown", |resource| resource.route.label),
     };
-    line.image = resource.and_then(Resource::image);
+    entry.image = resource.and_then(Resource::image_id);
     if options {
         let mut response = Response::new(Body::empty());
-        if let Some(Resource::File(_)) = resource {
+        if has_flag(Flag::ImageFile) {
             let limits = resumable::new_upload_limits(&api.app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);
         }
@@ -236,76 +238,51 @@ async fn handle_request(
     }
     match negotiated {
         Negotiated::Versions(status) => {
-            let base = api.base_url(request.headers());
-            Ok(versions::document(status, &base, offer))
+            let base = api.app.base_url(request.headers());
+            return Ok(versions::document(status, &base, offer));
         }
-        Negotiated::Root => Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response()),
-        Negotiated::Resource(_) => {
-            let is_data = matches!(
-                resource,
-                Some(Resource::File(_) | Resource::Chunks(_) | Resource::HeldChunks(_))
-            );
-            if is_data && *request.method() == Method::GET {
-                // Shed load before doing any expensive work.
-                let max_delay = api.app.config.limits.max_lateness;
-                if api.app.overload.should_reject(max_delay)
-                    && !(matches!(resource, Some(Resource::File(_)))
-                        && range::is_small(request.headers()))
-                {
-                    api.app.metrics.refuse_download("overload");
-                    return Err(ApiError::busy("requests"));
-                }
-                let chunks = Arc::new(ChunkUse::new(line.id.clone()));
-                request.extensions_mut().insert(Arc::clone(&chunks));
-                line.chunks = Some(chunks);
-            }
-            let call = AuthRequest {
-                method: request.method(),
-                path: &path,
-                headers: request.headers(),
-            };
-            let context = match resource {
-                // Skip authentication: the event stream accepts the tickets from earlier downloads instead of a token.
-                // A hold's token takes the place of an auth token too.
-                Some(Resource::Events | Resource::HeldChunks(_)) => Arc::default(),
-                Some(Resource::Chunks(id)) => {
-                    match continuation::authenticate(&api.app, id, request.headers()) {
-                        Some(context) => context,
-                        None => caller::authenticate_caller(&api.app, &call).await?,
-                    }
-                }
-                Some(
-                    Resource::File(_)
-                    | Resource::Stage(_)
-                    | Resource::Upload(..)
-                    | Resource::Delta(_),
-                ) if matches!(*request.method(), Method::PUT | Method::PATCH) => {
-                    let authenticated = caller::authenticate_caller(&api.app, &call).await;
-                    match authenticated {
-                        Ok(context) => context,
-                        // A client whose token has expired must see the 401 even though it is still sending.
-                        Err(error) => {
-                            let expects_continue = request.headers().contains_key(header::EXPECT);
-                            let body = request.into_body();
-                            return Err(reject_unread_body(
-                                &api.app,
-                                &Context::default(),
-                                error,
-                                body,
-                                expects_continue,
-                            ));
-                        }
-                    }
-                }
-                _ => caller::authenticate_caller(&api.app, &call).await?,
-            };
-            line.caller = Some(context.clone());
-            if let Some(candidate) = candidate {
-                candidate.context = Some(Arc::clone(&context));
-            }
-            router::route_request(api, context, resource, request).await
+        Negotiated::Root => {
+            return Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response());
         }
+        Negotiated::Resource(_) => {}
     }
+    if has_flag(Flag::Download) && request.method() == Method::GET {
+        // Shed load before doing any expensive work.
+        let max_delay = api.app.config.limits.max_lateness;
+        if api.app.overload.should_reject(max_delay)
+            && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))
+        {
+            api.app.metrics.refuse_download("overload");
+            return Err(ApiError::busy("requests"));
+        }
+        let chunks = Arc::new(ChunkUse::new(entry.id.clone()));
+        request.extensions_mut().insert(Arc::clone(&chunks));
+        entry.chunks = Some(chunks);
+    }
+    let call = AuthRequest {
+        method: request.method(),
+        path: &path,
+        headers: request.headers(),
+    };
+    let is_upload = matches!(*call.method, Method::PUT | Method::PATCH)
+        && resource.is_some_and(Resource::accepts_image_data);
+    let authenticated = caller::authenticate_caller(&api.app, resource, &call).await;
+    let context = match authenticated {
+        Err(error) if is_upload => {
+            let expects_continue = request.headers().contains_key(header::EXPECT);
+            let body = request.into_body();
+            let anonymous = Context::default();
+            return reject_unread_body(&api.app, &anonymous, error, body, expects_continue);
+        }
+        other => other?,
+    };
+    entry.caller = Some(context.clone());
+    let mut grant = None;
+    let response = router::route_request(api, &context, resource, request, &mut grant).await?;
+    if let Some(candidate) = candidate {
+        candidate.granted = grant.map(|grant| (context, grant));
+    }
+    Ok(response)
 }
 
 #[cfg(test)]
