@@ -31,6 +31,7 @@ FILES = {
     "package/config/*.toml": "etc/glimpse",
     "*.service": "usr/lib/systemd/system",
     "glimpse.example.toml": "usr/share/glimpse",
+    "../docs/reference/configuration.md": "usr/share/glimpse",
     "examples/*.toml": "usr/share/glimpse/examples",
     "prometheus/*.yml": "usr/share/glimpse/prometheus",
     "grafana/*.json": "usr/share/glimpse/grafana",

@@ -18,6 +18,7 @@ CONTENTS = [
     "/usr/share/bash-completion/completions/glimpse",
     "/usr/share/fish/vendor_completions.d/glimpse.fish",
     "/_glimpse",
+    "/usr/share/glimpse/configuration.md",
     "/usr/share/glimpse/glimpse.example.toml",
     "/usr/share/glimpse/prometheus/alerts.yml",
     "/usr/share/glimpse/grafana/cluster.json",

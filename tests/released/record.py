@@ -14,7 +14,7 @@ from sandbox import open_sandbox
 
 # Every later build must accept the test configuration of a release, so a new release starts from one with all fixtures.
 CONFIG_TEMPLATE = HERE / "a56125f0/config"
-EXAMPLE_CONFIG = HERE.parent.parent / "ops/glimpse.example.toml"
+EXAMPLE_CONFIG = HERE / "all_keys.toml"
 INVENTORY_RUNS = 3
 
 

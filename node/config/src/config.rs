@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use glimpse_host::{data_dir::DataDir, telemetry::config::LogConfig};
 use glimpse_protocol::image_format::ImageFormatConfig;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::{
     AdminConfig, ApiConfig, AuthConfig, CacheConfig, ClusterConfig, EdgeConfig, ImportConfig,
@@ -13,91 +13,61 @@ use crate::{
     WorkersConfig,
 };
 
-/// The whole configuration.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Config {
-    /// The `[node]` section of the configuration: the node's name and data directory.
-    pub node: NodeConfig,
-    /// The `[api]` section of the configuration: the Image API's listener and behavior.
-    pub api: ApiConfig,
-    /// The `[admin]` section of the configuration: the listener for metrics, health and status.
-    pub admin: AdminConfig,
-    /// The `[auth]` section of the configuration: how callers are authenticated and authorized.
-    pub auth: AuthConfig,
-    /// The `[key_manager]` section of the configuration: how to reach Barbican, the key manager.
-    pub key_manager: KeyManagerConfig,
-    /// The `[cluster]` section of the configuration: how this node joins and reaches the other nodes.
-    pub cluster: ClusterConfig,
-    /// The `[registry]` section of the configuration: how the registry stores image records.
-    pub registry: RegistryConfig,
-    /// The `[[stores]]` sections of the configuration: the backends that hold image data.
-    pub stores: Vec<StoreConfig>,
-    /// The `[[placement]]` sections of the configuration: the rules that choose the stores for an image.
-    pub placement: Vec<Placement>,
-    /// The `[[sites]]` sections of the configuration: the other sites that images are replicated to.
-    pub sites: Vec<SiteConfig>,
-    /// The `[cache]` section of the configuration: the node's cache of image data.
-    pub cache: CacheConfig,
-    /// The `[edge]` section of the configuration: how the node acts as an edge, a caching proxy for an upstream Image
-    /// API.
-    pub edge: EdgeConfig,
-    /// The `[limits]` section of the configuration: quotas and limits on requests.
-    pub limits: Limits,
-    /// The `[image_format]` section of the configuration: the allowed image formats and how image data is inspected.
-    pub image_format: ImageFormatConfig,
-    /// The `[import]` section of the configuration: the methods and plugins of image import.
-    pub import: ImportConfig,
-    /// The `[locations]` section of the configuration: image data that is added by URL.
-    pub locations: LocationsConfig,
-    /// The `[outbound]` section of the configuration: limits and proxies for fetches from external servers.
-    pub outbound: OutboundConfig,
-    /// The `[workers]` section of the configuration: the background workers.
-    pub workers: WorkersConfig,
-    /// The `[notifications]` section of the configuration: the broker and the webhooks that receive events.
-    pub notifications: NotificationsConfig,
-    /// The `[log]` section of the configuration: the level and format of the log.
-    pub log: LogConfig,
-    /// The `[tracing]` section of the configuration: OpenTelemetry traces.
-    pub tracing: TracingConfig,
-    /// The keys that were set by environment variables.
-    #[serde(skip)]
-    pub overrides: Vec<Override>,
-    /// The file that the configuration was read from.
-    #[serde(skip)]
-    pub file: Option<PathBuf>,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            node: NodeConfig::default(),
-            api: ApiConfig::default(),
-            admin: AdminConfig::default(),
-            auth: AuthConfig::default(),
-            key_manager: KeyManagerConfig::default(),
-            cluster: ClusterConfig::default(),
-            registry: RegistryConfig::default(),
-            stores: vec![StoreConfig {
-                default: true,
-                ..StoreConfig::default()
-            }],
-            placement: Vec::new(),
-            sites: Vec::new(),
-            cache: CacheConfig::default(),
-            edge: EdgeConfig::default(),
-            limits: Limits::default(),
-            image_format: ImageFormatConfig::default(),
-            import: ImportConfig::default(),
-            locations: LocationsConfig::default(),
-            outbound: OutboundConfig::default(),
-            workers: WorkersConfig::default(),
-            notifications: NotificationsConfig::default(),
-            log: LogConfig::default(),
-            tracing: TracingConfig::default(),
-            overrides: Vec::new(),
-            file: None,
-        }
+glimpse_text::section! {
+    /// The whole configuration.
+    pub struct Config {
+        /// The node's identity and data directory. See docs/concepts.md.
+        pub node: NodeConfig => table;
+        /// The Image API listener. See docs/api.md and docs/load-balancer.md.
+        pub api: ApiConfig => table;
+        /// The listener for monitoring and operator commands. See docs/monitoring.md.
+        pub admin: AdminConfig => table;
+        /// Authentication, policy and property protections. See docs/auth.md.
+        pub auth: AuthConfig => table;
+        /// Barbican, called with the caller's token, holds signing certificates and the encryption keys that are
+        /// deleted with their images. See docs/auth.md.
+        pub key_manager: KeyManagerConfig => table;
+        /// Communication between nodes. See docs/cluster.md.
+        pub cluster: ClusterConfig => table;
+        /// The metadata backend. See docs/concepts.md, and docs/database.md for SQL backends.
+        pub registry: RegistryConfig => table;
+        /// Where image data is stored, one table per store. Any entry replaces the default store. Remote stores are
+        /// rbd, s3 and swift. See docs/stores.md.
+        pub stores: Vec<StoreConfig> = vec![StoreConfig { default: true, ..StoreConfig::default() }] => list;
+        /// How many copies are kept, and where. Every rule whose conditions an image meets applies. Keep equal on all
+        /// nodes. See docs/copies.md.
+        pub placement: Vec<Placement> => list;
+        /// Other Image APIs that `[[placement]]` rules replicate to. Keep equal on all nodes. See docs/sites.md.
+        pub sites: Vec<SiteConfig> => list;
+        /// The chunk cache: a memory tier and a disk tier (the "pool"). See docs/cache.md.
+        pub cache: CacheConfig => table;
+        /// Run as a caching proxy for another Image API, without registry or stores. See docs/edge.md.
+        pub edge: EdgeConfig => table;
+        /// Quotas, limits and timeouts for API clients. See docs/configure.md and docs/api.md.
+        pub limits: Limits => table;
+        /// Allowed image formats, and validation of image data and properties. See docs/api.md.
+        pub image_format: ImageFormatConfig => table;
+        /// Image import. See docs/import.md.
+        pub import: ImportConfig => table;
+        /// Image data that is added by URL (`POST /v2/images/{id}/locations`). See docs/api.md.
+        pub locations: LocationsConfig => table;
+        /// Fetches from external servers. Proxy environment variables are ignored. See docs/import.md.
+        pub outbound: OutboundConfig => table;
+        /// Throttling, retries and leases for all background workers. See docs/workers.md.
+        pub workers: WorkersConfig => table;
+        /// Events about images, tasks and metadata definitions; off without a broker or webhook. Keep equal on all
+        /// nodes. See docs/notifications.md.
+        pub notifications: NotificationsConfig => table;
+        /// Logging to standard error, a file or the journal. See docs/monitoring.md.
+        pub log: LogConfig => table;
+        /// OpenTelemetry traces of API requests, on nodes and edges. See docs/tracing.md.
+        pub tracing: TracingConfig => table;
+    }
+    skipped {
+        /// The keys that were set by environment variables.
+        pub overrides: Vec<Override>;
+        /// The file that the configuration was read from.
+        pub file: Option<PathBuf>;
     }
 }
 

@@ -12,9 +12,6 @@ use parking_lot::Mutex;
 
 use crate::{Config, Problem, Problems, RegistryConfig};
 
-/// The maximum of `registry.page`. A query binds one SQL parameter for each record of a page, or up to three in SQLite.
-const MAX_PAGE_RECORDS: usize = 10_000;
-
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 impl RegistryConfig {
@@ -121,20 +118,11 @@ impl Config {
     pub(crate) fn check_database(&self, found: &mut Problems) {
         let registry = &self.registry;
         found.0.extend(registry.database().err());
-        if !(1..=MAX_PAGE_RECORDS).contains(&registry.page) {
-            found.add("registry.page", "must be from 1 to 10000");
-        }
         found.require_url_or_empty(
             "registry.worker_self_reference_url",
             &registry.worker_self_reference_url,
             "http://10.0.0.1:9292",
         );
-        if registry.history == 0 {
-            found.add("registry.history", "must not be 0");
-        }
-        if registry.poll_interval.is_zero() {
-            found.add("registry.poll_interval", "must not be 0");
-        }
         if registry.is_database() && !self.cluster.bootstrap.is_empty() {
             let message =
                 "must be empty: nodes that share a database discover each other through it";

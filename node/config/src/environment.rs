@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 
+use glimpse_text::section::dotted;
 use toml::{Table, Value};
 
 use crate::{
@@ -74,7 +75,7 @@ fn name_conflict(
 fn unknown_variable_message(known: &Table, path: &str) -> String {
     fn collect(known: &Table, section: &str, names: &mut Vec<String>) {
         for (key, value) in known {
-            let name = renamed::dotted(section, key);
+            let name = dotted(section, key);
             if let Value::Table(below) = value {
                 collect(below, &name, names);
             }
@@ -127,13 +128,13 @@ fn apply_variable(
                 return Err(problem.to_string());
             }
             table.extend(given);
-            return Ok((renamed::dotted(&section, current), spellings));
+            return Ok((dotted(&section, current), spellings));
         }
         let Value::Table(inner) = default else {
             return Err(format!("{part:?} has no keys below it"));
         };
         known = inner;
-        section = renamed::dotted(&section, part);
+        section = dotted(&section, part);
         let below = table
             .entry(part)
             .or_insert_with(|| Value::Table(Table::new()));

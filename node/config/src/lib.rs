@@ -1,8 +1,7 @@
 //! The configuration: one TOML file in which every key has a default and can be overridden by an environment variable.
 //!
-//! The sections' defaults are the single source of truth. Serialized as a TOML table, they define which keys
-//! exist (any other key is rejected by name), how environment variables are parsed, and what `ops/glimpse.example.toml`
-//! must contain.
+//! Each key is declared once, in a `glimpse_text::section!`. The declarations determine which keys exist (any other is
+//! rejected by name), how environment variables are parsed, and what the example file and the reference say.
 //!
 //! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
 //! certificates ([`peer_tls`]). [`LiveConfig`] holds the configuration of a running node across reloads.

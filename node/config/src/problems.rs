@@ -2,7 +2,6 @@
 
 use std::{fmt, fs::File, path::Path};
 
-use glimpse_host::values::format_size;
 use serde::Serialize;
 
 /// An error or warning about one configuration key.
@@ -43,20 +42,6 @@ impl Problems {
     pub(crate) fn require_ok<T>(&mut self, key: &str, result: Result<T, impl ToString>) {
         if let Err(cause) = result {
             self.add(key, cause.to_string());
-        }
-    }
-
-    /// Reports a count of 0.
-    pub(crate) fn require_nonzero(&mut self, key: &str, count: usize) {
-        if count == 0 {
-            self.add(key, "must be at least 1");
-        }
-    }
-
-    /// Reports a size in bytes that is below `min`.
-    pub(crate) fn require_size(&mut self, key: &str, size: u64, min: u64) {
-        if size < min {
-            self.add(key, format!("must be at least {}", format_size(min)));
         }
     }
 

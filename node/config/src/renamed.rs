@@ -2,58 +2,18 @@
 //!
 //! Old names are replaced as soon as a table is read, so the rest of the crate sees only the new ones.
 
+use glimpse_text::section::dotted;
 use serde::{Serialize, Serializer, ser::Error as _};
 use serde_json::Value as Json;
 use toml::{Table, Value};
 
-use crate::Problem;
+use crate::{Problem, schema::KEYS};
 
-/// The section, the old name and the new name of each renamed key. The key's struct field also needs a matching
-/// `#[serde(rename, alias)]`, for programs that deserialize a section themselves; a test checks that.
-pub(crate) const RENAMED_KEYS: &[(&str, &str, &str)] = &[
-    ("api.events", "patience", "timeout"),
-    ("auth.keystone", "answer_size", "max_response_size"),
-    ("key_manager", "answer_size", "max_response_size"),
-    ("stores", "retry_pause", "retry_delay"),
-    ("cache", "accounts", "max_image_stats"),
-    ("cache", "accounts_interval", "stats_save_interval"),
-    ("cache", "explained_downloads", "max_download_traces"),
-    ("cache", "outage_pause", "max_outage_backoff"),
-    ("cache", "holdings_interval", "inventory_interval"),
-    ("cache", "unpooled_memory", "overflow_memory"),
-    ("cache", "unpooled_wait", "overflow_timeout"),
-    ("cache", "manifest_learns", "concurrent_manifest_builds"),
-    ("cache", "manifest_rebuild_pause", "manifest_retry_delay"),
-    ("edge", "answer_timeout", "response_timeout"),
-    ("edge", "right_ttl", "authorization_ttl"),
-    ("edge", "max_rights", "max_authorizations"),
-    ("edge", "mismatch_pause", "mismatch_backoff"),
-    ("edge.nbd_limits", "login_pause", "min_login_interval"),
-    ("edge.link", "patience", "retry_timeout"),
-    ("limits", "turn_timeout", "queue_timeout"),
-    ("limits", "max_lateness", "max_scheduling_delay"),
-    ("workers", "rest", "throttle_factor"),
-    ("workers", "rest_under_load", "load_throttle_factor"),
-    ("workers", "max_rest", "max_throttle_delay"),
-    ("workers", "break_under_load", "cpu_throttle_factor"),
-    ("workers", "max_break", "max_cpu_throttle_delay"),
-    ("workers", "duty_lease", "singleton_lease"),
-    ("workers", "absence", "node_down_timeout"),
-    ("workers.cleaner", "max_unread", "max_idle"),
-    ("workers.site_replicator", "at_once", "concurrency"),
-    ("workers.store_auditor", "slice", "read_size"),
-    ("workers.store_auditor", "second_look", "recheck_delay"),
-    ("workers.store_auditor", "outage_patience", "outage_timeout"),
-    ("workers.registry_auditor", "slice", "batch"),
-    ("workers.registry_auditor", "second_look", "recheck_delay"),
-    ("workers.registry_auditor", "max_hold", "max_view_age"),
-    ("workers.updater", "slice", "read_size"),
-    ("workers.updater", "patience", "timeout"),
-    ("workers.replicator", "slice", "read_size"),
-    ("workers.replicator", "patience", "timeout"),
-    ("workers.purger", "delete_patience", "image_delete_timeout"),
-    ("workers.purger", "secret_patience", "secret_retry_timeout"),
-];
+/// Returns the section, the old name and the new name of each renamed key.
+pub(crate) fn renamed_keys() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    KEYS.iter()
+        .filter_map(|key| Some((key.section.as_str(), key.old_name?, key.name)))
+}
 
 /// Records under which of its two names a renamed key was set.
 pub(crate) struct Spelling {
@@ -65,19 +25,11 @@ pub(crate) struct Spelling {
     pub(crate) is_old: bool,
 }
 
-/// Returns the dotted form of a key. The top level is the empty section.
-pub(crate) fn dotted(section: &str, name: &str) -> String {
-    match section {
-        "" => name.to_owned(),
-        _ => format!("{section}.{name}"),
-    }
-}
-
 /// Returns the old and new names in a section. Indexes, as in `stores[0]`, are ignored.
 fn renames_in(section: &str) -> Vec<(&'static str, &'static str)> {
     let section: String = section.split(['[', ']']).step_by(2).collect();
-    let rows = RENAMED_KEYS.iter().filter(|row| row.0 == section);
-    rows.map(|&(_, old, new)| (old, new)).collect()
+    let rows = renamed_keys().filter(|row| row.0 == section);
+    rows.map(|(_, old, new)| (old, new)).collect()
 }
 
 /// Returns the new name if `name` is an old name in `section`, and `name` otherwise.

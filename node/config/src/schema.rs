@@ -1,12 +1,24 @@
-//! Derives the set of valid keys from the serialized defaults, and uses it to find unknown and changed keys.
+//! The declared keys and their defaults, which are used to find unknown and changed keys.
 
+use std::sync::LazyLock;
+
+use glimpse_host::values::Secret;
+use glimpse_text::section::{Key, Section as _, dotted};
 use toml::{Table, Value};
 
-use crate::{Config, Problem, renamed::dotted};
+use crate::{Config, Problem};
+
+/// The declarations of all keys and tables. The keys of a list's entries appear once, without an index.
+pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+    let mut keys = Vec::new();
+    Config::default().visit_keys("", &mut |key, _| keys.push(key));
+    keys.retain(|key| !key.section.contains('['));
+    keys
+});
 
 /// Returns every key with its default, as a TOML table.
 pub(crate) fn default_table() -> Table {
-    // The defaults can always be represented in TOML; the test of the example file verifies this.
+    // The defaults can always be represented in TOML; a test verifies this.
     Table::try_from(Config::default()).unwrap_or_default()
 }
 
@@ -35,43 +47,25 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     let mut found = Vec::new();
     compare(&table(old), &table(new), "", &mut found);
     // Secrets are redacted when serialized, so compare them separately.
-    let secrets = |config: &Config| {
-        let (auth, limits) = (&config.auth.keystone, &config.limits.keystone);
-        [
-            ("auth.keystone.password", auth.password.clone()),
-            (
-                "auth.keystone.application_credential_secret",
-                auth.application_credential_secret.clone(),
-            ),
-            (
-                "notifications.amqp.transport_url",
-                config.notifications.amqp.transport_url.clone(),
-            ),
-            ("limits.keystone.password", limits.password.clone()),
-            (
-                "limits.keystone.application_credential_secret",
-                limits.application_credential_secret.clone(),
-            ),
-        ]
-    };
-    for ((key, before), (_, after)) in secrets(old).into_iter().zip(secrets(new)) {
-        if before != after && !found.iter().any(|known| known == key) {
-            found.push(key.to_owned());
+    let old_secrets = list_secrets(old);
+    for secret in list_secrets(new) {
+        let key = secret.0.split('[').next().unwrap_or_default().to_owned();
+        if !old_secrets.contains(&secret) && !found.contains(&key) {
+            found.push(key);
         }
     }
-    let webhooks = "notifications.webhooks";
-    if old.notifications.webhooks != new.notifications.webhooks
-        && !found.iter().any(|key| key == webhooks)
-    {
-        found.push(webhooks.to_owned());
-    }
-    let mut stores = old.stores.iter().zip(&new.stores);
-    if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift || old.proxy != new.proxy)
-        && !found.iter().any(|key| key == "stores")
-    {
-        found.push("stores".to_owned());
-    }
     found
+}
+
+/// Returns the dotted name and the value of each secret.
+fn list_secrets(config: &Config) -> Vec<(String, Secret)> {
+    let mut secrets = Vec::new();
+    config.visit_keys("", &mut |key, value| {
+        if let Some(secret) = value.downcast_ref::<Secret>() {
+            secrets.push((key.path(), secret.clone()));
+        }
+    });
+    secrets
 }
 
 fn walk(known: &Table, table: &Table, section: &str, found: &mut Vec<Problem>) {

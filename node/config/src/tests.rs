@@ -50,11 +50,22 @@ fn assert_rejected(result: Result<Config, ConfigError>, key: &str, words: &str) 
     assert!(problems[0].message.contains(words), "{problems:?}");
 }
 
-const EXAMPLE: &str = include_str!("../../../ops/glimpse.example.toml");
+#[test]
+fn serialized_defaults_match_last_release() {
+    let released = include_str!("../../../tests/released/a56125f0/config/example.toml");
+    let mut expected: toml::Table = released.parse().unwrap();
+    // These defaults were raised on purpose.
+    expected["limits"]["upload_drain_size"] = "1TiB".into();
+    expected["limits"]["upload_drain_timeout"] = "1h".into();
+    let defaults = sorted_assignments(&schema::default_table());
+    for line in sorted_assignments(&expected) {
+        assert!(defaults.contains(&line), "{line} is not the default");
+    }
+}
 
 #[test]
-fn the_example_file_is_the_defaults_key_by_key() {
-    let example: toml::Table = EXAMPLE.parse().unwrap();
+fn declarations_cover_every_serialized_key() {
+    let example: toml::Table = reference::render_all_keys().parse().unwrap();
     let mut known = schema::default_table();
     // TOML cannot append `[[name]]` tables to a list written as `name = []`, so the example file shows empty lists of
     // tables only in comments. Leave them out of the comparison.
@@ -66,14 +77,16 @@ fn the_example_file_is_the_defaults_key_by_key() {
         .as_table_mut()
         .unwrap()
         .remove("images");
-    let lines = |table: &toml::Table| {
-        let mut lines = Vec::new();
-        flatten("", &toml::Value::Table(table.clone()), &mut lines);
-        lines.sort();
-        lines
-    };
     assert!(known.len() > 10, "the defaults are written as TOML");
-    assert_eq!(lines(&example), lines(&known));
+    assert_eq!(sorted_assignments(&example), sorted_assignments(&known));
+}
+
+/// Returns one line of the form `.section.key = value` for each key.
+fn sorted_assignments(table: &toml::Table) -> Vec<String> {
+    let mut lines = Vec::new();
+    flatten("", &toml::Value::Table(table.clone()), &mut lines);
+    lines.sort();
+    lines
 }
 
 fn flatten(prefix: &str, value: &toml::Value, lines: &mut Vec<String>) {
@@ -98,19 +111,17 @@ fn flatten(prefix: &str, value: &toml::Value, lines: &mut Vec<String>) {
 }
 
 #[test]
-fn every_key_of_the_example_file_has_a_doc_line() {
-    let mut before = "";
-    for line in EXAMPLE.lines() {
-        if !line.starts_with('#') && line.contains(" = ") {
-            assert!(before.starts_with("# "), "{line:?} has no doc line");
-        }
-        before = line;
-    }
+fn changed_database_password_is_detected() {
+    let text = "[registry]\ntype = 'mysql'\nurl = 'mysql://u:old@h/d'";
+    let old = load(text).unwrap();
+    let new = load(&text.replace("old", "new")).unwrap();
+    assert_eq!(schema::changed_keys(&old, &new), ["registry.url"]);
 }
 
 #[test]
-fn the_example_file_loads_and_is_what_no_file_gives() {
-    let mut example = load(EXAMPLE).unwrap();
+fn example_has_defaults_except_data_directory() {
+    let text = reference::render_example().replace("/var/lib/glimpse/", "./");
+    let mut example = load(&text).unwrap();
     example.file = None;
     let none = Config::load(None, environment(&[])).unwrap();
     assert_eq!(format!("{example:?}"), format!("{none:?}"));

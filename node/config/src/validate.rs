@@ -31,12 +31,8 @@ impl Config {
         self.check_keystone(&mut found);
         self.check_unified_limits(&mut found);
         self.check_key_manager(&mut found);
-        self.check_maintenance(&mut found);
+        self.check_snapshotter(&mut found);
         self.check_pinned_sets(&mut found);
-        if !self.cache.enabled {
-            let message = "must be true: this version cannot run without a cache";
-            found.add("cache.enabled", message);
-        }
         self.check_database(&mut found);
         self.check_cluster(&mut found);
         self.check_edge(&mut found);

@@ -47,7 +47,7 @@ const FILES: Section = (
     &[
         (
             "FILE",
-            "The configuration file, in TOML, as given by --config. glimpse.example.toml, which comes with Glimpse, \
+            "The configuration file, in TOML, as given by --config. configuration.md, which comes with Glimpse, \
              describes every key and its default.",
         ),
         (

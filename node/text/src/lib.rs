@@ -7,6 +7,8 @@
 //! in any release.
 
 pub mod ini;
+#[doc(hidden)]
+pub mod section;
 
 use std::{
     fs::File,

@@ -9,53 +9,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ApiTls, CorsConfig};
 
-/// The `[api]` section of the configuration: the Image API's listener and behavior.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ApiConfig {
-    /// The address that the API listens on.
-    pub listen: String,
-    /// The base of absolute URLs in responses. If empty, it is derived from the request.
-    pub public_endpoint: String,
-    /// Derive the base URL from the forwarding headers set by a proxy.
-    pub enable_proxy_headers_parsing: bool,
-    /// Networks whose connections must begin with a PROXY protocol header.
-    pub proxy_protocol_sources: Vec<String>,
-    /// `/healthcheck` returns 503 while this file exists.
-    #[serde(with = "values::optional_path")]
-    pub healthcheck_disable_file: Option<PathBuf>,
-    /// `/healthcheck` returns 503 while any of these files is missing.
-    pub healthcheck_enable_files: Vec<PathBuf>,
-    /// Networks that may call `/healthcheck`. An empty list allows all.
-    pub healthcheck_allowed_sources: Vec<String>,
-    /// Return 404 for `/healthcheck` requests that came through a proxy.
-    pub healthcheck_ignore_proxied: bool,
-    /// The `[api.cors]` section of the configuration: cross-origin requests from browsers.
-    pub cors: CorsConfig,
-    /// The `[api.tls]` section of the configuration: TLS on the API listener.
-    pub tls: ApiTls,
-    /// Include `direct_url` in image responses.
-    pub show_image_direct_url: bool,
-    /// Include `locations` in image responses.
-    pub show_multiple_locations: bool,
-    /// Compress JSON responses for clients that accept gzip.
-    pub gzip: bool,
-    /// How the `name=` filter compares names.
-    pub name_match: NameMatch,
-    /// The hash that is computed for every upload in addition to MD5.
-    pub hashing_algorithm: Algorithm,
-    /// Enable the extension routes under `glimpse/v1/`, which edges and other sites use.
-    pub chunks: bool,
-    /// How long a download through an edge may continue without a valid auth token, counted from its start. 0 means
-    /// that the download ends when its token expires.
-    #[serde(with = "values::duration_or_zero")]
-    pub continuation_ttl: Duration,
-    /// How long an edge can still read an image that its guests run on, at most, after the image is deleted,
-    /// deactivated or made private. 0 disables these holds.
-    #[serde(with = "values::duration_or_zero")]
-    pub hold_ttl: Duration,
-    /// The `[api.events]` section of the configuration: the event streams that notify edges of changes.
-    pub events: EventsConfig,
+glimpse_text::section! {
+    /// The `[api]` section of the configuration.
+    pub struct ApiConfig {
+        /// IP address and port of the Image API.
+        pub listen: String = "127.0.0.1:9292".to_owned() => common;
+        /// Base URL for links in responses. Empty derives it from the request.
+        pub public_endpoint: String => common, node_reloads, edge_reloads;
+        /// Derive the base URL from Forwarded and X-Forwarded-Proto, -Host and -Prefix. Safe only behind a proxy that
+        /// sets or removes all four.
+        pub enable_proxy_headers_parsing: bool = false => common, node_reloads;
+        /// Load balancers (addresses or networks) whose connections must begin with a PROXY protocol v1 or v2 header.
+        pub proxy_protocol_sources: Vec<String>;
+        /// /healthcheck returns 503 while this file exists, which takes the node out of a load balancer.
+        pub healthcheck_disable_file: Option<PathBuf>, with "values::optional_path" => node_reloads;
+        /// /healthcheck returns 503 while any of these files is missing, as with a missing mount.
+        pub healthcheck_enable_files: Vec<PathBuf>;
+        /// Networks that may call /healthcheck, such as "10.0.0.0/8". Others get 404. Empty allows all.
+        pub healthcheck_allowed_sources: Vec<String>;
+        /// Return 404 for health checks with `X-Forwarded-*` headers.
+        pub healthcheck_ignore_proxied: bool = false;
+        /// Access for web pages from other origins, such as dashboards. See docs/configure.md.
+        pub cors: CorsConfig => table;
+        /// TLS 1.2 and 1.3 for the API. See docs/configure.md.
+        pub tls: ApiTls => table;
+        /// Show `direct_url` to all who see the image, unless the policy overrides `get_image_location`. Unsafe if end
+        /// users reach this listener.
+        pub show_image_direct_url: bool = false => common, node_reloads;
+        /// Show `locations` like `direct_url`, and let the policy allow PATCH on them. Unsafe if end users reach this
+        /// listener.
+        pub show_multiple_locations: bool = false => common, node_reloads;
+        /// Compress successful JSON responses, never image data, for clients that accept gzip.
+        pub gzip: bool = false => node_reloads;
+        /// How `name=` filters compare: "exact", or "mysql" (utf8mb3_general_ci), which ignores case, most accents and
+        /// trailing spaces.
+        pub name_match: NameMatch = NameMatch::Exact => node_reloads, edge_reloads;
+        /// Hash of uploads besides MD5: md5, sha1, sha224, sha256, sha384, sha512, sha512_224, sha512_256, sha3_224,
+        /// sha3_256, sha3_384, sha3_512, blake2b or blake2s.
+        pub hashing_algorithm: Algorithm = Algorithm::Sha512;
+        /// Serve manifests, chunks, deltas, boot sets and events under `glimpse/v1/`. If false (404), edges and sites
+        /// see a plain Image API.
+        pub chunks: bool = true;
+        /// How long from its start a download through an edge may outlive its token. Image access is still checked per
+        /// chunk. "0s" disables it.
+        pub continuation_ttl: Duration = Duration::from_secs(24 * 3600), with "values::duration_or_zero";
+        /// How long an edge can still read its guests' image once it is deleted, deactivated or made private. Its data
+        /// stays that long. "0s" disables it. See docs/nova.md.
+        pub hold_ttl: Duration = Duration::from_secs(6 * 3600), with "values::duration_or_zero";
+        /// Streams that tell edges to recheck an authorization before `edge.authorization_ttl` ends. See docs/edge.md.
+        pub events: EventsConfig => table;
+    }
 }
 
 /// How the name filter of an image listing compares names (`api.name_match`).
@@ -68,54 +71,16 @@ pub enum NameMatch {
     Mysql,
 }
 
-/// `[api.events]`: the event streams that notify edges of changes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EventsConfig {
-    /// Maximum number of concurrent event streams. Anonymous clients may use at most half of them.
-    pub max_streams: usize,
-    /// How often the registry is polled for changes.
-    #[serde(with = "values::duration")]
-    pub interval: Duration,
-    /// Timeout for one poll of the registry. When it expires, the event stream is closed.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "timeout", alias = "patience")]
-    pub patience: Duration,
-}
-
-impl Default for EventsConfig {
-    fn default() -> Self {
-        Self {
-            max_streams: 1024,
-            interval: Duration::from_millis(100),
-            patience: Duration::from_secs(2),
-        }
-    }
-}
-
-impl Default for ApiConfig {
-    fn default() -> Self {
-        Self {
-            listen: "127.0.0.1:9292".to_owned(),
-            public_endpoint: String::new(),
-            enable_proxy_headers_parsing: false,
-            proxy_protocol_sources: Vec::new(),
-            healthcheck_disable_file: None,
-            healthcheck_enable_files: Vec::new(),
-            healthcheck_allowed_sources: Vec::new(),
-            healthcheck_ignore_proxied: false,
-            cors: CorsConfig::default(),
-            tls: ApiTls::default(),
-            show_image_direct_url: false,
-            show_multiple_locations: false,
-            gzip: false,
-            name_match: NameMatch::Exact,
-            hashing_algorithm: Algorithm::Sha512,
-            chunks: true,
-            continuation_ttl: Duration::from_secs(24 * 3600),
-            hold_ttl: Duration::from_secs(6 * 3600),
-            events: EventsConfig::default(),
-        }
+glimpse_text::section! {
+    /// The `[api.events]` section of the configuration.
+    pub struct EventsConfig {
+        /// Maximum concurrent streams (503), within `limits.connections`. Anonymous clients get at most half, one
+        /// project three quarters.
+        pub max_streams: usize = 1024 => min(1);
+        /// How often the registry is polled. Changes are reported within twice this time.
+        pub interval: Duration = Duration::from_millis(100), with "values::duration";
+        /// Timeout for one poll. It closes the stream if the node lacks quorum or is overloaded.
+        pub patience: Duration = Duration::from_secs(2), key "timeout", was "patience", with "values::duration";
     }
 }
 

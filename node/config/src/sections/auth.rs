@@ -7,35 +7,35 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{KeystoneConfig, RemoteConfig};
 
-/// The `[auth]` section of the configuration: how callers are authenticated and authorized.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AuthConfig {
-    /// The auth mode: `none`, `keystone` or `trusted-headers`.
-    pub mode: AuthMode,
-    /// A file of policy rules that override the defaults.
-    #[serde(with = "values::optional_path")]
-    pub policy_file: Option<PathBuf>,
-    /// Directories of policy files that override `policy_file` and the defaults.
-    pub policy_dirs: Vec<PathBuf>,
-    /// If false, Glance's legacy default rules, which require no role, apply in addition to the new ones.
-    pub enforce_new_defaults: bool,
-    /// A file that restricts access to custom properties.
-    #[serde(with = "values::optional_path")]
-    pub property_protection_file: Option<PathBuf>,
-    /// Whether `property_protection_file` refers to roles or to policy rules.
-    pub property_protection_rule_format: RuleFormat,
-    /// `[auth.remote]`: settings for policy rules that ask an HTTP server for the decision.
-    pub remote: RemoteConfig,
-    /// How often the policy and property protection files are checked for changes.
-    #[serde(with = "values::duration")]
-    pub reread_interval: Duration,
-    /// Allow an insecure auth mode on a non-loopback address.
-    pub allow_insecure: bool,
-    /// Allow unauthenticated callers to read public resources.
-    pub allow_anonymous: bool,
-    /// The `[auth.keystone]` section of the configuration: how to reach Keystone and validate tokens.
-    pub keystone: KeystoneConfig,
+glimpse_text::section! {
+    /// The `[auth]` section of the configuration.
+    pub struct AuthConfig {
+        /// "keystone" validates tokens. "none" makes every caller an admin of the project "default". "trusted-headers"
+        /// trusts a proxy's X-Identity-Status, X-User-Id, X-Project-Id, X-Roles and related headers.
+        pub mode: AuthMode = AuthMode::None => common;
+        /// File with oslo.policy rules that override the defaults.
+        pub policy_file: Option<PathBuf>, with "values::optional_path" => common, node_reloads, edge_reloads;
+        /// Directories of policy files that override `policy_file`, in name order. Missing ones count as empty.
+        pub policy_dirs: Vec<PathBuf> => node_reloads, edge_reloads;
+        /// If false, Glance's legacy default rules, which require no role, also apply.
+        pub enforce_new_defaults: bool = true => node_reloads, edge_reloads;
+        /// INI file that restricts who may create, read, update and delete custom properties, by name pattern. An
+        /// invalid file prevents startup.
+        pub property_protection_file: Option<PathBuf>, with "values::optional_path" => node_reloads;
+        /// What `property_protection_file` names: "roles" or "policies".
+        pub property_protection_rule_format: RuleFormat = RuleFormat::Roles => node_reloads;
+        /// Policy rules of the form `http(s)://host/path`, which pass only if the server responds `True` in time. See
+        /// docs/auth.md.
+        pub remote: RemoteConfig => table;
+        /// How often policy and protection files are reread. Invalid changes are logged and ignored.
+        pub reread_interval: Duration = Duration::from_secs(1), with "values::duration";
+        /// Allow the modes "none" and "trusted-headers" on a non-loopback address.
+        pub allow_insecure: bool = false;
+        /// Let unauthenticated callers read public resources, as the policy allows a `reader` without a project.
+        pub allow_anonymous: bool = false;
+        /// The connection to Keystone, for `auth.mode` "keystone". See docs/auth.md.
+        pub keystone: KeystoneConfig => table;
+    }
 }
 
 impl AuthConfig {
@@ -43,24 +43,6 @@ impl AuthConfig {
     #[doc(hidden)]
     pub fn has_project_shares(&self) -> bool {
         self.mode != AuthMode::None
-    }
-}
-
-impl Default for AuthConfig {
-    fn default() -> Self {
-        Self {
-            mode: AuthMode::None,
-            policy_file: None,
-            policy_dirs: Vec::new(),
-            enforce_new_defaults: true,
-            property_protection_file: None,
-            property_protection_rule_format: RuleFormat::Roles,
-            remote: RemoteConfig::default(),
-            reread_interval: Duration::from_secs(1),
-            allow_insecure: false,
-            allow_anonymous: false,
-            keystone: KeystoneConfig::default(),
-        }
     }
 }
 

@@ -3,113 +3,105 @@
 use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::{cache_audit::AuditSettings, values};
-use serde::{Deserialize, Serialize};
 
-/// The `[cache]` section of the configuration: the node's cache of image data.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct CacheConfig {
-    /// Whether the cache is on. Must be true, because this version cannot run without a cache.
-    pub enabled: bool,
-    /// Enable `/v2/cache`, and advertise the API versions that include it.
-    pub api: bool,
-    /// Also enable the legacy `/v2/cached_images` and `/v2/queued_images`.
-    pub legacy_api: bool,
-    /// Maximum number of images for which access statistics (hits and times) are kept.
-    #[serde(rename = "max_image_stats", alias = "accounts")]
-    pub accounts: usize,
-    /// How often the access statistics are written to disk, if they have changed.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "stats_save_interval", alias = "accounts_interval")]
-    pub accounts_interval: Duration,
-    /// Number of recent downloads kept for `glimpse cache explain`. The limit applies separately to downloads that
-    /// waited for a chunk and to those that did not.
-    #[serde(rename = "max_download_traces", alias = "explained_downloads")]
-    pub explained_downloads: usize,
-    /// Maximum number of images queued for prefetching.
-    pub queue: usize,
-    /// Number of attempts before a prefetch is abandoned.
-    pub prefetch_attempts: u32,
-    /// Size of the disk tier, in bytes.
-    #[serde(with = "values::size")]
-    pub size: u64,
-    /// Maximum number of bytes of the disk tier that pinned images may use.
-    #[serde(with = "values::size")]
-    pub pinned_size: u64,
-    /// Bytes that the disk tier leaves free on its file system.
-    #[serde(with = "values::size")]
-    pub keep_free: u64,
-    /// Use `sendfile` to serve data from the disk tier, if its file system is suitable.
-    pub sendfile: bool,
-    /// Size of the memory tier, in bytes. 0 disables it.
-    #[serde(with = "values::size")]
-    pub memory: u64,
-    /// The chunks of an image of more than this many bytes go straight to the disk tier, through the page cache.
-    #[serde(with = "values::size")]
-    pub large_image_size: u64,
-    /// Whether the upload of an image above `large_image_size` leaves its chunks in the disk tier.
-    pub warm_uploads: bool,
-    /// Maximum number of concurrent chunk reads per store, and of concurrent chunk verifications in the disk tier.
-    pub max_fills: usize,
-    /// Timeout for reading one chunk from one of the image's locations.
-    #[serde(with = "values::duration")]
-    pub fill_timeout: Duration,
-    /// Maximum backoff before a failed read from an `http` store is retried.
-    #[serde(with = "values::duration_or_zero")]
-    #[serde(rename = "max_outage_backoff", alias = "outage_pause")]
-    pub outage_pause: Duration,
-    /// How long a peer that reads a chunk for this node may stay silent before the next peer is tried.
-    #[serde(with = "values::duration")]
-    pub peer_timeout: Duration,
-    /// Maximum age of this node's inventory of the chunks that its peers have cached.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "inventory_interval", alias = "holdings_interval")]
-    pub holdings_interval: Duration,
-    /// A chunk that was last verified longer ago than this is verified again when it is read. 0 verifies on every read.
-    #[serde(with = "values::duration_or_zero")]
-    pub audit_interval: Duration,
-    /// Rate limit, in bytes per second, for the background task that verifies chunks in memory that no client has read
-    /// within `audit_interval`. 0 disables the task.
-    #[serde(with = "values::size")]
-    pub audit_rate: u64,
-    /// Background verification checks each chunk that is only on disk once in this period. With 0, such chunks are
-    /// verified only before they are served.
-    #[serde(with = "values::duration_or_zero")]
-    pub cold_audit_interval: Duration,
-    /// After finding a chunk of the disk tier in the kernel's page cache, how long the node assumes that it is still
-    /// there. 0 checks on every read.
-    #[serde(with = "values::duration_or_zero")]
-    pub residency_interval: Duration,
-    /// Maximum number of chunks that a download fetches beyond the one needed next.
-    pub read_ahead: usize,
-    /// Bytes of memory for serving chunks when no cache slot is available.
-    #[serde(with = "values::size")]
-    #[serde(rename = "overflow_memory", alias = "unpooled_memory")]
-    pub unpooled_memory: u64,
-    /// How long a download waits for space in `overflow_memory`.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "overflow_timeout", alias = "unpooled_wait")]
-    pub unpooled_wait: Duration,
-    /// Bytes of memory for chunks that were compressed for edges. 0 compresses them again for each request.
-    #[serde(with = "values::size")]
-    pub compressed_memory: u64,
-    /// Bytes of memory for the block indexes of base images. With 0, the node sends no block deltas.
-    #[serde(with = "values::size")]
-    pub delta_index_memory: u64,
-    /// Bytes of memory for decoded manifests.
-    #[serde(with = "values::size")]
-    pub manifest_memory: u64,
-    /// Maximum number of lost manifests that are rebuilt from image data concurrently.
-    pub manifest_rebuilds: usize,
-    /// Maximum number of manifests that are built concurrently for images that never had one.
-    #[serde(rename = "concurrent_manifest_builds", alias = "manifest_learns")]
-    pub manifest_learns: usize,
-    /// Maximum number of manifest builds that are running, queued or recently failed.
-    pub manifest_rebuild_queue: usize,
-    /// How long to wait before retrying a failed manifest build.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "manifest_retry_delay", alias = "manifest_rebuild_pause")]
-    pub manifest_rebuild_pause: Duration,
+glimpse_text::section! {
+    /// The `[cache]` section of the configuration.
+    pub struct CacheConfig {
+        /// Must be true.
+        pub enabled: bool = true
+            => require(|enabled| *enabled, "must be true: this version cannot run without a cache");
+        /// Serve /v2/cache (by default to admins) and advertise v2.14, v2.16 and v2.18. Caching works either way.
+        pub api: bool = true;
+        /// Also serve the older `/v2/cached_images` and `/v2/queued_images`.
+        pub legacy_api: bool = false;
+        /// Most recently requested images whose hits and times are kept. `GET /v2/cache` lists only these.
+        pub accounts: usize = 1024, key "max_image_stats", was "accounts" => min(1);
+        /// How often changed access statistics are saved.
+        pub accounts_interval: Duration = Duration::from_secs(60),
+            key "stats_save_interval", was "accounts_interval", with "values::duration";
+        /// Downloads kept for `glimpse cache explain`, separately for those that waited for a chunk and the rest. Each
+        /// takes 500 bytes to 10KiB.
+        // The slots are allocated at startup. The maximum takes 80 MiB.
+        pub explained_downloads: usize = 4096, key "max_download_traces", was "explained_downloads"
+            => min(1), max(1_000_000);
+        /// Maximum images queued for prefetching by `PUT /v2/cache/{id}` (503).
+        pub queue: usize = 1024 => min(1);
+        /// Attempts before a prefetch is abandoned. `GET /v2/cache` shows why.
+        pub prefetch_attempts: u32 = 3 => min(1);
+        /// Hard limit of the disk tier, allocated as needed. If lowered, the tier shrinks while serving and keeps
+        /// pinned and popular chunks.
+        pub size: u64 = 20 << 30, with "values::size" => common, min_size(4 << 20);
+        /// Maximum disk space for pinned images (409), capped at three quarters of `size`.
+        pub pinned_size: u64 = 10 << 30, with "values::size" => common;
+        /// Space that the disk tier leaves free on its file system.
+        pub keep_free: u64 = 1 << 30, with "values::size";
+        /// Let the kernel send from the disk tier's files instead of copying, except on tmpfs. Slots are never reused
+        /// while in flight.
+        pub sendfile: bool = true;
+        /// Hard limit of the memory tier, which serves data while it is written to disk. Allocated as needed, never
+        /// freed, and locked if RLIMIT_MEMLOCK allows; the page cache is extra. 128MiB suits machines up to 2GiB. With
+        /// 0, downloads wait for the disk.
+        pub memory: u64 = 512 << 20, with "values::size" => common;
+        /// Larger images go through the page cache instead of the memory tier, unless the disk is slow, full or
+        /// failing.
+        pub large_image_size: u64 = 256 << 20, with "values::size";
+        /// Leave uploads above `large_image_size` in the disk tier, evicting only chunks read at most once. Costs a
+        /// copy and a disk write, and needs `limits.upload_window` of at least 4MiB. Edges ignore it.
+        pub warm_uploads: bool = false;
+        /// Maximum concurrent chunk reads per store (fewer while it is saturated or failing), and disk tier
+        /// verifications. Ranges precede full downloads, then prefetches. Projects and their clients take turns.
+        pub max_fills: usize = 16 => min(1);
+        /// Timeout for reading a chunk from one location. On a slow link, raise it or lower `max_fills`.
+        pub fill_timeout: Duration = Duration::from_secs(120), with "values::duration";
+        /// Maximum backoff (half the outage so far) for an http store's unreachable server, missing or denied object,
+        /// or corrupt chunk. Meanwhile reads use other copies or fail immediately. "0s" disables it.
+        pub outage_pause: Duration = Duration::from_secs(5),
+            key "max_outage_backoff", was "outage_pause", with "values::duration_or_zero";
+        /// Silence after which the node that reads a chunk for the cluster is replaced by the next, and finally the
+        /// store. Waiting for a store is not silence, but beyond this and 8 times the store's usual time, the next node
+        /// is also tried.
+        // The minimum is well above the 100 ms between a busy peer's keep-alive messages.
+        pub peer_timeout: Duration = Duration::from_secs(1), with "values::duration"
+            => require(|timeout| timeout.as_millis() >= 300, "must be at least 300ms");
+        /// How often a node that reads from stores asks which chunks its peers have, to fetch them there.
+        pub holdings_interval: Duration = Duration::from_secs(10),
+            key "inventory_interval", was "holdings_interval", with "values::duration";
+        /// Chunks verified longer ago are verified again when read. "0s" verifies every read.
+        pub audit_interval: Duration = Duration::from_secs(600), with "values::duration_or_zero";
+        /// Bytes per second for verifying unread chunks in memory within `audit_interval`; 64MiB uses 3% of a core. A
+        /// warning and `cache_audit_walk_seconds` show if it is too low. 0 disables it.
+        pub audit_rate: u64 = 64 << 20, with "values::size"
+            => require(|rate| *rate == 0 || *rate >= 1 << 20,
+                "must be 0 (no background verification) or at least 1MiB");
+        /// Period for verifying chunks that are only on disk. "0s" verifies them only before serving.
+        pub cold_audit_interval: Duration = Duration::from_hours(30 * 24), with "values::duration_or_zero";
+        /// How often reads check whether a chunk has left memory and needs verifying. "0s" checks every read.
+        pub residency_interval: Duration = Duration::from_millis(100), with "values::duration_or_zero";
+        /// Maximum chunks fetched ahead of a download or consecutive ranges. Starts at one, doubles when the client
+        /// waits, and shrinks again. 0 disables it.
+        pub read_ahead: usize = 8;
+        /// Memory for chunks while all cache slots are being sent or the disk rejects writes. Read-ahead then stops.
+        pub unpooled_memory: u64 = 64 << 20, key "overflow_memory", was "unpooled_memory", with "values::size"
+            => min_size(1 << 20);
+        /// How long a download waits for `overflow_memory` before it gets 503 or is aborted.
+        pub unpooled_wait: Duration = Duration::from_secs(5),
+            key "overflow_timeout", was "unpooled_wait", with "values::duration";
+        /// Memory, allocated as needed, for reusing chunks compressed for edges. 0 disables it. Edges ignore it.
+        pub compressed_memory: u64 = 64 << 20, with "values::size";
+        /// Memory for block delta indexes: 3MiB per GiB of base image. With 0, no deltas are sent. Edges ignore it.
+        pub delta_index_memory: u64 = 64 << 20, with "values::size";
+        /// Memory for manifests (lists of chunk digests): 32 bytes per MiB of image.
+        pub manifest_memory: u64 = 64 << 20, with "values::size";
+        /// Maximum concurrent rebuilds of lost or corrupt manifests.
+        pub manifest_rebuilds: usize = 2 => min(1);
+        /// Maximum concurrent manifest builds for data added by URL, at its first full read (see `[locations]`).
+        pub manifest_learns: usize = 8, key "concurrent_manifest_builds", was "manifest_learns" => min(1);
+        /// Maximum running, queued or recently failed manifest builds (503).
+        pub manifest_rebuild_queue: usize = 64 => min(1);
+        /// Delay before retrying a failed manifest build. Meanwhile its requests get 503.
+        pub manifest_rebuild_pause: Duration = Duration::from_secs(60),
+            key "manifest_retry_delay", was "manifest_rebuild_pause", with "values::duration";
+    }
 }
 
 impl CacheConfig {
@@ -142,47 +134,6 @@ impl CacheConfig {
             residency_interval: self.residency_interval,
             unpooled_size: self.unpooled_memory,
             unpooled_wait: self.unpooled_wait,
-        }
-    }
-}
-
-impl Default for CacheConfig {
-    fn default() -> Self {
-        Self {
-            enabled: true,
-            api: true,
-            legacy_api: false,
-            accounts: 1024,
-            accounts_interval: Duration::from_secs(60),
-            explained_downloads: 4096,
-            queue: 1024,
-            prefetch_attempts: 3,
-            size: 20 << 30,
-            pinned_size: 10 << 30,
-            keep_free: 1 << 30,
-            sendfile: true,
-            memory: 512 << 20,
-            large_image_size: 256 << 20,
-            warm_uploads: false,
-            max_fills: 16,
-            fill_timeout: Duration::from_secs(120),
-            outage_pause: Duration::from_secs(5),
-            peer_timeout: Duration::from_secs(1),
-            holdings_interval: Duration::from_secs(10),
-            audit_interval: Duration::from_secs(600),
-            audit_rate: 64 << 20,
-            cold_audit_interval: Duration::from_hours(30 * 24),
-            residency_interval: Duration::from_millis(100),
-            read_ahead: 8,
-            unpooled_memory: 64 << 20,
-            unpooled_wait: Duration::from_secs(5),
-            compressed_memory: 64 << 20,
-            delta_index_memory: 64 << 20,
-            manifest_memory: 64 << 20,
-            manifest_rebuilds: 2,
-            manifest_learns: 8,
-            manifest_rebuild_queue: 64,
-            manifest_rebuild_pause: Duration::from_secs(60),
         }
     }
 }

@@ -3,48 +3,45 @@
 use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::values;
-use serde::{Deserialize, Serialize};
 
-/// The `[cluster]` section of the configuration: how this node joins and reaches the other nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ClusterConfig {
-    /// The address of the cluster listener. Empty means that the node runs alone.
-    pub listen: String,
-    /// The `host:port` at which peers reach this node. Empty means `listen`.
-    pub advertise: String,
-    /// The initial members of a new cluster, as `name@address`. Used only at the first start.
-    pub bootstrap: Vec<String>,
-    /// The number of nodes that keep each image of a file store whose directory is per node, unless a placement rule
-    /// for that store selects the image. 0 means 2, or 1 in a cluster that was upgraded from a version without this
-    /// key.
-    pub copies: usize,
-    /// The number of copies that must be durable before an image becomes active. 0 means 2, or fewer if fewer copies
-    /// are required or the cluster has only one node.
-    pub min_copies: usize,
-    /// Maximum number of messages queued for one peer.
-    pub queue: usize,
-    /// Maximum size of a message, in bytes.
-    #[serde(with = "values::size")]
-    pub max_message: usize,
-    /// Rate limit for sending a registry snapshot, in bytes per second.
-    #[serde(with = "values::size")]
-    pub snapshot_rate: u64,
-    /// Maximum number of concurrent requests to one peer. Each of these kinds has its own limit: reads of data that
-    /// this node lacks, forwarded client requests, registry snapshots, and reads that one node does for the whole
-    /// cluster.
-    pub requests: usize,
-    /// Timeout for a peer to connect, complete the handshake or accept sent data.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
-    /// The lifetime of the certificate that this node issues to itself from the cluster's CA.
-    #[serde(with = "values::duration")]
-    pub certificate_lifetime: Duration,
-    /// The lifetime of the join tokens that are made on this node.
-    #[serde(with = "values::duration")]
-    pub token_lifetime: Duration,
-    /// The operator's own certificates for mutual TLS between the nodes.
-    pub tls: ClusterTls,
+glimpse_text::section! {
+    /// The `[cluster]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct ClusterConfig {
+        /// IP address and port for traffic between nodes. If empty, no node can join.
+        pub listen: String => common;
+        /// The "host:port" at which other nodes reach this one. Empty means `listen`.
+        pub advertise: String => common;
+        /// All initial members, as "name@host:port", for the first start only. All need the same list and release, and
+        /// return 503 until a quorum runs. If empty, others use `glimpse cluster join`.
+        pub bootstrap: Vec<String>;
+        /// Nodes that keep each image of a per-node file store, unless a placement rule for that store applies. 0 means
+        /// 2, or 1 in a cluster older than this key. Keep equal on all nodes. See docs/copies.md.
+        pub copies: usize = 0 => common;
+        /// Durable copies required to acknowledge an upload (503). 0 means 2, or 1 with a single copy or node.
+        pub min_copies: usize = 0;
+        /// Maximum messages queued per peer. Others are dropped and resent.
+        pub queue: usize = 4096 => min(1);
+        /// Maximum size of one message.
+        pub max_message: usize = 64 << 20, with "values::size" => min_size(16 << 20);
+        /// Bytes per second for sending a registry snapshot to a lagging node.
+        pub snapshot_rate: u64 = 200 << 20, with "values::size" => min_size(1 << 20);
+        /// Maximum concurrent requests per peer and kind: missing data, forwarded client requests, registry snapshots,
+        /// and reads for the whole cluster.
+        pub requests: usize = 32 => min(1);
+        /// Time for a peer to connect, handshake or accept data before it counts as down.
+        pub timeout: Duration = Duration::from_secs(5), with "values::duration";
+        /// Lifetime of the node's self-issued certificate after `glimpse cluster init`. It is renewed halfway.
+        pub certificate_lifetime: Duration = Duration::from_secs(90 * 24 * 3600), with "values::duration"
+            => require(is_valid_lifetime, "must be from 2s to 3650d");
+        /// Lifetime of join tokens made on this node.
+        pub token_lifetime: Duration = Duration::from_secs(3600), with "values::duration"
+            => require(is_valid_lifetime, "must be from 2s to 3650d");
+        /// Your own certificates for mutual TLS, instead of `glimpse cluster init`. Set all keys or none. `cert` needs
+        /// `node.name` as a DNS name, and `ca` must sign nothing else. Changed files apply to new connections. See
+        /// docs/cluster.md.
+        pub tls: ClusterTls => table;
+    }
 }
 
 impl ClusterConfig {
@@ -64,36 +61,17 @@ impl ClusterTls {
     }
 }
 
-impl Default for ClusterConfig {
-    fn default() -> Self {
-        Self {
-            listen: String::new(),
-            advertise: String::new(),
-            bootstrap: Vec::new(),
-            copies: 0,
-            min_copies: 0,
-            queue: 4096,
-            max_message: 64 << 20,
-            snapshot_rate: 200 << 20,
-            requests: 32,
-            timeout: Duration::from_secs(5),
-            certificate_lifetime: Duration::from_secs(90 * 24 * 3600),
-            token_lifetime: Duration::from_secs(3600),
-            tls: ClusterTls::default(),
-        }
+glimpse_text::section! {
+    /// The `[cluster.tls]` or `[edge.site.tls]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct ClusterTls {
+        /// Certificate chain (PEM file).
+        pub cert: PathBuf;
+        /// Private key (PEM file).
+        pub key: PathBuf;
+        /// CA of the peers (PEM file).
+        pub ca: PathBuf;
     }
-}
-
-/// `[cluster] tls`: the files for mutual TLS between peers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ClusterTls {
-    /// PEM file of the certificate chain.
-    pub cert: PathBuf,
-    /// PEM file of the private key.
-    pub key: PathBuf,
-    /// PEM file of the CA that signs the peers' certificates.
-    pub ca: PathBuf,
 }
 
 /// Parses `name@host:port` into the name and the address.
@@ -102,4 +80,10 @@ pub fn parse(entry: &str) -> Option<(&str, &str)> {
     let (host, port) = address.rsplit_once(':')?;
     let whole = !name.is_empty() && !host.is_empty();
     (whole && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
+}
+
+/// Returns true if a certificate or a token can have this lifetime. Their expiry is in whole seconds, and a certificate
+/// is renewed after half of its lifetime.
+pub(super) fn is_valid_lifetime(lifetime: &Duration) -> bool {
+    (Duration::from_secs(2)..=Duration::from_hours(3650 * 24)).contains(lifetime)
 }

@@ -7,71 +7,65 @@ use glimpse_tls::Trust;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
+use super::cluster::is_valid_lifetime;
 use crate::{ClusterTls, NbdConfig, NbdLimits, NovaConfig, Window};
 
-/// The `[edge]` section of the configuration: how the node acts as an edge, a caching proxy for an upstream Image API.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EdgeConfig {
-    /// The URL of the upstream Image API. Empty means that the node is not an edge.
-    pub upstream: String,
-    /// Further URLs of the same upstream, in failover order.
-    pub fallbacks: Vec<String>,
-    /// PEM file of the CAs trusted for the upstream. `None` uses the system's CAs.
-    #[serde(with = "values::optional_path")]
-    pub ca_file: Option<PathBuf>,
-    /// Use HTTP/2 with prior knowledge. Otherwise it is used only if negotiated through TLS.
-    pub http2_only: bool,
-    /// Origins that the upstream may redirect to.
-    pub allowed_redirects: Vec<String>,
-    /// How often this edge checks the health of each upstream address and of a few edges in `edge.site.peers`.
-    #[serde(with = "values::duration")]
-    pub health_interval: Duration,
-    /// How long an upstream address or a peer edge may stay silent before it is considered down.
-    #[serde(with = "values::duration")]
-    pub health_timeout: Duration,
-    /// Timeout for the upstream to start a response, and for any pause within the response.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "response_timeout", alias = "answer_timeout")]
-    pub answer_timeout: Duration,
-    /// How long the edge caches the upstream's decision that a caller may download an image.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "authorization_ttl", alias = "right_ttl")]
-    pub right_ttl: Duration,
-    /// How long a cached download authorization stays valid while the upstream is unreachable. 0 means no longer than
-    /// `authorization_ttl`.
-    #[serde(with = "values::duration_or_zero")]
-    pub offline_grace: Duration,
-    /// Maximum number of cached authorizations, each for one caller and one image.
-    #[serde(rename = "max_authorizations", alias = "max_rights")]
-    pub max_rights: usize,
-    /// Maximum number of images that the edge keeps track of.
-    pub max_images: usize,
-    /// How to handle data whose hash has not been verified yet.
-    pub unverified: Unverified,
-    /// How long an image is refused after its data failed hash verification. The time doubles with each failure.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "mismatch_backoff", alias = "mismatch_pause")]
-    pub mismatch_pause: Duration,
-    /// A Unix socket on which the API is also served.
-    #[serde(with = "values::optional_path")]
-    pub socket: Option<PathBuf>,
-    /// The file mode of `socket` and of the NBD sockets. `None` restricts them to the node's user.
-    #[serde(with = "values::file_mode")]
-    pub socket_mode: Option<u32>,
-    /// The `[[edge.nbd]]` sections of the configuration: the listeners that export images as network block devices.
-    pub nbd: Vec<NbdConfig>,
-    /// The `[edge.nbd_limits]` section of the configuration: limits on network block device (NBD) clients.
-    pub nbd_limits: NbdLimits,
-    /// The `[edge.nova]` section of the configuration: which images an edge puts into Nova's image cache.
-    pub nova: NovaConfig,
-    /// The `[edge.link]` section of the configuration: how an edge uses the network link to its upstream.
-    pub link: LinkConfig,
-    /// The `[edge.site]` section of the configuration: how the edges of one site reach each other.
-    pub site: EdgeSiteConfig,
-    /// The `[edge.boot_sets]` section of the configuration: how an edge learns which chunks machines read while
-    /// booting.
-    pub boot_sets: BootSetsConfig,
+glimpse_text::section! {
+    /// The `[edge]` section of the configuration.
+    pub struct EdgeConfig {
+        /// URL of the upstream Image API, with any path prefix. Setting it makes this node an edge.
+        pub upstream: String => common;
+        /// Further URLs of the same upstream, in failover order.
+        pub fallbacks: Vec<String>;
+        /// Trusted CAs (PEM file). Empty uses the system's.
+        pub ca_file: Option<PathBuf>, with "values::optional_path" => common;
+        /// Use HTTP/2 with prior knowledge, not only when TLS negotiates it.
+        pub http2_only: bool = false;
+        /// Origins that the upstream may redirect to, such as `https://cdn.example.org`. Others give 502.
+        pub allowed_redirects: Vec<String> => edge_reloads;
+        /// How often each upstream address and a few peer edges are health-checked.
+        pub health_interval: Duration = Duration::from_secs(2), with "values::duration";
+        /// Silence after which an upstream address or peer is down. With all addresses down, the edge is offline.
+        pub health_timeout: Duration = Duration::from_secs(5), with "values::duration";
+        /// Timeout for a reachable upstream's response, and for each further byte.
+        pub answer_timeout: Duration = Duration::from_secs(120),
+            key "response_timeout", was "answer_timeout", with "values::duration";
+        /// How long a download authorization is cached, which delays deletions, deactivations and token revocations. A
+        /// Glimpse upstream reports image changes within a second.
+        pub right_ttl: Duration = Duration::from_secs(30),
+            key "authorization_ttl", was "right_ttl", with "values::duration" => common, edge_reloads;
+        /// Lifetime of a cached authorization while the edge is offline. "0s" means `authorization_ttl`.
+        pub offline_grace: Duration = Duration::from_secs(3600), with "values::duration_or_zero"
+            => common, edge_reloads;
+        /// Maximum cached authorizations, one per caller and image. Projects with the most lose their oldest first.
+        pub max_rights: usize = 65_536, key "max_authorizations", was "max_rights";
+        /// Maximum tracked images. The least recently used are evicted.
+        pub max_images: usize = 4096;
+        /// Until the hash of an image without a manifest is verified, "hold" serves nothing; "serve" marks data as
+        /// unverified and withholds a full download's last chunk.
+        pub unverified: Unverified = Unverified::Serve => edge_reloads;
+        /// How long an image is refused after a hash mismatch, doubling each time.
+        pub mismatch_pause: Duration = Duration::from_secs(30),
+            key "mismatch_backoff", was "mismatch_pause", with "values::duration" => edge_reloads;
+        /// Unix socket that also serves the API, without TLS.
+        pub socket: Option<PathBuf>, with "values::optional_path";
+        /// Octal mode of `socket` and the NBD sockets. Empty admits only the node's user.
+        pub socket_mode: Option<u32> = Some(0o660), with "values::file_mode";
+        /// Listeners that export images as read-only block devices. Anyone who can connect reads what the listener's
+        /// login can. See docs/edge.md.
+        pub nbd: Vec<NbdConfig> => list;
+        /// Limits for each `[[edge.nbd]]` listener.
+        pub nbd_limits: NbdLimits => table;
+        /// Fill the image cache of this host's nova-compute. Setting `credentials`, `nova_config`, `instances_path` or
+        /// a rule turns this on. See docs/nova.md.
+        pub nova: NovaConfig => table;
+        /// The network link to the upstream.
+        pub link: LinkConfig => table;
+        /// One cache shared by the edges of a site.
+        pub site: EdgeSiteConfig => table;
+        /// The chunks that machines read while booting, pinned within `cache.pinned_size`.
+        pub boot_sets: BootSetsConfig => table;
+    }
 }
 
 /// Whether an edge serves an image's data before it has verified the image's hash (`edge.unverified`).
@@ -84,127 +78,59 @@ pub enum Unverified {
     Hold,
 }
 
-/// The `[edge.link]` section of the configuration: how an edge uses the network link to its upstream.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LinkConfig {
-    /// Rate limit for data from the upstream, in bytes per second. 0 means unlimited.
-    #[serde(with = "values::size")]
-    pub rate: u64,
-    /// The periods, as a cron expression, during which the limit `rate` applies.
-    pub rate_window: Window,
-    /// When images may be prefetched.
-    pub prefetch_window: Window,
-    /// Maximum number of chunks in flight from the upstream.
-    pub max_parallel: usize,
-    /// Fetch a rebuilt image as block deltas against an older image in the cache.
-    pub delta: bool,
-    /// Target time for fetching one chunk from the upstream. While chunks take longer, fewer are fetched in parallel.
-    #[serde(with = "values::duration")]
-    pub target_delay: Duration,
-    /// How long a running download waits for the upstream to become reachable again.
-    #[serde(with = "values::duration_or_zero")]
-    #[serde(rename = "retry_timeout", alias = "patience")]
-    pub patience: Duration,
+glimpse_text::section! {
+    /// The `[edge.link]` section of the configuration.
+    pub struct LinkConfig {
+        /// Maximum bytes per second from the upstream. 0 means unlimited.
+        pub rate: u64 = 0, with "values::size" => common, edge_reloads;
+        /// When `rate` applies (cron, UTC), such as `* 7-18 * * MON-FRI`. Empty means always.
+        pub rate_window: Window => edge_reloads;
+        /// When `glimpse edge prefetch` may use the link (cron, UTC). Empty means always.
+        pub prefetch_window: Window => edge_reloads;
+        /// Maximum chunks in flight from the upstream.
+        pub max_parallel: usize = 16;
+        /// Fetch rebuilt images from a Glimpse upstream as block deltas against cached ones.
+        pub delta: bool = true;
+        /// Chunk latency above which concurrency is reduced, so that boot reads do not queue.
+        pub target_delay: Duration = Duration::from_millis(400), with "values::duration" => edge_reloads;
+        /// How long a running transfer waits for a failed link.
+        pub patience: Duration = Duration::from_secs(30),
+            key "retry_timeout", was "patience", with "values::duration_or_zero" => edge_reloads;
+    }
 }
 
-/// The `[edge.site]` section of the configuration: how the edges of one site reach each other.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EdgeSiteConfig {
-    /// The address at which the site's other edges reach this one. Empty means that the edge runs alone.
-    pub listen: String,
-    /// The site's edges, as `host:port`. A host name stands for all of its addresses.
-    pub peers: Vec<String>,
-    /// The DNS name in the certificates of all edges of the site.
-    pub name: String,
-    /// The lifetime of the TLS certificates that this edge issues to itself, if `tls.cert` is an intermediate CA.
-    #[serde(with = "values::duration")]
-    pub certificate_lifetime: Duration,
-    /// This edge's certificate and key, and the site's CA.
-    pub tls: ClusterTls,
+glimpse_text::section! {
+    /// The `[edge.site]` section of the configuration.
+    pub struct EdgeSiteConfig {
+        /// IP address and port for the site's other edges. If empty, the edge runs alone.
+        pub listen: String;
+        /// The site's edges, optionally including this one, as "host:port". A name stands for all its addresses.
+        pub peers: Vec<String> => edge_reloads;
+        /// DNS name in all the site's certificates.
+        pub name: String = "edge.site".to_owned();
+        /// Lifetime of self-issued certificates, if `tls.cert` is a CA from `glimpse edge up`. They are renewed
+        /// halfway.
+        pub certificate_lifetime: Duration = Duration::from_secs(90 * 24 * 3600), with "values::duration"
+            => require(is_valid_lifetime, "must be from 2s to 3650d");
+        /// Mutual TLS between edges. Any certificate holder can read the site's whole cache.
+        pub tls: ClusterTls => table;
+    }
 }
 
-/// The `[edge.boot_sets]` section of the configuration: how an edge learns which chunks machines read while booting.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BootSetsConfig {
-    /// After a client reads an image's first byte, its reads are recorded for this long to learn the image's boot set
-    /// (the chunks that a machine reads while booting). 0 disables the recording.
-    #[serde(with = "values::duration_or_zero")]
-    pub window: Duration,
-    /// Maximum number of booting clients whose reads are recorded at the same time. One project may use at most half.
-    pub max_boots: usize,
+glimpse_text::section! {
+    /// The `[edge.boot_sets]` section of the configuration.
+    pub struct BootSetsConfig {
+        /// How long after reading an image's first byte a client's small ranges count as a boot. "0s" disables it.
+        pub window: Duration = Duration::from_secs(120), with "values::duration_or_zero" => edge_reloads;
+        /// Maximum boots recorded concurrently. One project gets at most half.
+        pub max_boots: usize = 1024 => edge_reloads;
+    }
 }
 
 impl EdgeConfig {
     /// Whether this node is an edge.
     pub fn is_on(&self) -> bool {
         !self.upstream.is_empty()
-    }
-}
-
-impl Default for EdgeConfig {
-    fn default() -> Self {
-        Self {
-            upstream: String::new(),
-            fallbacks: Vec::new(),
-            ca_file: None,
-            http2_only: false,
-            allowed_redirects: Vec::new(),
-            health_interval: Duration::from_secs(2),
-            health_timeout: Duration::from_secs(5),
-            answer_timeout: Duration::from_secs(120),
-            right_ttl: Duration::from_secs(30),
-            offline_grace: Duration::from_secs(3600),
-            max_rights: 65_536,
-            max_images: 4096,
-            unverified: Unverified::Serve,
-            mismatch_pause: Duration::from_secs(30),
-            socket: None,
-            socket_mode: Some(0o660),
-            nbd: Vec::new(),
-            nbd_limits: NbdLimits::default(),
-            nova: NovaConfig::default(),
-            link: LinkConfig::default(),
-            site: EdgeSiteConfig::default(),
-            boot_sets: BootSetsConfig::default(),
-        }
-    }
-}
-
-impl Default for LinkConfig {
-    fn default() -> Self {
-        Self {
-            rate: 0,
-            rate_window: Window::default(),
-            prefetch_window: Window::default(),
-            max_parallel: 16,
-            delta: true,
-            target_delay: Duration::from_millis(400),
-            patience: Duration::from_secs(30),
-        }
-    }
-}
-
-impl Default for EdgeSiteConfig {
-    fn default() -> Self {
-        Self {
-            listen: String::new(),
-            peers: Vec::new(),
-            name: "edge.site".to_owned(),
-            certificate_lifetime: Duration::from_secs(90 * 24 * 3600),
-            tls: ClusterTls::default(),
-        }
-    }
-}
-
-impl Default for BootSetsConfig {
-    fn default() -> Self {
-        Self {
-            window: Duration::from_secs(120),
-            max_boots: 1024,
-        }
     }
 }
 

@@ -9,7 +9,6 @@ use glimpse_host::{
     qemu_img::QemuImg,
     values::{self, strings},
 };
-use serde::{Deserialize, Serialize};
 
 use crate::sections::uri_filter::UriFilter;
 
@@ -32,68 +31,58 @@ pub(crate) const PLUGINS: [&str; 4] = [
     "image_decompression",
 ];
 
-/// The `[import]` section of the configuration: the methods and plugins of image import.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ImportConfig {
-    /// The enabled import methods.
-    pub methods: Vec<String>,
-    /// The plugins to run, in order.
-    pub plugins: Vec<String>,
-    /// The directory for staged data. If empty in the file, it defaults to `staging` under the data directory.
-    pub staging_dir: PathBuf,
-    /// Maximum total size of staged data, in bytes.
-    #[serde(with = "values::size")]
-    pub staging_size: u64,
-    /// Maximum number of import tasks that run concurrently.
-    pub concurrent_jobs: usize,
-    /// Maximum number of running and queued import tasks.
-    pub max_jobs: usize,
-    /// Maximum number of stores that one import writes to concurrently. A copy between stores always writes to one at a
-    /// time.
-    pub max_parallel_stores: usize,
-    /// How often a running task reports its progress.
-    #[serde(with = "values::duration")]
-    pub progress_interval: Duration,
-    /// How long a task may show no activity before another import can take over its image.
-    #[serde(with = "values::duration")]
-    pub lock_timeout: Duration,
-    /// How long a task's record is kept after the task ends.
-    #[serde(with = "values::duration")]
-    pub task_time_to_live: Duration,
-    /// The longest time that an import waits when its source responds with `Retry-After`.
-    #[serde(with = "values::duration")]
-    pub max_retry_after: Duration,
-    /// The `[import.inject]` section of the configuration: the plugin that adds properties to imported images.
-    pub inject: InjectConfig,
-    /// The `[import.decompression]` section of the configuration: the plugin that decompresses imported data.
-    pub decompression: DecompressionConfig,
-    /// The `[import.conversion]` section of the configuration: the plugin that converts imported images to another disk
-    /// format.
-    pub conversion: ConversionConfig,
-    /// The `[import.glance_download]` section of the configuration: the method that imports images from another Image
-    /// API.
-    pub glance_download: GlanceDownloadConfig,
-    /// Restricts the URLs that imports may fetch from.
-    pub uri_filter: UriFilter,
+glimpse_text::section! {
+    /// The `[import]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct ImportConfig {
+        /// Enabled methods. Adding "glance-download" requires `auth.mode` "keystone".
+        pub methods: Vec<String> = strings(&["glance-direct", "web-download", "copy-image"]) => common;
+        /// Plugins to run in order, except for copy-image: `no_op`, `inject_image_metadata`, `image_decompression`,
+        /// `image_conversion`.
+        pub plugins: Vec<String> => common;
+        /// This node's own directory for staged data. Empty means `staging` in `node.data_dir`.
+        pub staging_dir: PathBuf => common;
+        /// Maximum staged data (413). One project gets three quarters.
+        pub staging_size: u64 = 100 << 30, with "values::size" => common, min_size(1 << 20);
+        /// Maximum running imports. Others wait.
+        pub concurrent_jobs: usize = 4 => min(1);
+        /// Maximum running and queued imports (503). One project gets half of what the others leave.
+        pub max_jobs: usize = 1024 => min(1);
+        /// Stores that one import writes to concurrently. Copies between stores use one.
+        pub max_parallel_stores: usize = 1 => min(1);
+        /// How often a running import reports its progress.
+        pub progress_interval: Duration = Duration::from_secs(15), with "values::duration";
+        /// Inactivity after which another import can take over the image; doubled if the import never started.
+        pub lock_timeout: Duration = Duration::from_secs(3600), with "values::duration";
+        /// How long a finished import's task is kept.
+        pub task_time_to_live: Duration = Duration::from_secs(48 * 3600), with "values::duration";
+        /// Cap on an import's wait for the Retry-After of a 429 or 503.
+        pub max_retry_after: Duration = Duration::from_secs(300), with "values::duration";
+        /// The `inject_image_metadata` plugin.
+        pub inject: InjectConfig => table;
+        /// The `image_decompression` plugin, required for disks in gzip, xz, zstd, bzip2, or alone in zip or tar. The
+        /// result counts against `limits.image_size_cap` and `import.staging_size`.
+        pub decompression: DecompressionConfig => table;
+        /// The `image_conversion` plugin.
+        pub conversion: ConversionConfig => table;
+        /// Imports from another region, with the caller's token and catalog. The URL and port must pass
+        /// `[import.uri_filter]`.
+        pub glance_download: GlanceDownloadConfig => table;
+        /// URLs that imports, locations and http stores may fetch. A non-empty allow list overrides its deny list.
+        /// Loopback and link-local addresses need `allowed_hosts`. This machine's other addresses are reachable unless
+        /// in `disallowed_hosts`.
+        pub uri_filter: UriFilter => table;
+    }
 }
 
-/// `[import.inject]`: settings of the `inject_image_metadata` plugin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct InjectConfig {
-    /// The properties to inject, as `name=value`.
-    pub properties: Vec<String>,
-    /// Nothing is injected if the caller has one of these roles.
-    pub ignore_user_roles: Vec<String>,
-}
-
-impl Default for InjectConfig {
-    fn default() -> Self {
-        Self {
-            properties: Vec::new(),
-            ignore_user_roles: strings(&["admin"]),
-        }
+glimpse_text::section! {
+    /// The `[import.inject]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct InjectConfig {
+        /// Properties to add, as "name=value".
+        pub properties: Vec<String>;
+        /// Roles whose imports get no properties.
+        pub ignore_user_roles: Vec<String> = strings(&["admin"]);
     }
 }
 
@@ -108,59 +97,42 @@ impl InjectConfig {
     }
 }
 
-/// `[import.glance_download]`: settings for importing images from other regions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct GlanceDownloadConfig {
-    /// Name prefixes of the properties that are copied from the source image.
-    pub extra_properties: Vec<String>,
-}
-
-impl Default for GlanceDownloadConfig {
-    fn default() -> Self {
-        Self {
-            extra_properties: strings(&["hw_", "trait:", "os_distro", "os_secure_boot", "os_type"]),
-        }
+glimpse_text::section! {
+    /// The `[import.glance_download]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct GlanceDownloadConfig {
+        /// Name prefixes of the properties to copy. Formats are always copied.
+        pub extra_properties: Vec<String> = strings(&["hw_", "trait:", "os_distro", "os_secure_boot", "os_type"]);
     }
 }
 
-/// `[import.decompression]`: settings of the `image_decompression` plugin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DecompressionConfig {
-    /// Maximum ratio of decompressed to compressed size, enforced beyond the first 64 MiB. 0 means unlimited.
-    pub max_ratio: u64,
-    /// Timeout for one decompression.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
-}
-
-impl Default for DecompressionConfig {
-    fn default() -> Self {
-        Self {
-            max_ratio: 1100,
-            timeout: Duration::from_secs(3600),
-        }
+glimpse_text::section! {
+    /// The `[import.decompression]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct DecompressionConfig {
+        /// Maximum compression ratio beyond the first 64MiB, also for Content-Encoding as it arrives. Nearly empty
+        /// disks in xz, zstd or bzip2 can exceed the default. 0 means unlimited.
+        pub max_ratio: u64 = 1100;
+        /// Timeout for one decompression.
+        pub timeout: Duration = Duration::from_secs(3600), with "values::duration";
     }
 }
 
-/// `[import.conversion]`: settings of the `image_conversion` plugin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ConversionConfig {
-    /// The target format: `raw`, `qcow2` or `vmdk`.
-    pub output_format: String,
-    /// The name or path of the `qemu-img` program.
-    pub program: String,
-    /// CPU time limit for one conversion.
-    #[serde(with = "values::duration")]
-    pub cpu_time: Duration,
-    /// Address space limit for one conversion, in bytes.
-    #[serde(with = "values::size")]
-    pub memory: u64,
-    /// Timeout for one conversion.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
+glimpse_text::section! {
+    /// The `[import.conversion]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct ConversionConfig {
+        /// Target format: "raw", "qcow2" or "vmdk".
+        pub output_format: String = "raw".to_owned();
+        /// Name or path of the qemu-img program.
+        pub program: String = "qemu-img".to_owned();
+        /// CPU time limit for one conversion.
+        pub cpu_time: Duration = Duration::from_secs(3600), with "values::duration";
+        /// Address space limit for one conversion.
+        pub memory: u64 = 2 << 30, with "values::size";
+        /// Time after which a conversion is killed.
+        pub timeout: Duration = Duration::from_secs(3 * 3600), with "values::duration";
+    }
 }
 
 impl ConversionConfig {
@@ -172,41 +144,6 @@ impl ConversionConfig {
             memory: self.memory,
             timeout: self.timeout,
             folder,
-        }
-    }
-}
-
-impl Default for ConversionConfig {
-    fn default() -> Self {
-        Self {
-            output_format: "raw".to_owned(),
-            program: "qemu-img".to_owned(),
-            cpu_time: Duration::from_secs(3600),
-            memory: 2 << 30,
-            timeout: Duration::from_secs(3 * 3600),
-        }
-    }
-}
-
-impl Default for ImportConfig {
-    fn default() -> Self {
-        Self {
-            methods: strings(&["glance-direct", "web-download", "copy-image"]),
-            plugins: Vec::new(),
-            staging_dir: PathBuf::new(),
-            staging_size: 100 << 30,
-            concurrent_jobs: 4,
-            max_jobs: 1024,
-            max_parallel_stores: 1,
-            progress_interval: Duration::from_secs(15),
-            lock_timeout: Duration::from_secs(3600),
-            task_time_to_live: Duration::from_secs(48 * 3600),
-            max_retry_after: Duration::from_secs(300),
-            inject: InjectConfig::default(),
-            decompression: DecompressionConfig::default(),
-            conversion: ConversionConfig::default(),
-            glance_download: GlanceDownloadConfig::default(),
-            uri_filter: UriFilter::default(),
         }
     }
 }

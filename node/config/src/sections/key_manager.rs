@@ -3,57 +3,34 @@
 use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::values;
-use serde::{Deserialize, Serialize};
 
-/// The `[key_manager]` section of the configuration: how to reach Barbican, the key manager.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct KeyManagerConfig {
-    /// Barbican's base URL; `/v1` is appended if missing. If empty, the URL comes from the service catalog of the
-    /// caller's token.
-    pub endpoint: String,
-    /// The catalog interface to use: `public`, `internal` or `admin`.
-    pub interface: String,
-    /// The catalog region to use. Empty means any region.
-    pub region_name: String,
-    /// PEM file of the CAs that sign Barbican's certificate. `None` uses the system's CAs.
-    #[serde(with = "values::optional_path")]
-    pub cafile: Option<PathBuf>,
-    /// Skip verification of Barbican's TLS certificate.
-    pub insecure: bool,
-    /// Timeout for connecting to Barbican.
-    #[serde(with = "values::duration")]
-    pub http_connect_timeout: Duration,
-    /// Total timeout for a call, including queueing and retries. When it expires, the request fails with 503.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
-    /// Number of retries after a connection failure or a 502, 503 or 504 response.
-    pub http_request_max_retries: u32,
-    /// Maximum number of concurrent calls to Barbican.
-    pub concurrent_calls: usize,
-    /// Maximum size of a response, which holds a certificate, in bytes.
-    #[serde(with = "values::size")]
-    #[serde(rename = "max_response_size", alias = "answer_size")]
-    pub answer_size: usize,
-    /// Use the `[auth.keystone]` account to delete the encryption key of a deleted image if the token of the user who
-    /// deleted the image is lost or has expired. This is done only if that user could have deleted the key.
-    pub use_service_account: bool,
-}
-
-impl Default for KeyManagerConfig {
-    fn default() -> Self {
-        Self {
-            endpoint: String::new(),
-            interface: "public".to_owned(),
-            region_name: String::new(),
-            cafile: None,
-            insecure: false,
-            http_connect_timeout: Duration::from_secs(5),
-            timeout: Duration::from_secs(10),
-            http_request_max_retries: 2,
-            concurrent_calls: 16,
-            answer_size: 64 << 10,
-            use_service_account: false,
-        }
+glimpse_text::section! {
+    /// The `[key_manager]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct KeyManagerConfig {
+        /// Base URL; /v1 is optional. Empty uses the caller's catalog, which requires `auth.mode` "keystone".
+        pub endpoint: String;
+        /// Catalog interface: "public", "internal" or "admin".
+        pub interface: String = "public".to_owned();
+        /// Catalog region. Empty means any.
+        pub region_name: String;
+        /// Trusted CAs (PEM file). Empty uses the system's.
+        pub cafile: Option<PathBuf>, with "values::optional_path";
+        /// Skip certificate verification.
+        pub insecure: bool = false;
+        /// Connection timeout.
+        pub http_connect_timeout: Duration = Duration::from_secs(5), with "values::duration";
+        /// Timeout per call, including queueing and retries (503).
+        pub timeout: Duration = Duration::from_secs(10), with "values::duration";
+        /// Retries after a connection failure, 502, 503 or 504.
+        pub http_request_max_retries: u32 = 2;
+        /// Maximum concurrent calls to Barbican.
+        pub concurrent_calls: usize = 16 => min(1);
+        /// Maximum size of a response (one certificate).
+        pub answer_size: usize = 64 << 10, key "max_response_size", was "answer_size", with "values::size"
+            => min_size(4 << 10);
+        /// Delete an image's key as the `[auth.keystone]` account if the caller could have, but their token is lost or
+        /// expired. docs/workers.md lists the required permissions.
+        pub use_service_account: bool = false;
     }
 }

@@ -4,209 +4,128 @@ use std::time::Duration;
 
 use glimpse_host::values;
 use glimpse_protocol::{attribute, list_query::PageLimits};
-use serde::{Deserialize, Serialize};
 
 use crate::LimitsKeystoneConfig;
 
-/// `[limits]`. A quota of `None` means unlimited.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Limits {
-    /// Maximum size of an image, in bytes.
-    #[serde(with = "values::size")]
-    pub image_size_cap: u64,
-    /// Maximum number of members per image.
-    #[serde(with = "values::quota")]
-    pub image_member_quota: Option<u64>,
-    /// Maximum number of custom properties per image.
-    #[serde(with = "values::quota")]
-    pub image_property_quota: Option<u64>,
-    /// Maximum size of one custom property's value, in bytes.
-    #[serde(rename = "image_property_size", with = "values::size")]
-    pub image_property_bytes: usize,
-    /// Maximum total size of an image's custom properties, names and values, in bytes.
-    #[serde(rename = "image_properties_size", with = "values::size")]
-    pub image_properties_bytes: usize,
-    /// Maximum number of tags per image.
-    #[serde(with = "values::quota")]
-    pub image_tag_quota: Option<u64>,
-    /// Maximum number of locations per image.
-    #[serde(with = "values::quota")]
-    pub image_location_quota: Option<u64>,
-    /// Storage quota per owner, in bytes. `None` means unlimited.
-    #[serde(with = "values::size_or_off")]
-    pub user_storage_quota: Option<u64>,
-    /// Use Keystone's unified limits for projects instead of `user_storage_quota`.
-    pub unified: bool,
-    /// How long unified limits are cached.
-    #[serde(with = "values::duration_or_zero")]
-    pub unified_cache_time: Duration,
-    /// The `[limits.keystone]` section of the configuration: per-project quotas that are read from Keystone.
-    pub keystone: LimitsKeystoneConfig,
-    /// Maximum number of images that a project may create per minute. 0 means unlimited.
-    pub create_rate: u32,
-    /// Number of images that a previously idle project may create in a burst before `create_rate` applies.
-    pub create_burst: u32,
-    /// Maximum number of metadata definition namespaces.
-    pub metadef_namespaces: u64,
-    /// Maximum number of resource types for metadata definitions.
-    pub metadef_resource_types: u64,
-    /// Maximum number of definitions per namespace.
-    pub metadef_definitions: u64,
-    /// Maximum total size of a namespace's definitions, names and bodies, in bytes.
-    #[serde(with = "values::size")]
-    pub metadef_namespace_size: u64,
-    /// Maximum number of items per page.
-    pub api_limit_max: usize,
-    /// Number of items per page if the request has no `limit=`.
-    pub limit_param_default: usize,
-    /// Size in bytes after which a page of images ends early, with a link to the next page.
-    #[serde(rename = "page_size", with = "values::size")]
-    pub page_bytes: usize,
-    /// Maximum length of a client-supplied request ID.
-    pub max_request_id_length: usize,
-    /// Maximum size of a JSON request body, in bytes.
-    #[serde(rename = "json_body", with = "values::size")]
-    pub json_body_bytes: usize,
-    /// Timeout for receiving a complete JSON request body.
-    #[serde(with = "values::duration")]
-    pub json_timeout: Duration,
-    /// Bytes of memory for all JSON request bodies being received and all JSON responses that clients have not read
-    /// yet. Small bodies and responses are not counted.
-    #[serde(with = "values::size")]
-    pub json_memory: usize,
-    /// Maximum number of concurrent image list requests that sort, or that filter by a number or a time.
-    pub concurrent_pages: usize,
-    /// How long a list request may wait for one of the `concurrent_pages` permits, and how long a PATCH may wait for
-    /// other changes to the same image.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "queue_timeout", alias = "turn_timeout")]
-    pub turn_timeout: Duration,
-    /// Maximum age of the metadata that is served to a caller who sends `Cache-Control: max-stale`. 0 disables stale
-    /// responses.
-    #[serde(with = "values::duration_or_zero")]
-    pub max_staleness: Duration,
-    /// Maximum number of concurrent uploads.
-    pub concurrent_uploads: usize,
-    /// Maximum number of concurrent uploads per project. With 0, only the overall limit applies.
-    pub concurrent_uploads_per_project: usize,
-    /// Maximum number of concurrent downloads.
-    pub concurrent_downloads: usize,
-    /// Maximum number of concurrent downloads per project. With 0, only the overall limit applies.
-    pub concurrent_downloads_per_project: usize,
-    /// New downloads are rejected while tasks have to wait longer than this for a CPU. 0 disables the check.
-    #[serde(with = "values::duration_or_zero")]
-    #[serde(rename = "max_scheduling_delay", alias = "max_lateness")]
-    pub max_lateness: Duration,
-    /// An upload that sends no data for this long is aborted.
-    #[serde(with = "values::duration")]
-    pub upload_idle_timeout: Duration,
-    /// Minimum upload rate in bytes per second, averaged over `upload_idle_timeout`. 0 means no minimum.
-    #[serde(with = "values::size")]
-    pub upload_min_rate: u64,
-    /// Maximum number of bytes per upload that are buffered between the client and the store.
-    #[serde(with = "values::size")]
-    pub upload_window: usize,
-    /// Maximum number of bytes of a rejected upload that are read and discarded, so that the client sees the response.
-    #[serde(with = "values::size")]
-    pub upload_drain_size: u64,
-    /// Maximum time spent on reading and discarding a rejected upload.
-    #[serde(with = "values::duration")]
-    pub upload_drain_timeout: Duration,
-    /// Duration of the registry lease that marks an upload as still running. The node renews it every third of this
-    /// time.
-    #[serde(with = "values::duration")]
-    pub upload_lease: Duration,
-    /// The increment, in bytes, in which an upload of unknown size reserves quota.
-    #[serde(with = "values::size")]
-    pub reserve_step: u64,
-    /// Maximum number of open resumable uploads.
-    pub resumable_uploads: usize,
-    /// How long an inactive resumable upload is kept before its data is deleted.
-    #[serde(with = "values::duration")]
-    pub resumable_max_age: Duration,
-    /// Minimum size of each part of a resumable upload except the last, in bytes.
-    #[serde(with = "values::size")]
-    pub resumable_min_append: u64,
-    /// Maximum size of one request of a resumable upload, in bytes.
-    #[serde(with = "values::size")]
-    pub resumable_max_append: u64,
-    /// Maximum number of API connections. Further connections get 503.
-    pub connections: usize,
-    /// Maximum number of connections per client address (per /64 for IPv6). Further connections get 503. 0 disables
-    /// this limit.
-    pub connections_per_peer: usize,
-    /// Maximum size of the request line and headers, in bytes. Larger requests get 431.
-    #[serde(rename = "header_size", with = "values::size")]
-    pub header_bytes: usize,
-    /// Timeout for receiving complete request headers. It also closes connections that are idle between requests.
-    #[serde(with = "values::duration")]
-    pub header_timeout: Duration,
-    /// A client that reads none of its response for this long is disconnected.
-    #[serde(with = "values::duration")]
-    pub slow_client_timeout: Duration,
-    /// How long running transfers have to finish at shutdown.
-    #[serde(with = "values::duration")]
-    pub drain_timeout: Duration,
-    /// How long idle connections stay open at shutdown for one last request.
-    #[serde(with = "values::duration")]
-    pub idle_grace: Duration,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            image_size_cap: 1 << 40,
-            image_member_quota: Some(128),
-            image_property_quota: Some(128),
-            image_property_bytes: 65_535,
-            image_properties_bytes: 1 << 20,
-            image_tag_quota: Some(128),
-            image_location_quota: Some(10),
-            user_storage_quota: None,
-            unified: false,
-            unified_cache_time: Duration::from_secs(60),
-            keystone: LimitsKeystoneConfig::default(),
-            create_rate: 0,
-            create_burst: 100,
-            metadef_namespaces: 1000,
-            metadef_resource_types: 1000,
-            metadef_definitions: 1000,
-            metadef_namespace_size: 1 << 20,
-            api_limit_max: 1000,
-            limit_param_default: 25,
-            page_bytes: 4 << 20,
-            max_request_id_length: 64,
-            json_body_bytes: 1 << 20,
-            json_timeout: Duration::from_secs(30),
-            json_memory: 256 << 20,
-            concurrent_pages: 8,
-            turn_timeout: Duration::from_secs(5),
-            max_staleness: Duration::from_secs(600),
-            concurrent_uploads: 64,
-            concurrent_uploads_per_project: 32,
-            concurrent_downloads: 1024,
-            concurrent_downloads_per_project: 512,
-            max_lateness: Duration::from_secs(1),
-            upload_idle_timeout: Duration::from_secs(60),
-            upload_min_rate: 1 << 10,
-            upload_window: DEFAULT_UPLOAD_WINDOW,
-            upload_drain_size: 1 << 40,
-            upload_drain_timeout: Duration::from_secs(3600),
-            upload_lease: Duration::from_secs(300),
-            reserve_step: 64 << 20,
-            resumable_uploads: 1024,
-            resumable_max_age: Duration::from_secs(24 * 3600),
-            resumable_min_append: 0,
-            resumable_max_append: 1 << 40,
-            connections: 4096,
-            connections_per_peer: 2048,
-            header_bytes: 32 << 10,
-            header_timeout: Duration::from_secs(15),
-            slow_client_timeout: Duration::from_secs(60),
-            drain_timeout: Duration::from_secs(30),
-            idle_grace: Duration::from_secs(1),
-        }
+glimpse_text::section! {
+    /// The `[limits]` section of the configuration. A quota of `None` means unlimited.
+    pub struct Limits {
+        /// Maximum size of an image (413).
+        pub image_size_cap: u64 = 1 << 40, with "values::size" => common, node_reloads, min_size(1);
+        /// Maximum members per image (413). -1 means unlimited.
+        pub image_member_quota: Option<u64> = Some(128), with "values::quota" => node_reloads;
+        /// Maximum custom properties per image (413). -1 means unlimited.
+        pub image_property_quota: Option<u64> = Some(128), with "values::quota" => node_reloads;
+        /// Maximum size of one custom property's value (413).
+        pub image_property_bytes: usize = 65_535, key "image_property_size", with "values::size"
+            => node_reloads, min_size(1 << 10);
+        /// Maximum total size of an image's custom property names and values (413).
+        pub image_properties_bytes: usize = 1 << 20, key "image_properties_size", with "values::size"
+            => node_reloads, min_size(1 << 10);
+        /// Maximum tags per image (413). -1 means unlimited.
+        pub image_tag_quota: Option<u64> = Some(128), with "values::quota" => node_reloads;
+        /// Maximum locations per image (413). -1 means unlimited.
+        pub image_location_quota: Option<u64> = Some(10), with "values::quota";
+        /// Maximum total size of one owner's images (413). 0 means unlimited.
+        pub user_storage_quota: Option<u64>, with "values::size_or_off" => common, node_reloads;
+        /// Replace `user_storage_quota` with Keystone's `image_size_total`, `image_stage_total`, `image_count_total`
+        /// and `image_count_uploading`; unregistered limits are 0. The account (`[limits.keystone]`) needs
+        /// system-scoped `reader`.
+        pub unified: bool = false => common;
+        /// How long unified limits are cached.
+        pub unified_cache_time: Duration = Duration::from_secs(60), with "values::duration_or_zero";
+        /// The account for unified limits in any `auth.mode`, like Glance's `[oslo_limit]`. Timeouts, retries and
+        /// `service_type` come from `[auth.keystone]`. See docs/auth.md.
+        pub keystone: LimitsKeystoneConfig => table;
+        /// Images that a project may create per minute (429 with Retry-After). Admins and the role `service` are
+        /// exempt. 0 means unlimited, as in Glance.
+        pub create_rate: u32 = 0 => node_reloads;
+        /// Images that an idle project may create before `create_rate` applies.
+        pub create_burst: u32 = 100 => node_reloads, min(1);
+        /// Maximum metadata definition namespaces (413).
+        pub metadef_namespaces: u64 = 1000;
+        /// Maximum metadata definition resource types, including unassociated ones (413).
+        pub metadef_resource_types: u64 = 1000;
+        /// Maximum properties, objects, tags and resource type associations per namespace (413).
+        pub metadef_definitions: u64 = 1000;
+        /// Maximum total size of a namespace's definition names and bodies (413).
+        pub metadef_namespace_size: u64 = 1 << 20, with "values::size";
+        /// Maximum images per page.
+        pub api_limit_max: usize = 1000 => node_reloads, min(1);
+        /// Images per page if the request has no `limit`.
+        pub limit_param_default: usize = 25 => node_reloads, min(1);
+        /// Size at which a page of images ends early, linking to the next.
+        pub page_bytes: usize = 4 << 20, key "page_size", with "values::size"
+            => node_reloads, edge_reloads, min_size(1 << 10);
+        /// Maximum length of a client-supplied request ID (431).
+        pub max_request_id_length: usize = 64 => node_reloads, edge_reloads, min(1);
+        /// Maximum size of a JSON request body (413).
+        pub json_body_bytes: usize = 1 << 20, key "json_body", with "values::size"
+            => node_reloads, edge_reloads, min_size(1 << 10);
+        /// Timeout for receiving a JSON body (408, and the connection closes).
+        pub json_timeout: Duration = Duration::from_secs(30), with "values::duration" => node_reloads;
+        /// Memory for all incoming JSON bodies and unread responses above 64KiB (503).
+        pub json_memory: usize = 256 << 20, with "values::size";
+        /// Maximum concurrent listings that sort, or that filter by number or time. Others wait.
+        pub concurrent_pages: usize = 8 => min(1);
+        /// How long a listing waits for `concurrent_pages`, or a PATCH for other changes to its image (503).
+        pub turn_timeout: Duration = Duration::from_secs(5),
+            key "queue_timeout", was "turn_timeout", with "values::duration" => node_reloads;
+        /// Cap on `Cache-Control: max-stale=SECONDS`, which reads local data even without quorum. Deactivations,
+        /// deletions and revoked access can go unseen this long. "0s" disables it.
+        pub max_staleness: Duration = Duration::from_secs(600), with "values::duration_or_zero" => node_reloads;
+        /// Maximum concurrent uploads (503).
+        pub concurrent_uploads: usize = 64 => common, min(1);
+        /// Maximum concurrent uploads per project (503). Ignored if 0 or with `auth.mode` "none".
+        pub concurrent_uploads_per_project: usize = 32;
+        /// Maximum concurrent downloads (503).
+        pub concurrent_downloads: usize = 1024 => common, min(1);
+        /// Maximum concurrent downloads per project (503). Ignored if 0 or on a node with `auth.mode` "none". An edge
+        /// counts per caller if the project is unknown.
+        pub concurrent_downloads_per_project: usize = 512;
+        /// While work waits longer for a CPU, new downloads get 503, except ranges up to 256KiB. "0s" disables it.
+        pub max_lateness: Duration = Duration::from_secs(1),
+            key "max_scheduling_delay", was "max_lateness", with "values::duration_or_zero"
+            => node_reloads, edge_reloads;
+        /// Silence after which an upload is aborted.
+        pub upload_idle_timeout: Duration = Duration::from_secs(60), with "values::duration" => node_reloads;
+        /// Minimum bytes per second over each `upload_idle_timeout` spent waiting for the client (408). 0 disables it.
+        pub upload_min_rate: u64 = 1 << 10, with "values::size" => node_reloads;
+        /// Maximum data buffered in memory per upload.
+        pub upload_window: usize = DEFAULT_UPLOAD_WINDOW, with "values::size" => min_size(256 << 10);
+        /// How much of a rejected upload is discarded before closing, so that the client sees the response.
+        pub upload_drain_size: u64 = 1 << 40, with "values::size" => node_reloads, edge_reloads;
+        /// Maximum time for discarding a rejected upload. Five seconds below `upload_min_rate` end it sooner.
+        pub upload_drain_timeout: Duration = Duration::from_secs(3600), with "values::duration"
+            => node_reloads, edge_reloads;
+        /// An upload counts as dead after this long without renewal, which is due every third of it.
+        pub upload_lease: Duration = Duration::from_secs(300), with "values::duration";
+        /// Step in which an upload of unknown size reserves quota; at most a sixteenth of what remains.
+        pub reserve_step: u64 = 64 << 20, with "values::size" => node_reloads, min_size(1 << 20);
+        /// Maximum open resumable (Upload-Complete) uploads (503). Parts are kept in `import.staging_dir`.
+        pub resumable_uploads: usize = 1024 => node_reloads, min(1);
+        /// Inactivity after which a resumable upload is deleted and its image returns to `queued`.
+        pub resumable_max_age: Duration = Duration::from_secs(24 * 3600), with "values::duration" => node_reloads;
+        /// Minimum size of each part of a resumable upload except the last.
+        pub resumable_min_append: u64 = 0, with "values::size" => node_reloads;
+        /// Maximum size of one request of a resumable upload (413).
+        pub resumable_max_append: u64 = 1 << 40, with "values::size" => node_reloads;
+        /// Maximum concurrent API connections (503).
+        pub connections: usize = 4096 => common, min(1);
+        /// Maximum connections per client address or IPv6 /64 (503). Disable with 0 behind a single proxy.
+        pub connections_per_peer: usize = 2048 => common;
+        /// Maximum size of the request line and headers (431).
+        // The minimum is hyper's smallest buffer.
+        pub header_bytes: usize = 32 << 10, key "header_size", with "values::size" => min_size(8 << 10);
+        /// Time for complete request headers; also closes idle connections. After repeated shows or ranges, it restarts
+        /// once when a request begins.
+        pub header_timeout: Duration = Duration::from_secs(15), with "values::duration";
+        /// A client that reads nothing for this long is disconnected.
+        pub slow_client_timeout: Duration = Duration::from_secs(60), with "values::duration";
+        /// How long running requests have to finish at shutdown.
+        pub drain_timeout: Duration = Duration::from_secs(30), with "values::duration";
+        /// How long idle connections accept one last request, possibly in transit, at shutdown.
+        pub idle_grace: Duration = Duration::from_secs(1), with "values::duration";
     }
 }
 

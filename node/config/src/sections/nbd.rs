@@ -4,61 +4,46 @@
 use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::values;
-use serde::{Deserialize, Serialize};
 
 use crate::cloud::{self, Cloud};
 
-/// An `[[edge.nbd]]` listener.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct NbdConfig {
-    /// The IP address and port to listen on, as an alternative to `socket`.
-    pub listen: String,
-    /// The Unix socket to listen on, as an alternative to `listen`.
-    #[serde(with = "values::optional_path")]
-    pub socket: Option<PathBuf>,
-    /// Allow `listen` to be a non-loopback address.
-    pub allow_insecure: bool,
-    /// The ID of the only image to export. If empty, any image that the credentials can read is exported.
-    pub image: String,
-    /// A credentials file in `clouds.yaml` format. `None` if the upstream needs no login.
-    #[serde(with = "values::optional_path")]
-    pub credentials: Option<PathBuf>,
-    /// The name of the cloud in the credentials file.
-    pub cloud: String,
+glimpse_text::section! {
+    /// One `[[edge.nbd]]` entry of the configuration.
+    #[serde(deny_unknown_fields)]
+    pub struct NbdConfig {
+        /// IP address and port, such as "127.0.0.1:10809", instead of `socket`.
+        pub listen: String;
+        /// Unix socket to listen on, instead of `listen`.
+        pub socket: Option<PathBuf>, with "values::optional_path";
+        /// Allow `listen` to be a non-loopback address.
+        pub allow_insecure: bool = false;
+        /// ID of the only image to export. Empty exports all readable images by ID.
+        pub image: String;
+        /// File in clouds.yaml format. Empty means no login.
+        pub credentials: Option<PathBuf>, with "values::optional_path";
+        /// Name of the cloud in `credentials`.
+        pub cloud: String;
+    }
 }
 
-/// The `[edge.nbd_limits]` section of the configuration: limits on network block device (NBD) clients.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NbdLimits {
-    /// Maximum number of connections per listener.
-    pub connections: usize,
-    /// Maximum number of chunks that one connection's unfinished reads may hold. Further reads wait.
-    pub in_flight: usize,
-    /// Timeout for a client to select its export.
-    #[serde(with = "values::duration")]
-    pub handshake_timeout: Duration,
-    /// Minimum time between two Keystone logins by one NBD listener.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "min_login_interval", alias = "login_pause")]
-    pub login_pause: Duration,
+glimpse_text::section! {
+    /// The `[edge.nbd_limits]` section of the configuration.
+    pub struct NbdLimits {
+        /// Maximum concurrent connections. Others are closed.
+        pub connections: usize = 256 => min(1);
+        /// Maximum chunks held by one connection's requests, at least one each. Further requests wait.
+        pub in_flight: usize = 32 => min(1);
+        /// Time for a client to select an export.
+        pub handshake_timeout: Duration = Duration::from_secs(30), with "values::duration";
+        /// Minimum time between logins, which repeat when the upstream rejects the token.
+        pub login_pause: Duration = Duration::from_secs(1),
+            key "min_login_interval", was "login_pause", with "values::duration";
+    }
 }
 
 impl NbdConfig {
     /// Returns the listener's login settings. The file is read on every call, so that secrets can be rotated.
     pub fn cloud(&self) -> Result<Cloud, String> {
         cloud::in_file(self.credentials.as_deref(), &self.cloud)
-    }
-}
-
-impl Default for NbdLimits {
-    fn default() -> Self {
-        Self {
-            connections: 256,
-            in_flight: 32,
-            handshake_timeout: Duration::from_secs(30),
-            login_pause: Duration::from_secs(1),
-        }
     }
 }

@@ -5,43 +5,35 @@ use std::path::PathBuf;
 use glimpse_host::{data_dir::Identity, values};
 use serde::{Deserialize, Serialize};
 
-/// The `[node]` section of the configuration: the node's name and data directory.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NodeConfig {
-    /// The node's name, which must be unique in the cluster.
-    pub name: String,
-    /// The failure domain of the node, such as its rack. Copies of an image go to different zones where possible.
-    pub zone: String,
-    /// The directory that holds the registry, the replicated log, the disk cache and the default file store.
-    pub data_dir: PathBuf,
-    /// Bytes that uploads to a `file` store leave free on the file system of `data_dir`, so that the replicated log can
-    /// still be written.
-    #[serde(with = "values::size")]
-    pub keep_free: u64,
-}
-
-impl Default for NodeConfig {
-    fn default() -> Self {
-        Self {
-            name: "node-1".to_owned(),
-            zone: String::new(),
-            data_dir: PathBuf::from("./glimpse-data"),
-            keep_free: 256 << 20,
-        }
+glimpse_text::section! {
+    /// The `[node]` section of the configuration.
+    pub struct NodeConfig {
+        /// Unique name of this node in the cluster.
+        pub name: String = "node-1".to_owned() => common;
+        /// Failure domain, such as a rack. Copies of an image go to different zones where possible. Empty is a zone of
+        /// its own.
+        pub zone: String => common;
+        /// Directory for the registry, Raft log, disk cache and default file store. A packaged edge uses
+        /// /var/lib/glimpse-edge/glimpse-data.
+        pub data_dir: PathBuf = PathBuf::from("./glimpse-data") => common, example("/var/lib/glimpse/glimpse-data");
+        /// Space kept free for the Raft log on the file system of `data_dir`. Uploads to stores there get 413 rather
+        /// than use it. 0 disables it.
+        pub keep_free: u64 = 256 << 20, with "values::size";
     }
 }
 
-/// The `[admin]` section of the configuration: the listener for metrics, health and status.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AdminConfig {
-    /// The address that serves metrics, health and status. Empty disables the listener.
-    pub listen: String,
-    /// Maximum number of connections to the admin listener.
-    pub connections: usize,
-    /// Whether a `POST` needs the token in the data directory.
-    pub auth: AdminAuth,
+glimpse_text::section! {
+    /// The `[admin]` section of the configuration.
+    pub struct AdminConfig {
+        /// IP address and port for /metrics, /live, /ready, /status and /workers, readable without a token. Empty
+        /// disables it.
+        pub listen: String = "127.0.0.1:9295".to_owned() => common;
+        /// Maximum concurrent connections.
+        pub connections: usize = 64 => min(1);
+        /// Whether a POST needs the data directory's ADMIN_TOKEN: "token", "none", or "auto" (yes, unless an earlier
+        /// version created the directory). See docs/admin-token.md.
+        pub auth: AdminAuth = AdminAuth::Auto;
+    }
 }
 
 /// The values of `admin.auth`.
@@ -64,16 +56,6 @@ impl AdminConfig {
             AdminAuth::Auto => identity.requires_admin_token,
             AdminAuth::Token => true,
             AdminAuth::None => false,
-        }
-    }
-}
-
-impl Default for AdminConfig {
-    fn default() -> Self {
-        Self {
-            listen: "127.0.0.1:9295".to_owned(),
-            connections: 64,
-            auth: AdminAuth::Auto,
         }
     }
 }

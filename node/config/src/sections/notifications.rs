@@ -10,51 +10,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::UriFilter;
 
-/// The `[notifications]` section of the configuration.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NotificationsConfig {
-    /// The `publisher_id` of every message.
-    pub publisher_id: String,
-    /// The event types and groups that are not sent.
-    pub disabled: Vec<String>,
-    /// Maximum number of undelivered events. Beyond it, the oldest are dropped.
-    /// This and `max_backlog_size` apply separately to downloads and to all other events.
-    pub max_backlog: u64,
-    /// Maximum total size of the undelivered events, in bytes. Beyond it, the oldest are dropped.
-    #[serde(with = "values::size")]
-    pub max_backlog_size: u64,
-    /// Maximum number of events that the worker reads and sends in one step.
-    pub batch: usize,
-    /// Timeout for connecting, for each reply of a broker and for a webhook's response.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
-    /// Maximum delay before a failed delivery is retried.
-    #[serde(with = "values::duration")]
-    pub max_backoff: Duration,
-    /// The message broker.
-    pub amqp: AmqpConfig,
-    /// Restricts the URLs and addresses of webhooks. It is separate from `[import.uri_filter]`, so that allowing an
-    /// internal receiver does not let users fetch from it.
-    pub uri_filter: UriFilter,
-    /// The HTTP receivers.
-    pub webhooks: Vec<WebhookConfig>,
-}
-
-impl Default for NotificationsConfig {
-    fn default() -> Self {
-        Self {
-            publisher_id: "image.localhost".to_owned(),
-            disabled: Vec::new(),
-            max_backlog: 100_000,
-            max_backlog_size: 256 << 20,
-            batch: 256,
-            timeout: Duration::from_secs(10),
-            max_backoff: Duration::from_secs(30),
-            amqp: AmqpConfig::default(),
-            uri_filter: UriFilter::default(),
-            webhooks: Vec::new(),
-        }
+glimpse_text::section! {
+    /// The `[notifications]` section of the configuration.
+    pub struct NotificationsConfig {
+        /// The `publisher_id` of every message.
+        pub publisher_id: String = "image.localhost".to_owned()
+            => require(|id| (1..=255).contains(&id.len()), "must be 1 to 255 bytes");
+        /// Event types or groups not to send, such as "image.send" or "task".
+        pub disabled: Vec<String>;
+        /// Maximum undelivered events, separately for downloads and all others. The oldest are dropped and counted.
+        pub max_backlog: u64 = 100_000 => min(1);
+        /// Like `max_backlog`, for their total size.
+        pub max_backlog_size: u64 = 256 << 20, with "values::size" => min_size(1 << 20);
+        /// Maximum events sent per step.
+        pub batch: usize = 256 => require(|events| (1..=4096).contains(events), "must be from 1 to 4096");
+        /// Timeout for connecting, and for each broker or webhook reply.
+        pub timeout: Duration = Duration::from_secs(10), with "values::duration";
+        /// Maximum delay between delivery attempts, starting from `workers.first_backoff`.
+        pub max_backoff: Duration = Duration::from_secs(30), with "values::duration";
+        /// RabbitMQ, with the messages, exchange and queues of oslo.messaging.
+        pub amqp: AmqpConfig => table;
+        /// Allowed webhook URLs, by the rules of `[import.uri_filter]`, but without letting users fetch from them.
+        pub uri_filter: UriFilter => table;
+        /// HTTP receivers of events, at most 16. Each request is signed.
+        pub webhooks: Vec<WebhookConfig> => list;
     }
 }
 
@@ -72,75 +51,45 @@ impl NotificationsConfig {
     }
 }
 
-/// `[notifications.amqp]`: the RabbitMQ brokers, and the exchange and queues on them.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AmqpConfig {
-    /// The brokers, in oslo.messaging's format. If it is empty, no broker is used.
-    pub transport_url: Secret,
-    /// File that holds `transport_url`.
-    #[serde(with = "values::optional_path")]
-    pub transport_url_file: Option<PathBuf>,
-    /// The message format.
-    pub driver: AmqpDriver,
-    /// Each event is published once per topic, with the routing key `TOPIC.PRIORITY`.
-    pub topics: Vec<String>,
-    /// The name of the topic exchange.
-    pub exchange: String,
-    /// Declare the exchange and the queues as durable.
-    pub durable_queues: bool,
-    /// Declare the exchange and the queues with `auto-delete`.
-    pub auto_delete: bool,
-    /// Declare the queues with `x-ha-policy`.
-    pub ha_queues: bool,
-    /// Declare quorum queues, which are always durable.
-    pub quorum_queues: bool,
-    /// The `x-delivery-limit` of quorum queues, or 0 for none.
-    pub quorum_delivery_limit: u32,
-    /// The `x-max-in-memory-length` of quorum queues, or 0 for none.
-    pub quorum_max_memory_length: u32,
-    /// The `x-max-in-memory-bytes` of quorum queues, or 0 for none.
-    pub quorum_max_memory_bytes: u64,
-    /// The heartbeat timeout to ask the broker for. If it is 0, the broker chooses.
-    #[serde(with = "values::duration_or_zero")]
-    pub heartbeat_timeout: Duration,
-    /// Connect over TLS.
-    pub tls: bool,
-    /// PEM file of the CAs that sign the brokers' certificates. `None` uses the system's CAs.
-    #[serde(with = "values::optional_path")]
-    pub ca_file: Option<PathBuf>,
-    /// PEM file of the client certificate.
-    #[serde(with = "values::optional_path")]
-    pub cert_file: Option<PathBuf>,
-    /// PEM file of the client certificate's key. `None` if the key is in `cert_file`.
-    #[serde(with = "values::optional_path")]
-    pub key_file: Option<PathBuf>,
-    /// Accept any certificate from a broker.
-    pub insecure: bool,
-}
-
-impl Default for AmqpConfig {
-    fn default() -> Self {
-        Self {
-            transport_url: Secret::default(),
-            transport_url_file: None,
-            driver: AmqpDriver::MessagingV2,
-            topics: values::strings(&["notifications"]),
-            exchange: "glance".to_owned(),
-            durable_queues: false,
-            auto_delete: false,
-            ha_queues: false,
-            quorum_queues: false,
-            quorum_delivery_limit: 0,
-            quorum_max_memory_length: 0,
-            quorum_max_memory_bytes: 0,
-            heartbeat_timeout: Duration::from_secs(60),
-            tls: false,
-            ca_file: None,
-            cert_file: None,
-            key_file: None,
-            insecure: false,
-        }
+glimpse_text::section! {
+    /// The `[notifications.amqp]` section of the configuration.
+    pub struct AmqpConfig {
+        /// The brokers, such as `rabbit://user:password@mq1:5672,user:password@mq2:5672/vhost`. Empty disables it.
+        pub transport_url: Secret;
+        /// File with the brokers' `rabbit://` URL, instead of `transport_url`.
+        pub transport_url_file: Option<PathBuf>, with "values::optional_path" => common;
+        /// "messagingv2" wraps each message in oslo.messaging's envelope, and "messaging" does not.
+        pub driver: AmqpDriver = AmqpDriver::MessagingV2;
+        /// Each event is published once per topic, with the routing key TOPIC.info or TOPIC.error.
+        pub topics: Vec<String> = values::strings(&["notifications"]);
+        /// Name of the topic exchange.
+        pub exchange: String = "glance".to_owned();
+        /// Declare a durable exchange and queues, so that messages survive broker restarts.
+        pub durable_queues: bool = false;
+        /// Declare the exchange and the queues with auto-delete.
+        pub auto_delete: bool = false;
+        /// Declare the queues with `x-ha-policy`.
+        pub ha_queues: bool = false;
+        /// Declare quorum queues, which are durable and replicated.
+        pub quorum_queues: bool = false;
+        /// The `x-delivery-limit` of quorum queues. 0 sets none.
+        pub quorum_delivery_limit: u32 = 0;
+        /// The `x-max-in-memory-length` of quorum queues. 0 sets none.
+        pub quorum_max_memory_length: u32 = 0;
+        /// The `x-max-in-memory-bytes` of quorum queues. 0 sets none.
+        pub quorum_max_memory_bytes: u64 = 0;
+        /// Heartbeat timeout. The broker's applies if shorter, or with "0s".
+        pub heartbeat_timeout: Duration = Duration::from_secs(60), with "values::duration_or_zero";
+        /// Connect over TLS.
+        pub tls: bool = false;
+        /// Trusted CAs (PEM file). Empty uses the system's.
+        pub ca_file: Option<PathBuf>, with "values::optional_path";
+        /// Client certificate (PEM file).
+        pub cert_file: Option<PathBuf>, with "values::optional_path";
+        /// Private key (PEM file). Empty means `cert_file`.
+        pub key_file: Option<PathBuf>, with "values::optional_path";
+        /// Accept any certificate from a broker.
+        pub insecure: bool = false;
     }
 }
 
@@ -175,24 +124,25 @@ pub enum AmqpDriver {
     Messaging,
 }
 
-/// An HTTP receiver of events (a `[[notifications.webhooks]]` entry of the configuration).
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct WebhookConfig {
-    /// The webhook's name. The registry stores the position of the last delivered event under this name.
-    pub name: String,
-    /// The URL that events are posted to. It may contain a token.
-    pub url: Secret,
-    /// The signing secret: `whsec_` followed by a key in Base64.
-    pub secret: Secret,
-    /// File that holds `secret`.
-    #[serde(with = "values::optional_path")]
-    pub secret_file: Option<PathBuf>,
-    /// The event types and groups to send. If empty, all are sent.
-    pub events: Vec<String>,
-    /// PEM file of the CAs that sign the receiver's certificate. `None` uses the system's CAs.
-    #[serde(with = "values::optional_path")]
-    pub ca_file: Option<PathBuf>,
+glimpse_text::section! {
+    /// One `[[notifications.webhooks]]` entry of the configuration.
+    #[derive(PartialEq, Eq)]
+    #[serde(deny_unknown_fields)]
+    pub struct WebhookConfig {
+        /// Name of the webhook in metrics and logs. Changing it discards the webhook's backlog.
+        pub name: String => common, example("billing");
+        /// URL that events are posted to.
+        pub url: Secret => common, example("https://billing.example.org/glimpse");
+        /// Signing secret: "whsec_" followed by 24 to 64 bytes in Base64.
+        pub secret: Secret;
+        /// File with the signing secret ("whsec_..."), instead of `secret`.
+        pub secret_file: Option<PathBuf>, with "values::optional_path"
+            => common, example("/etc/glimpse/billing.secret");
+        /// Event types and groups to send. If empty, all are sent.
+        pub events: Vec<String>;
+        /// Trusted CAs (PEM file). Empty uses the system's.
+        pub ca_file: Option<PathBuf>, with "values::optional_path";
+    }
 }
 
 impl WebhookConfig {

@@ -10,58 +10,55 @@ use crate::{
     nova_settings::NovaSettings,
 };
 
-/// The `[edge.nova]` section of the configuration: which images an edge puts into Nova's image cache.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NovaConfig {
-    /// Nova's `instances_path`. `None` turns the section off.
-    #[serde(with = "values::optional_path")]
-    pub instances_path: Option<PathBuf>,
-    /// The name of Nova's image cache in `instances_path`.
-    pub base_directory: String,
-    /// Nova's `force_raw_images`.
-    pub force_raw_images: bool,
-    /// Nova's configuration file, which supplies the three keys above unless they are set. `None` assumes Nova's
-    /// defaults.
-    #[serde(with = "values::optional_path")]
-    pub nova_config: Option<PathBuf>,
-    /// A credentials file in `clouds.yaml` format. `None` if the upstream needs no login.
-    #[serde(with = "values::optional_path")]
-    pub credentials: Option<PathBuf>,
-    /// The name of the cloud in the credentials file.
-    pub cloud: String,
-    /// How often the edge lists the upstream's images and updates Nova's image cache.
-    #[serde(with = "values::duration")]
-    pub poll_interval: Duration,
-    /// How long after a lazy image's first use the edge starts to fetch the chunks that no guest has asked for.
-    #[serde(with = "values::duration_or_zero")]
-    pub completion_delay: Duration,
-    /// Maximum disk space, in bytes, of all files that the edge makes in `instances_path`.
-    #[serde(with = "values::size")]
-    pub budget: u64,
-    /// The free disk space, in bytes, that the edge leaves in `instances_path`.
-    #[serde(with = "values::size")]
-    pub min_free_space: u64,
-    /// The rules that select images. The first match wins. An empty list means one default rule.
-    pub images: Vec<NovaRule>,
+glimpse_text::section! {
+    /// The `[edge.nova]` section of the configuration.
+    pub struct NovaConfig {
+        /// Overrides Nova's `instances_path` if present. "" turns this section off.
+        pub instances_path: Option<PathBuf>, with "values::optional_path";
+        /// Overrides Nova's `[image_cache] subdirectory_name` if present.
+        pub base_directory: String = "_base".to_owned();
+        /// Overrides Nova's `force_raw_images` if present. If true, `[import.conversion]` makes seeded images raw.
+        pub force_raw_images: bool = true;
+        /// Nova's configuration, read with nova-compute.conf beside it and both `.d` directories. Empty assumes Nova's
+        /// defaults.
+        pub nova_config: Option<PathBuf> = Some("/etc/nova/nova.conf".into()), with "values::optional_path";
+        /// File in clouds.yaml format. Empty means no login.
+        pub credentials: Option<PathBuf>, with "values::optional_path" => common;
+        /// Name of the cloud in `credentials`.
+        pub cloud: String => common;
+        /// How often Nova's cache is updated from the upstream's list. At most "1h".
+        pub poll_interval: Duration = Duration::from_secs(30), with "values::duration";
+        /// Delay from a lazy image's first use until its remaining chunks are fetched, to spare the first boot. At most
+        /// "1h".
+        pub completion_delay: Duration = Duration::from_secs(15), with "values::duration_or_zero";
+        /// Maximum disk space of the edge's files in Nova's `instances_path`.
+        pub budget: u64 = 100 << 30, with "values::size" => common;
+        /// Free space that new images must leave in `instances_path`.
+        pub min_free_space: u64 = 1 << 30, with "values::size";
+        /// The first matching rule applies; other images are left to Nova. Without rules, all public, unsigned images
+        /// are lazy.
+        pub images: Vec<NovaRule> => list;
+    }
 }
 
-/// An `[[edge.nova.images]]` rule, which applies to the images that meet all of its conditions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct NovaRule {
-    /// What the edge does with a matching image.
-    pub mode: NovaMode,
-    /// Matches images by name. `*` stands for any text and `?` for one character.
-    pub name: String,
-    /// Matches images that have all of these tags.
-    pub tags: Vec<String>,
-    /// Matches images that have all of these property values.
-    pub properties: BTreeMap<String, String>,
-    /// Matches images with one of these visibilities.
-    pub visibility: Vec<String>,
-    /// Also match signed images, whose signature Nova then does not verify.
-    pub signed: bool,
+glimpse_text::section! {
+    /// One `[[edge.nova.images]]` entry of the configuration.
+    #[derive(PartialEq, Eq)]
+    #[serde(deny_unknown_fields)]
+    pub struct NovaRule {
+        /// "lazy" fetches data as guests read it, "seed" writes a complete file, "skip" leaves the image to Nova.
+        pub mode: NovaMode = NovaMode::Lazy => common;
+        /// Name pattern: `*` is any text, `?` one character.
+        pub name: String = "*".to_owned() => common;
+        /// Required tags.
+        pub tags: Vec<String>;
+        /// Required property values, such as `{ os_distro = "debian" }`.
+        pub properties: BTreeMap<String, String>;
+        /// Matching visibilities.
+        pub visibility: Vec<String> = vec!["public".to_owned()] => common;
+        /// Also match signed images, which Nova then does not verify. "skip" always matches them.
+        pub signed: bool = false;
+    }
 }
 
 /// How an edge offers an image to Nova.
@@ -127,35 +124,4 @@ impl NovaConfig {
 /// Returns true if `name` is valid for `base_directory`.
 pub(crate) fn is_directory_name(name: &str) -> bool {
     !(name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']))
-}
-
-impl Default for NovaConfig {
-    fn default() -> Self {
-        Self {
-            instances_path: None,
-            base_directory: "_base".to_owned(),
-            force_raw_images: true,
-            nova_config: Some("/etc/nova/nova.conf".into()),
-            credentials: None,
-            cloud: String::new(),
-            poll_interval: Duration::from_secs(30),
-            completion_delay: Duration::from_secs(15),
-            budget: 100 << 30,
-            min_free_space: 1 << 30,
-            images: Vec::new(),
-        }
-    }
-}
-
-impl Default for NovaRule {
-    fn default() -> Self {
-        Self {
-            mode: NovaMode::Lazy,
-            name: "*".to_owned(),
-            tags: Vec::new(),
-            properties: BTreeMap::new(),
-            visibility: vec!["public".to_owned()],
-            signed: false,
-        }
-    }
 }

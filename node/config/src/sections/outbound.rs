@@ -3,71 +3,43 @@
 use std::time::Duration;
 
 use glimpse_host::values::{self, Secret};
-use serde::{Deserialize, Serialize};
 
-/// `[locations]`: settings for image data that is added by URL.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LocationsConfig {
-    /// Read and hash the data that `POST /v2/images/{id}/locations` adds.
-    pub do_secure_hash: bool,
-    /// Number of retries when reading a location's data fails.
-    pub http_retries: u32,
-    /// Maximum number of concurrent tasks that add locations.
-    pub concurrency: usize,
-}
-
-impl Default for LocationsConfig {
-    fn default() -> Self {
-        Self {
-            do_secure_hash: true,
-            http_retries: 3,
-            concurrency: 16,
-        }
+glimpse_text::section! {
+    /// The `[locations]` section of the configuration.
+    pub struct LocationsConfig {
+        /// Read data immediately: before activation to verify a supplied hash, otherwise afterwards. If false, supplied
+        /// hashes are trusted until the first read.
+        pub do_secure_hash: bool = true;
+        /// Retries of a failed read, `cache.manifest_retry_delay` apart. The image then returns to `queued` or stays
+        /// without hashes.
+        pub http_retries: u32 = 3;
+        /// Maximum concurrent tasks that add locations, apart from `import.concurrent_jobs`.
+        pub concurrency: usize = 16 => min(1);
     }
 }
 
-/// `[outbound]`: limits and proxies for fetches from external servers.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct OutboundConfig {
-    /// Timeout for resolving and connecting to a server.
-    #[serde(with = "values::duration")]
-    pub connect_timeout: Duration,
-    /// A fetch that receives no data for this long is aborted.
-    #[serde(with = "values::duration")]
-    pub idle_timeout: Duration,
-    /// Minimum transfer rate in bytes per second, averaged over `idle_timeout`. 0 means no minimum.
-    #[serde(with = "values::size")]
-    pub min_rate: u64,
-    /// Total timeout for one fetch.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
-    /// Maximum number of redirects to follow.
-    pub redirects: u32,
-    /// Maximum number of times that an interrupted fetch is resumed.
-    pub resumes: u32,
-    /// Maximum backoff for a URL whose server responded with `Retry-After`.
-    #[serde(with = "values::duration")]
-    pub max_retry_after: Duration,
-    /// The proxy for `http` URLs, or empty for none. It may contain a password.
-    pub http_proxy: Secret,
-    /// The proxy for `https` URLs, or empty for none. It may contain a password.
-    pub https_proxy: Secret,
-}
-
-impl Default for OutboundConfig {
-    fn default() -> Self {
-        Self {
-            connect_timeout: Duration::from_secs(10),
-            idle_timeout: Duration::from_secs(30),
-            min_rate: 1 << 10,
-            timeout: Duration::from_secs(6 * 3600),
-            redirects: 5,
-            resumes: 5,
-            max_retry_after: Duration::from_secs(5),
-            http_proxy: Secret::default(),
-            https_proxy: Secret::default(),
-        }
+glimpse_text::section! {
+    /// The `[outbound]` section of the configuration.
+    pub struct OutboundConfig {
+        /// Timeout for resolving and connecting.
+        pub connect_timeout: Duration = Duration::from_secs(10), with "values::duration";
+        /// Silence after which a fetch is interrupted.
+        pub idle_timeout: Duration = Duration::from_secs(30), with "values::duration";
+        /// Minimum bytes per second over each `idle_timeout` spent waiting for the server. 0 disables it.
+        pub min_rate: u64 = 1 << 10, with "values::size";
+        /// Total timeout for one fetch.
+        pub timeout: Duration = Duration::from_secs(6 * 3600), with "values::duration";
+        /// Maximum redirects, each checked like the original URL.
+        pub redirects: u32 = 5;
+        /// Maximum resumes of a fetch (for imports, since the last progress). Also limits an import's restarts and
+        /// Retry-After retries.
+        pub resumes: u32 = 5;
+        /// Maximum backoff for a URL after 429 or 503 with Retry-After.
+        pub max_retry_after: Duration = Duration::from_secs(5), with "values::duration";
+        /// Proxy for http URLs, as `http://[user:password@]host:port`. It resolves names, so it must block your
+        /// internal network.
+        pub http_proxy: Secret;
+        /// Like `http_proxy`, for https URLs.
+        pub https_proxy: Secret;
     }
 }

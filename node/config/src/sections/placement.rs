@@ -4,55 +4,34 @@ use std::{collections::BTreeMap, time::Duration};
 
 use glimpse_host::values;
 use glimpse_registry::image::{Image, Timestamp};
-use serde::{Deserialize, Serialize};
 
-/// A placement rule, which applies to the images that meet all of its conditions. Every matching rule applies.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Placement {
-    /// Matches images owned by this project. Empty matches any owner.
-    pub project: String,
-    /// Matches images that have all of these property values.
-    pub properties: BTreeMap<String, String>,
-    /// Matches images with this visibility. Empty matches any.
-    pub visibility: String,
-    /// Matches images of at least this many bytes.
-    #[serde(with = "values::size")]
-    pub min_size: u64,
-    /// Matches images of at most this many bytes. 0 means no limit.
-    #[serde(with = "values::size")]
-    pub max_size: u64,
-    /// Matches images created at least this long ago.
-    #[serde(with = "values::duration_or_zero")]
-    pub min_age: Duration,
-    /// Matches images created at most this long ago. 0 means no limit.
-    #[serde(with = "values::duration_or_zero")]
-    pub max_age: Duration,
-    /// The store that must hold the matching images. May be empty if `sites` is set.
-    pub store: String,
-    /// The number of nodes that must hold a copy. It may exceed 1 only for a `file` store, whose directory is per node.
-    pub copies: usize,
-    /// The nodes that may hold the copies, by `node.name`. Empty means all nodes.
-    pub nodes: Vec<String>,
-    /// The names of the `[[sites]]` that must hold the matching images.
-    pub sites: Vec<String>,
-}
-
-impl Default for Placement {
-    fn default() -> Self {
-        Self {
-            project: String::new(),
-            properties: BTreeMap::new(),
-            visibility: String::new(),
-            min_size: 0,
-            max_size: 0,
-            min_age: Duration::ZERO,
-            max_age: Duration::ZERO,
-            store: String::new(),
-            copies: 1,
-            nodes: Vec::new(),
-            sites: Vec::new(),
-        }
+glimpse_text::section! {
+    /// One `[[placement]]` entry of the configuration.
+    #[derive(PartialEq, Eq)]
+    #[serde(deny_unknown_fields)]
+    pub struct Placement {
+        /// Required owner. Empty matches any.
+        pub project: String;
+        /// Required property values.
+        pub properties: BTreeMap<String, String>;
+        /// Required visibility: "public", "community", "shared" or "private". Empty matches any.
+        pub visibility: String => common;
+        /// Minimum image size.
+        pub min_size: u64 = 0, with "values::size";
+        /// Maximum image size. 0 means unlimited.
+        pub max_size: u64 = 0, with "values::size";
+        /// Minimum time since creation.
+        pub min_age: Duration = Duration::ZERO, with "values::duration_or_zero";
+        /// Maximum time since creation. "0s" means unlimited.
+        pub max_age: Duration = Duration::ZERO, with "values::duration_or_zero";
+        /// Store that must hold the matching images.
+        pub store: String => common, example("local");
+        /// Nodes that must hold a copy, for a per-node file store.
+        pub copies: usize = 1 => common;
+        /// Nodes that may hold copies, by `node.name`. Empty means all.
+        pub nodes: Vec<String>;
+        /// `[[sites]]` that must hold the matching images. Makes `store` optional.
+        pub sites: Vec<String> => common;
     }
 }
 

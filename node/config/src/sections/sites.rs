@@ -4,71 +4,52 @@
 use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::values;
-use serde::{Deserialize, Serialize};
 
 use crate::{
     Window,
     cloud::{self, Cloud},
 };
 
-/// Another site that images are replicated to (a `[[sites]]` entry of the configuration).
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct SiteConfig {
-    /// The site's name. `[[placement]]` rules refer to it, and the registry records the replicated images under it.
-    pub name: String,
-    /// The base URL of the site's Image API. If empty, it comes from the site's cloud settings.
-    pub endpoint: String,
-    /// A file in `clouds.yaml` format with a cloud named after the site. `None` if the site needs no login.
-    #[serde(with = "values::optional_path")]
-    pub credentials: Option<PathBuf>,
-    /// Also replicate the members of shared images.
-    pub members: bool,
-    /// The project that owns the copies. If empty, each copy has the same owner as its original.
-    pub owner: String,
-    /// Treat images that the site already has, with the same ID and data, as if they had been replicated there.
-    pub adopt: bool,
-    /// Set the signature properties after uploading the data, so that the site does not verify them.
-    pub unchecked_signatures: bool,
-    /// Rate limit for sending to the site, in bytes per second. 0 means unlimited.
-    #[serde(with = "values::size")]
-    pub rate: u64,
-    /// When replication to the site may start.
-    pub window: Window,
+glimpse_text::section! {
+    /// One `[[sites]]` entry of the configuration.
+    #[serde(deny_unknown_fields)]
+    pub struct SiteConfig {
+        /// Name under which replicated images are recorded. Never reuse it for another site.
+        pub name: String => common, example("paris");
+        /// URL of the site's Image API. Empty takes it from `credentials`.
+        pub endpoint: String => common, example("https://images.paris.example.org");
+        /// File in clouds.yaml format with a cloud named after the site. Empty means no login.
+        pub credentials: Option<PathBuf>, with "values::optional_path" => common;
+        /// Also replicate the members of shared images.
+        pub members: bool = false;
+        /// Project that owns the copies. Empty keeps the original owner.
+        pub owner: String;
+        /// Treat the site's images with the same ID and data as replicated.
+        pub adopt: bool = false;
+        /// Set signature properties after the upload, so that the site skips verification.
+        pub unchecked_signatures: bool = false;
+        /// Maximum bytes per second to the site. 0 means unlimited.
+        pub rate: u64 = 0, with "values::size";
+        /// When replication to the site may start (cron, UTC). Empty means always.
+        pub window: Window;
+    }
 }
 
-/// The `[workers.site_replicator]` section of the configuration: the worker that replicates images to other sites.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SiteReplicatorConfig {
-    /// How often the worker checks for local changes.
-    #[serde(with = "values::duration")]
-    pub interval: Duration,
-    /// How often the worker checks for changes at each site.
-    #[serde(with = "values::duration")]
-    pub recheck_interval: Duration,
-    /// Maximum number of images that are sent to one site concurrently.
-    #[serde(rename = "concurrency", alias = "at_once")]
-    pub at_once: usize,
-    /// Maximum number of chunks that the worker remembers a site to have, so that it does not send them again.
-    pub known_chunks: usize,
-    /// Minimum size in bytes at which a resumable upload is used.
-    #[serde(with = "values::size")]
-    pub resumable_size: u64,
-    /// Send a rebuilt image as block deltas against an older image that the site has.
-    pub delta: bool,
-}
-
-impl Default for SiteReplicatorConfig {
-    fn default() -> Self {
-        Self {
-            interval: Duration::from_secs(30),
-            recheck_interval: Duration::from_secs(86_400),
-            at_once: 4,
-            known_chunks: 1 << 20,
-            resumable_size: 128 << 20,
-            delta: true,
-        }
+glimpse_text::section! {
+    /// The `[workers.site_replicator]` section of the configuration.
+    pub struct SiteReplicatorConfig {
+        /// How often the worker checks for local changes and retries failures.
+        pub interval: Duration = Duration::from_secs(30), with "values::duration";
+        /// How often, besides at startup, replicated images are checked at their site.
+        pub recheck_interval: Duration = Duration::from_secs(86_400), with "values::duration";
+        /// Maximum concurrent images per site.
+        pub at_once: usize = 4, key "concurrency", was "at_once" => min(1);
+        /// Chunks remembered per site to avoid resending, about 100 bytes each.
+        pub known_chunks: usize = 1 << 20;
+        /// Minimum image size for resumable uploads to a Glimpse site, which then writes the data twice.
+        pub resumable_size: u64 = 128 << 20, with "values::size";
+        /// Send rebuilt images as block deltas against ones that the site has.
+        pub delta: bool = true;
     }
 }
 

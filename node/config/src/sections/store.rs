@@ -9,80 +9,77 @@ use glimpse_host::values;
 use glimpse_store::{Secret, layers::Retry, rbd, remote::Settings, s3, swift};
 use serde::{Deserialize, Serialize};
 
-/// The `[[stores]]` sections of the configuration: the backends that hold image data.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StoreConfig {
-    /// The store's unique name.
-    pub name: String,
-    /// The store type: `file`, `http`, `rbd`, `s3` or `swift`. The last three are called remote stores.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// Shown by `/v2/info/stores`.
-    pub description: String,
-    /// `file`: the store's directory. If empty in the file, it defaults to `images` under the data directory.
-    pub path: PathBuf,
-    /// `file`: several directories, instead of `path`.
-    pub directories: Vec<Directory>,
-    /// Whether this store receives uploads that do not name a store.
-    pub default: bool,
-    /// The store's priority. Stores with a higher weight are tried first.
-    pub weight: i64,
-    /// Which of the store's data goes into the disk cache.
-    pub cache: StoreCache,
-    /// `file`, `rbd`: leave holes for runs of zeros.
-    pub thin_provisioning: bool,
-    /// `file`: a JSON file that describes how other hosts mount the directory. With `None`, locations carry no mount
-    /// information.
-    #[serde(with = "values::optional_path")]
-    pub metadata_file: Option<PathBuf>,
-    /// `file`: the mode of new files. With `None`, the umask applies.
-    #[serde(with = "values::file_mode")]
-    pub file_mode: Option<u32>,
-    /// `file`, `rbd`: maximum number of concurrent blocking calls.
-    pub threads: usize,
-    /// Timeout for a file system call, or for a server that sends nothing. `None` means no timeout for a `file` store,
-    /// and the driver's default for the others.
-    #[serde(with = "values::optional_duration")]
-    pub timeout: Option<Duration>,
-    /// `http`, `s3`, `swift`: skip verification of TLS certificates.
-    pub https_insecure: bool,
-    /// `http`, `s3`, `swift`: PEM file of the trusted CAs. `None` uses the system's CAs.
-    #[serde(with = "values::optional_path")]
-    pub https_ca_certificates_file: Option<PathBuf>,
-    /// `s3`, `swift`: the URL of an HTTP proxy, or empty for none. It may contain a password.
-    pub proxy: Secret,
-    /// Remote stores: number of retries when the server is unavailable.
-    pub retries: u32,
-    /// Remote stores: maximum delay before the first retry. It doubles for each further retry.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "retry_delay", alias = "retry_pause")]
-    pub retry_pause: Duration,
-    /// Remote stores: maximum number of concurrent calls, not counting upload parts.
-    pub concurrent_calls: usize,
-    /// Remote stores: how often the server is health-checked.
-    #[serde(with = "values::duration")]
-    pub probe_interval: Duration,
-    /// Remote stores: if reading a chunk takes longer than this, the node also requests it from the image's next
-    /// location. `None` disables these hedged reads.
-    #[serde(with = "values::optional_duration")]
-    pub hedge_after: Option<Duration>,
-    /// Remote stores: size of an upload part, a segment or a RADOS object, in bytes. `None` uses the driver's default.
-    #[serde(with = "values::size_or_off")]
-    pub part_size: Option<u64>,
-    /// Remote stores: maximum number of parts in flight per upload.
-    pub parallel_parts: usize,
-    /// `s3`, `swift`: bytes of part buffers shared by all uploads, beyond the one part that each upload holds.
-    #[serde(with = "values::size")]
-    pub upload_memory: u64,
-    /// `s3`, `swift`: make the server verify each part against its checksum.
-    pub checksums: bool,
-    /// The `[stores.rbd]` section of the configuration: the settings of a Ceph RBD store.
-    pub rbd: rbd::Config,
-    /// The `[stores.s3]` section of the configuration: the settings of an S3 store.
-    pub s3: s3::Config,
-    /// The `[stores.swift]` section of the configuration: the settings of a Swift store.
-    pub swift: swift::Config,
+glimpse_text::section! {
+    /// One `[[stores]]` entry of the configuration.
+    pub struct StoreConfig {
+        /// Unique name of letters, digits, `-`, `_` and `.`.
+        pub name: String = "local".to_owned() => common;
+        /// "file", "rbd", "s3", "swift", or "http", which only reads locations on external servers.
+        pub kind: String = "file".to_owned(), key "type" => common;
+        /// Description that /v2/info/stores shows.
+        pub description: String;
+        /// file: the directory, created only at the first start. Empty means `images` in `node.data_dir`. One that
+        /// already has files, or replaces a lost one, needs an empty file `.glimpse-store`.
+        pub path: PathBuf => common;
+        /// file: instead of `path`, `[{ path = "/disk1/images", weight = 0 }, ...]`. Each image goes to one with room,
+        /// by highest weight, then most free space. One added later needs an empty file `.glimpse-store`.
+        pub directories: Vec<Directory>;
+        /// Receive uploads that name no store. Exactly one must: a single store, or the one that sets this.
+        pub default: bool = false => common;
+        /// Read priority. The highest is tried first.
+        pub weight: i64 = 0;
+        /// What the disk tier keeps; other data uses the memory tier. "auto": everything, but local files only if
+        /// reread, above `cache.large_image_size`, or when memory is full. "pool": everything, for disks slower than
+        /// the cache's. "none": nothing, leaving only `cache.overflow_memory` while all memory is being sent. "trust":
+        /// nothing, and files are sent unverified, for file systems that verify data.
+        pub cache: StoreCache = StoreCache::Auto;
+        /// file, rbd: leave holes for runs of zeros.
+        pub thin_provisioning: bool = false;
+        /// file: JSON file with the share's `id` and `mountpoint`, or a list of them. Locations include it, so that
+        /// Nova can read from its own mount.
+        pub metadata_file: Option<PathBuf>, with "values::optional_path";
+        /// file: octal mode of new files, such as "0640". Empty uses the umask.
+        pub file_mode: Option<u32>, with "values::file_mode";
+        /// file, rbd: maximum concurrent blocking calls.
+        pub threads: usize = 10 => min(1);
+        /// file: timeout per system call (503); empty means none. Remote: maximum server silence; empty means 30s.
+        pub timeout: Option<Duration>, with "values::optional_duration";
+        /// http, s3, swift: skip certificate verification, with a warning at startup.
+        pub https_insecure: bool = false;
+        /// http, s3, swift: trusted CAs (PEM file). Empty uses the system's.
+        pub https_ca_certificates_file: Option<PathBuf>, with "values::optional_path";
+        /// s3, swift: proxy for all requests and logins, as `http://[user:password@]host:port`. Environment variables
+        /// are ignored.
+        pub proxy: Secret;
+        /// Remote: retries while the server is unavailable, doubled for s3 and swift uploads on 429, 498 or 503. Reads
+        /// resume where they stopped. http: once a read has started, `outbound.resumes` applies instead.
+        pub retries: u32 = Retry::default().retries;
+        /// Remote: maximum delay before the first retry, then doubling.
+        pub retry_pause: Duration = Retry::default().pause,
+            key "retry_delay", was "retry_pause", with "values::duration";
+        /// Remote: maximum concurrent calls, each with a connection, excluding upload parts. Slow clients may hold 16
+        /// on s3 and swift.
+        pub concurrent_calls: usize = 64 => min(1);
+        /// Remote: time between health checks; at most 10s while the server is down and therefore tried last.
+        pub probe_interval: Duration = Duration::from_secs(10), with "values::duration";
+        /// Remote: time after which a chunk is also requested from the next copy. Empty disables it.
+        pub hedge_after: Option<Duration> = Some(Duration::from_secs(2)), with "values::optional_duration";
+        /// s3, swift: upload part size, raised to fit 10,000 parts; 0 means 16MiB. rbd: object size, a power of two; 0
+        /// means 8MiB.
+        pub part_size: Option<u64>, with "values::size_or_off";
+        /// Remote: maximum parts in flight per upload. An rbd part is 4MiB.
+        pub parallel_parts: usize = Settings::default().parallel_parts => min(1);
+        /// s3, swift: shared memory for parts, beyond one per upload. When it is full, uploads send parts singly.
+        pub upload_memory: u64 = Settings::default().upload_memory, with "values::size";
+        /// s3, swift: have the server verify each part's SHA-256 or MD5.
+        pub checksums: bool = Settings::default().checksums;
+        /// A Ceph RBD store.
+        pub rbd: rbd::Config => table;
+        /// An S3 store.
+        pub s3: s3::Config => table;
+        /// A Swift store.
+        pub swift: swift::Config => table;
+    }
 }
 
 /// `[[stores]] cache`: which of a store's data goes into the disk cache. The memory tier receives all of it.
@@ -112,19 +109,19 @@ pub struct Directory {
 impl StoreConfig {
     /// Builds the settings for a remote store's driver. The driver marks each object that it uploads with `owner`.
     pub fn settings(&self, owner: &str) -> Settings {
-        let usual = Settings::default();
-        let usual_part = match self.kind.as_str() {
+        let defaults = Settings::default();
+        let default_part = match self.kind.as_str() {
             "rbd" => rbd::USUAL_OBJECT,
-            _ => usual.part_size,
+            _ => defaults.part_size,
         };
         Settings {
             owner: owner.to_owned(),
-            timeout: self.timeout.unwrap_or(usual.timeout),
+            timeout: self.timeout.unwrap_or(defaults.timeout),
             retry: Retry {
                 retries: self.retries,
                 pause: self.retry_pause,
             },
-            part_size: self.part_size.unwrap_or(usual_part),
+            part_size: self.part_size.unwrap_or(default_part),
             parallel_parts: self.parallel_parts,
             upload_memory: self.upload_memory,
             checksums: self.checksums,
@@ -143,41 +140,5 @@ impl StoreConfig {
         only.into_iter()
             .chain(several.map(|directory| (&*directory.path, directory.weight)))
             .filter(|_| self.kind == "file")
-    }
-}
-
-impl Default for StoreConfig {
-    fn default() -> Self {
-        let usual = Settings::default();
-        Self {
-            name: "local".to_owned(),
-            kind: "file".to_owned(),
-            description: String::new(),
-            path: PathBuf::new(),
-            directories: Vec::new(),
-            default: false,
-            weight: 0,
-            cache: StoreCache::Auto,
-            thin_provisioning: false,
-            metadata_file: None,
-            file_mode: None,
-            threads: 10,
-            timeout: None,
-            https_insecure: false,
-            https_ca_certificates_file: None,
-            proxy: Secret::default(),
-            retries: usual.retry.retries,
-            retry_pause: usual.retry.pause,
-            concurrent_calls: 64,
-            probe_interval: Duration::from_secs(10),
-            hedge_after: Some(Duration::from_secs(2)),
-            part_size: None,
-            parallel_parts: usual.parallel_parts,
-            upload_memory: usual.upload_memory,
-            checksums: usual.checksums,
-            rbd: rbd::Config::default(),
-            s3: s3::Config::default(),
-            swift: swift::Config::default(),
-        }
     }
 }

@@ -4,7 +4,6 @@ use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::values;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use serde::{Deserialize, Serialize};
 
 /// Maximum size of `tracing.headers_file`.
 const MAX_HEADERS_FILE_BYTES: u64 = 16 << 10;
@@ -12,54 +11,33 @@ const MAX_HEADERS_FILE_BYTES: u64 = 16 << 10;
 /// The path at which an OTLP/HTTP collector receives traces.
 const TRACES_PATH: &str = "/v1/traces";
 
-/// The `[tracing]` section of the configuration: OpenTelemetry traces.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct TracingConfig {
-    /// The collector's OTLP/HTTP URL; `/v1/traces` is appended if missing. If empty, tracing is off.
-    pub endpoint: String,
-    /// The share of requests that are traced, from 0 to 1.
-    pub sample_ratio: f64,
-    /// Let the sampled flag of a client's `traceparent` decide instead of `sample_ratio`.
-    pub trust_sampled_flag: bool,
-    /// Maximum number of requests per second that are traced because of that flag.
-    pub max_trusted_per_second: u32,
-    /// The `service.name` of the spans.
-    pub service_name: String,
-    /// A file with one `Name: value` header per line, which are sent to the collector.
-    #[serde(with = "values::optional_path")]
-    pub headers_file: Option<PathBuf>,
-    /// PEM file of the CAs that sign the collector's certificate. `None` uses the system's CAs.
-    #[serde(with = "values::optional_path")]
-    pub ca_file: Option<PathBuf>,
-    /// Maximum number of finished spans that wait for export.
-    pub max_queued_spans: usize,
-    /// Time between exports.
-    #[serde(with = "values::duration")]
-    pub export_interval: Duration,
-    /// Timeout for one request to the collector.
-    #[serde(with = "values::duration")]
-    pub timeout: Duration,
-    /// Maximum time that the last export may add to a shutdown.
-    #[serde(with = "values::duration")]
-    pub shutdown_timeout: Duration,
-}
-
-impl Default for TracingConfig {
-    fn default() -> Self {
-        Self {
-            endpoint: String::new(),
-            sample_ratio: 0.01,
-            trust_sampled_flag: true,
-            max_trusted_per_second: 200,
-            service_name: "glimpse".to_owned(),
-            headers_file: None,
-            ca_file: None,
-            max_queued_spans: 8192,
-            export_interval: Duration::from_secs(1),
-            timeout: Duration::from_secs(10),
-            shutdown_timeout: Duration::from_secs(2),
-        }
+glimpse_text::section! {
+    /// The `[tracing]` section of the configuration.
+    #[derive(PartialEq)]
+    pub struct TracingConfig {
+        /// OTLP/HTTP collector, such as `http://collector.example.org:4318`; /v1/traces is optional. Empty disables it.
+        pub endpoint: String => common;
+        /// Share of requests that are traced, from 0 to 1.
+        pub sample_ratio: f64 = 0.01 => require(|ratio| (0.0..=1.0).contains(ratio), "must be between 0 and 1");
+        /// Let traceparent's sampled flag override `sample_ratio`. Nodes need this to continue an edge's traces.
+        pub trust_sampled_flag: bool = true;
+        /// Maximum requests per second traced by `trust_sampled_flag`. Others follow `sample_ratio`.
+        pub max_trusted_per_second: u32 = 200;
+        /// The service.name of the spans.
+        pub service_name: String = "glimpse".to_owned() => require(|name| !name.is_empty(), "must not be empty");
+        /// File with headers for the collector, such as credentials: one "Name: value" per line.
+        pub headers_file: Option<PathBuf>, with "values::optional_path";
+        /// Trusted CAs (PEM file). Empty uses the system's.
+        pub ca_file: Option<PathBuf>, with "values::optional_path";
+        /// Maximum spans awaiting export, allocated at startup. Others are dropped and counted.
+        pub max_queued_spans: usize = 8192
+            => require(|spans| (1..=1_000_000).contains(spans), "must be between 1 and 1000000");
+        /// Time between exports.
+        pub export_interval: Duration = Duration::from_secs(1), with "values::duration";
+        /// Timeout for one request to the collector.
+        pub timeout: Duration = Duration::from_secs(10), with "values::duration";
+        /// Maximum time that the last export may add to a shutdown.
+        pub shutdown_timeout: Duration = Duration::from_secs(2), with "values::duration";
     }
 }
 

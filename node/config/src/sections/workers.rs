@@ -3,81 +3,68 @@
 use std::time::Duration;
 
 use glimpse_host::values;
-use serde::{Deserialize, Serialize};
 
 use crate::{
     PurgerConfig, RegistryAuditorConfig, Schedule, SiteReplicatorConfig, SnapshotterConfig,
     UpdaterConfig, Window,
 };
 
-/// `[workers]`: the settings common to all workers, and each worker's own section.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct WorkersConfig {
-    /// Throttle factor: after a step that did work, a worker sleeps for this multiple of the step's duration.
-    #[serde(rename = "throttle_factor", alias = "rest")]
-    pub rest: u32,
-    /// The most that is added to `throttle_factor` while clients keep the node busy.
-    #[serde(rename = "load_throttle_factor", alias = "rest_under_load")]
-    pub rest_under_load: u32,
-    /// The longest that a worker sleeps after one step because of the throttle factors.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "max_throttle_delay", alias = "max_rest")]
-    pub max_rest: Duration,
-    /// While clients saturate the CPUs, the workers together pause for up to this multiple of their compute time.
-    #[serde(rename = "cpu_throttle_factor", alias = "break_under_load")]
-    pub break_under_load: u32,
-    /// Maximum length of a pause caused by `cpu_throttle_factor`.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "max_cpu_throttle_delay", alias = "max_break")]
-    pub max_break: Duration,
-    /// Backoff after a failed step. It doubles with each consecutive failure.
-    #[serde(with = "values::duration")]
-    pub first_backoff: Duration,
-    /// Maximum backoff after failed steps.
-    #[serde(with = "values::duration")]
-    pub max_backoff: Duration,
-    /// Number of consecutive failures after which a worker quarantines a work item, that is, sets it aside for a while.
-    pub quarantine_after: u32,
-    /// How long a quarantined item waits before it is retried.
-    #[serde(with = "values::duration")]
-    pub quarantine: Duration,
-    /// Maximum number of failing items that a worker tracks.
-    pub max_failing: usize,
-    /// Duration of the lease that gives one node a job that only one node of the cluster may run at a time.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "singleton_lease", alias = "duty_lease")]
-    pub duty_lease: Duration,
-    /// How long a node must be down before other nodes replace its image copies and take over its background work.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "node_down_timeout", alias = "absence")]
-    pub absence: Duration,
-    /// The `[workers.prefetcher]` section of the configuration: the worker that loads images into the cache ahead of
-    /// use.
-    pub prefetcher: PrefetcherConfig,
-    /// The `[workers.cleaner]` section of the configuration: the worker that evicts unused images from the cache.
-    pub cleaner: CleanerConfig,
-    /// The `[workers.reaper]` section of the configuration: the worker that removes deleted images' data from the
-    /// stores.
-    pub reaper: ReaperConfig,
-    /// The `[workers.registry_auditor]` section of the configuration: the worker that checks the registry for
-    /// inconsistencies.
-    pub registry_auditor: RegistryAuditorConfig,
-    /// The `[workers.updater]` section of the configuration: the worker that reads image data to complete image
-    /// records.
-    pub updater: UpdaterConfig,
-    /// The `[workers.purger]` section of the configuration: the worker that frees the reserved IDs of deleted images.
-    pub purger: PurgerConfig,
-    /// The `[workers.site_replicator]` section of the configuration: the worker that replicates images to other sites.
-    pub site_replicator: SiteReplicatorConfig,
-    /// The `[workers.store_auditor]` section of the configuration: the worker that verifies the image data in the
-    /// stores.
-    pub store_auditor: StoreAuditorConfig,
-    /// The `[workers.replicator]` section of the configuration: the worker that maintains the copies of image data on
-    /// the nodes.
-    pub replicator: ReplicatorConfig,
-    /// The `[workers.snapshotter]` section of the configuration: the worker that saves snapshots of the registry.
-    pub snapshotter: SnapshotterConfig,
+glimpse_text::section! {
+    /// The `[workers]` section of the configuration.
+    pub struct WorkersConfig {
+        /// Workers sleep for this multiple of each working step's duration. Raise it if other services share the
+        /// stores.
+        pub rest: u32 = 0, key "throttle_factor", was "rest";
+        /// Maximum addition to `throttle_factor` under client load. One running request adds half.
+        pub rest_under_load: u32 = 20, key "load_throttle_factor", was "rest_under_load";
+        /// Maximum sleep after a step.
+        pub max_rest: Duration = Duration::from_secs(5),
+            key "max_throttle_delay", was "max_rest", with "values::duration";
+        /// While clients saturate the CPUs, workers together pause for this multiple of their compute time: a quarter
+        /// at 50% use, a hundredth at 10%. Lower values favor repairs over clients.
+        pub break_under_load: u32 = 1000, key "cpu_throttle_factor", was "break_under_load";
+        /// Longest pause from `cpu_throttle_factor`.
+        pub max_break: Duration = Duration::from_millis(250),
+            key "max_cpu_throttle_delay", was "max_break", with "values::duration";
+        /// Backoff after a failed step, doubling with each consecutive failure.
+        pub first_backoff: Duration = Duration::from_secs(1), with "values::duration";
+        /// Maximum backoff after failed steps.
+        pub max_backoff: Duration = Duration::from_secs(60), with "values::duration";
+        /// Consecutive failures after which an item is quarantined.
+        pub quarantine_after: u32 = 10 => min(1);
+        /// Delay before a quarantined item is retried. `glimpse worker run` skips it.
+        pub quarantine: Duration = Duration::from_secs(3600), with "values::duration";
+        /// Maximum failing items that a worker tracks.
+        pub max_failing: usize = 4096 => min(1);
+        /// Time until another node takes over cluster-wide work, such as the reaper's. Clocks may differ by a quarter
+        /// of it.
+        pub duty_lease: Duration = Duration::from_secs(30),
+            key "singleton_lease", was "duty_lease", with "values::duration";
+        /// Downtime after which others take over a node's copies and work.
+        pub absence: Duration = Duration::from_secs(600),
+            key "node_down_timeout", was "absence", with "values::duration";
+        /// Fetches queued and pinned images into the cache. See docs/cache.md.
+        pub prefetcher: PrefetcherConfig => table;
+        /// Cleans and prunes the cache, which keeps to its size regardless. See docs/cache.md.
+        pub cleaner: CleanerConfig => table;
+        /// Deletes the data of deleted images and failed uploads, and orphans (objects without an image). See
+        /// docs/copies.md.
+        pub reaper: ReaperConfig => table;
+        /// Finds inconsistencies in the registry, and repairs indexes and counters.
+        pub registry_auditor: RegistryAuditorConfig => table;
+        /// Adds missing hashes, manifests and store IDs to image records.
+        pub updater: UpdaterConfig => table;
+        /// Deletes the encryption keys of deleted images, and optionally frees their IDs.
+        pub purger: PurgerConfig => table;
+        /// Copies images to `[[sites]]`. See docs/sites.md.
+        pub site_replicator: SiteReplicatorConfig => table;
+        /// Reads and verifies every stored copy. Check what your provider charges for reads. See docs/copies.md.
+        pub store_auditor: StoreAuditorConfig => table;
+        /// Repairs defective copies and applies `[[placement]]`. See docs/copies.md.
+        pub replicator: ReplicatorConfig => table;
+        /// Saves scheduled snapshots of the metadata. See docs/backup.md.
+        pub snapshotter: SnapshotterConfig => table;
+    }
 }
 
 impl WorkersConfig {
@@ -90,266 +77,121 @@ impl WorkersConfig {
     }
 }
 
-impl Default for WorkersConfig {
-    fn default() -> Self {
-        Self {
-            rest: 0,
-            rest_under_load: 20,
-            max_rest: Duration::from_secs(5),
-            break_under_load: 1000,
-            max_break: Duration::from_millis(250),
-            first_backoff: Duration::from_secs(1),
-            max_backoff: Duration::from_secs(60),
-            quarantine_after: 10,
-            quarantine: Duration::from_secs(3600),
-            max_failing: 4096,
-            duty_lease: Duration::from_secs(30),
-            absence: Duration::from_secs(600),
-            prefetcher: PrefetcherConfig::default(),
-            cleaner: CleanerConfig::default(),
-            reaper: ReaperConfig::default(),
-            registry_auditor: RegistryAuditorConfig::default(),
-            updater: UpdaterConfig::default(),
-            purger: PurgerConfig::default(),
-            site_replicator: SiteReplicatorConfig::default(),
-            store_auditor: StoreAuditorConfig::default(),
-            replicator: ReplicatorConfig::default(),
-            snapshotter: SnapshotterConfig::default(),
-        }
+glimpse_text::section! {
+    /// The `[workers.prefetcher]` section of the configuration.
+    pub struct PrefetcherConfig {
+        /// Maximum bytes per second and node. 0 means unlimited.
+        pub rate: u64 = 0, with "values::size";
+        /// When prefetching is allowed (cron, UTC), such as `* 22-23,0-5 * * *`. Empty means always.
+        pub window: Window;
+        /// `GET /v2/images` queries whose results are pinned, such as `visibility=public&tag=golden`.
+        pub pinned_sets: Vec<String>;
+        /// When `pinned_sets` are evaluated after startup (cron, UTC). Empty leaves it to `glimpse worker run`.
+        pub schedule: Schedule = "*/10 * * * *".to_owned().try_into().unwrap_or_default();
     }
 }
 
-/// The `[workers.prefetcher]` section of the configuration: the worker that loads images into the cache ahead of use.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PrefetcherConfig {
-    /// Prefetch rate limit per node, in bytes per second. 0 means unlimited.
-    #[serde(with = "values::size")]
-    pub rate: u64,
-    /// When prefetching is allowed.
-    pub window: Window,
-    /// Query strings for `GET /v2/images`. The matching images are pinned.
-    pub pinned_sets: Vec<String>,
-    /// When `pinned_sets` are evaluated, in addition to at startup.
-    pub schedule: Schedule,
-}
-
-impl Default for PrefetcherConfig {
-    fn default() -> Self {
-        Self {
-            rate: 0,
-            window: Window::default(),
-            pinned_sets: Vec::new(),
-            schedule: "*/10 * * * *".to_owned().try_into().unwrap_or_default(),
-        }
+glimpse_text::section! {
+    /// The `[workers.cleaner]` section of the configuration.
+    pub struct CleanerConfig {
+        /// When the cleaner runs (cron, UTC). Empty leaves it to `glimpse worker run`.
+        pub schedule: Schedule = "@daily".to_owned().try_into().unwrap_or_default();
+        /// Evict unpinned images unread for this long. "0s" disables it.
+        pub max_unread: Duration = Duration::ZERO, key "max_idle", was "max_unread", with "values::duration_or_zero";
     }
 }
 
-/// The `[workers.cleaner]` section of the configuration: the worker that evicts unused images from the cache.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct CleanerConfig {
-    /// When the cleaner scans the cache.
-    pub schedule: Schedule,
-    /// Unpinned images that have not been read for this long are evicted. 0 disables this.
-    #[serde(with = "values::duration_or_zero")]
-    #[serde(rename = "max_idle", alias = "max_unread")]
-    pub max_unread: Duration,
-}
-
-impl Default for CleanerConfig {
-    fn default() -> Self {
-        Self {
-            schedule: "@daily".to_owned().try_into().unwrap_or_default(),
-            max_unread: Duration::ZERO,
-        }
+glimpse_text::section! {
+    /// The `[workers.reaper]` section of the configuration.
+    pub struct ReaperConfig {
+        /// How long an admin can restore a deleted image (`POST /v2/images/{id}/actions/restore`). Its data counts
+        /// against no quota. `api.hold_ttl` can keep data longer.
+        pub keep_deleted: Duration = Duration::ZERO, with "values::duration_or_zero" => common;
+        /// How often the deletion queue is polled. Local deletions wake the reaper immediately.
+        pub interval: Duration = Duration::from_secs(1), with "values::duration";
+        /// Queue entries per read, and deletions per step.
+        pub batch: usize = 256 => min(1);
+        /// Maximum deletions per second and store. 0 means unlimited.
+        pub removals_per_second: u32 = 1000;
+        /// Backoff after a failed deletion, doubling per object.
+        pub first_backoff: Duration = Duration::from_secs(1), with "values::duration";
+        /// Maximum backoff after failed deletions.
+        pub max_backoff: Duration = Duration::from_secs(600), with "values::duration";
+        /// Maximum tracked failures. After one more batch of them a pass ends, and the next continues there.
+        pub max_failures: usize = 16 << 10 => min(1);
+        /// How often the stores are scanned for orphans.
+        pub sweep_interval: Duration = Duration::from_secs(3600), with "values::duration";
+        /// How long an object must be orphaned before deletion.
+        pub orphan_grace: Duration = Duration::from_secs(3600), with "values::duration";
+        /// How long, from that day's end (UTC), a store keeps a complete object whose image has no data. `glimpse
+        /// doctor` explains recovery. "0s" deletes it. Unrelated to `workers.quarantine`.
+        pub orphan_quarantine: Duration = Duration::from_secs(7 * 86_400), with "values::duration_or_zero";
+        /// How long an image gets no new object in a remote store after an unanswered delete, which may still happen
+        /// (on S3, for 15 minutes). "0s" disables it.
+        pub late_delete_window: Duration = Duration::from_secs(15 * 60), with "values::duration_or_zero";
+        /// Maximum tracked suspected orphans, and manifests examined per scan. The next scan continues there.
+        pub max_suspects: usize = 16 << 10 => min(1);
+        /// If a store's orphans exceed this and `max_orphan_percent`, deleting needs `glimpse worker confirm reaper`.
+        pub max_orphans: u64 = 10;
+        /// Percentage of a store's objects; see `max_orphans`. 100 never needs confirmation.
+        pub max_orphan_percent: u8 = 10 => max(100);
+        /// Warn about data that has awaited deletion this long.
+        pub overdue: Duration = Duration::from_secs(86_400), with "values::duration";
     }
 }
 
-/// The `[workers.reaper]` section of the configuration: the worker that removes deleted images' data from the stores.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ReaperConfig {
-    /// How long a deleted image's data is kept so that an admin can restore the image. With 0, it is removed
-    /// immediately.
-    #[serde(with = "values::duration_or_zero")]
-    pub keep_deleted: Duration,
-    /// How often the deletion queue is polled. A deletion on this node wakes the reaper immediately.
-    #[serde(with = "values::duration")]
-    pub interval: Duration,
-    /// Number of deletion queue entries that the reaper reads from the registry at a time, and of removals per step.
-    pub batch: usize,
-    /// Maximum number of removals per second for each store's reaper. 0 means unlimited.
-    pub removals_per_second: u32,
-    /// Backoff after a failed removal. It doubles with each failure for the same object.
-    #[serde(with = "values::duration")]
-    pub first_backoff: Duration,
-    /// Maximum backoff after failed removals.
-    #[serde(with = "values::duration")]
-    pub max_backoff: Duration,
-    /// Maximum number of failed removals that the reaper tracks for retry. Once this is reached, a pass over the
-    /// deletion queue ends after one more batch of failures, and the next pass continues behind those entries.
-    pub max_failures: usize,
-    /// How often the stores are scanned for orphaned objects.
-    #[serde(with = "values::duration")]
-    pub sweep_interval: Duration,
-    /// How long an object must have been orphaned before it is removed.
-    #[serde(with = "values::duration")]
-    pub orphan_grace: Duration,
-    /// Instead of deleting a completely written orphaned object, the reaper moves it to a quarantine location and keeps
-    /// it there for this long. With 0, it is deleted at once.
-    #[serde(with = "values::duration_or_zero")]
-    pub orphan_quarantine: Duration,
-    /// How long a storage server might still carry out a delete request that got no response. The object is not written
-    /// again during this time, because the late delete would remove it.
-    #[serde(with = "values::duration_or_zero")]
-    pub late_delete_window: Duration,
-    /// Maximum number of orphaned objects that the reaper remembers between store scans. The rest wait for a later
-    /// scan.
-    pub max_suspects: usize,
-    /// Removing a store's orphans needs an operator's confirmation if there are more than this many and they also
-    /// exceed `max_orphan_percent`.
-    pub max_orphans: u64,
-    /// Removing a store's orphans needs an operator's confirmation if they exceed this percentage of its objects and
-    /// also exceed `max_orphans`.
-    pub max_orphan_percent: u8,
-    /// The reaper warns about deleted data that has been waiting for removal for this long.
-    #[serde(with = "values::duration")]
-    pub overdue: Duration,
-}
-
-impl Default for ReaperConfig {
-    fn default() -> Self {
-        Self {
-            keep_deleted: Duration::ZERO,
-            interval: Duration::from_secs(1),
-            batch: 256,
-            removals_per_second: 1000,
-            first_backoff: Duration::from_secs(1),
-            max_backoff: Duration::from_secs(600),
-            max_failures: 16 << 10,
-            sweep_interval: Duration::from_secs(3600),
-            orphan_grace: Duration::from_secs(3600),
-            orphan_quarantine: Duration::from_secs(7 * 86_400),
-            late_delete_window: Duration::from_secs(15 * 60),
-            max_suspects: 16 << 10,
-            max_orphans: 10,
-            max_orphan_percent: 10,
-            overdue: Duration::from_secs(86_400),
-        }
+glimpse_text::section! {
+    /// The `[workers.store_auditor]` section of the configuration.
+    pub struct StoreAuditorConfig {
+        /// Time between the starts of passes. "0s" leaves them to `glimpse worker run`.
+        pub interval: Duration = Duration::from_secs(30 * 86_400), with "values::duration_or_zero" => common;
+        /// Like `interval`, for passes that check only sizes (the worker store-scanner).
+        pub scan_interval: Duration = Duration::from_secs(86_400), with "values::duration_or_zero";
+        /// Maximum size checks per second on each node.
+        pub scans_per_second: u32 = 100 => min(1);
+        /// When passes that read data may run (cron, UTC). Empty means always.
+        pub window: Window;
+        /// Maximum bytes per second and node.
+        pub rate: u64 = 32 << 20, with "values::size" => min_size(1 << 20);
+        /// Maximum reads per second, which limits small images.
+        pub reads_per_second: u32 = 20 => min(1);
+        /// Data per read.
+        pub slice: u64 = 8 << 20, key "read_size", was "slice", with "values::size" => min_size(1 << 20);
+        /// Delay before the recheck that confirms a defect.
+        pub second_look: Duration = Duration::from_secs(600),
+            key "recheck_delay", was "second_look", with "values::duration";
+        /// How long a pass waits for an unavailable store before skipping it.
+        pub outage_patience: Duration = Duration::from_secs(3600),
+            key "outage_timeout", was "outage_patience", with "values::duration_or_zero";
+        /// How often progress is saved and due work is checked.
+        pub checkpoint_interval: Duration = Duration::from_secs(10), with "values::duration";
+        /// Maximum defects tracked per node, up to 1024. The pass pauses while this many await a recheck.
+        pub max_findings: usize = 256;
     }
 }
 
-/// The `[workers.store_auditor]` section of the configuration: the worker that verifies the image data in the stores.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StoreAuditorConfig {
-    /// Time between the starts of two verification passes. With 0, passes run only through `glimpse worker run`.
-    #[serde(with = "values::duration_or_zero")]
-    pub interval: Duration,
-    /// Time between the starts of two passes that check only each copy's size. With 0, they run only through `glimpse
-    /// worker run`.
-    #[serde(with = "values::duration_or_zero")]
-    pub scan_interval: Duration,
-    /// Maximum number of size checks per second and node.
-    pub scans_per_second: u32,
-    /// When the auditor may read image data to verify it.
-    pub window: Window,
-    /// Read rate limit per node, in bytes per second.
-    #[serde(with = "values::size")]
-    pub rate: u64,
-    /// Maximum number of reads (of up to `read_size` each) per second. This is the effective limit for small images.
-    pub reads_per_second: u32,
-    /// Bytes read per step.
-    #[serde(with = "values::size")]
-    #[serde(rename = "read_size", alias = "slice")]
-    pub slice: u64,
-    /// Delay before a defective copy is rechecked. The defect is confirmed only if it is still there.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "recheck_delay", alias = "second_look")]
-    pub second_look: Duration,
-    /// How long a pass waits for an unavailable store before it skips that store's copies.
-    #[serde(with = "values::duration_or_zero")]
-    #[serde(rename = "outage_timeout", alias = "outage_patience")]
-    pub outage_patience: Duration,
-    /// How often the worker saves the progress of a pass and checks for due work.
-    #[serde(with = "values::duration")]
-    pub checkpoint_interval: Duration,
-    /// Maximum number of defective copies that a node tracks, up to 1024. The pass pauses while this many are waiting
-    /// for their recheck.
-    pub max_findings: usize,
-}
-
-impl Default for StoreAuditorConfig {
-    fn default() -> Self {
-        Self {
-            interval: Duration::from_secs(30 * 86_400),
-            scan_interval: Duration::from_secs(86_400),
-            scans_per_second: 100,
-            window: Window::default(),
-            rate: 32 << 20,
-            reads_per_second: 20,
-            slice: 8 << 20,
-            second_look: Duration::from_secs(600),
-            outage_patience: Duration::from_secs(3600),
-            checkpoint_interval: Duration::from_secs(10),
-            max_findings: 256,
-        }
-    }
-}
-
-/// The `[workers.replicator]` section of the configuration: the worker that maintains the copies of image data on the
-/// nodes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ReplicatorConfig {
-    /// How often the replicator polls for changed records.
-    #[serde(with = "values::duration")]
-    pub poll: Duration,
-    /// How often the replicator scans all records. It also scans them when a node comes or goes.
-    #[serde(with = "values::duration")]
-    pub interval: Duration,
-    /// Rate limit per node for copying and verifying, in bytes per second.
-    #[serde(with = "values::size")]
-    pub rate: u64,
-    /// The replicator postpones an image if copying it takes longer than its size divided by `min_rate`, plus this
-    /// time.
-    #[serde(with = "values::duration")]
-    #[serde(rename = "timeout", alias = "patience")]
-    pub patience: Duration,
-    /// The slowest expected copy rate in bytes per second, excluding throttle delays.
-    #[serde(with = "values::size")]
-    pub min_rate: u64,
-    /// Maximum number of copies processed per second. This is the effective limit for small images.
-    pub copies_per_second: u32,
-    /// Bytes copied per step.
-    #[serde(with = "values::size")]
-    #[serde(rename = "read_size", alias = "slice")]
-    pub slice: u64,
-    /// How long the spool, a local directory that holds an image's data during a repair, keeps that data afterwards. It
-    /// guards against a storage server that carries out a timed-out delete late and so removes the repaired copy.
-    #[serde(with = "values::duration_or_zero")]
-    pub keep_spooled: Duration,
-    /// When the replicator may run.
-    pub window: Window,
-    /// How often the progress of a pass is saved.
-    #[serde(with = "values::duration")]
-    pub checkpoint_interval: Duration,
-}
-
-impl Default for ReplicatorConfig {
-    fn default() -> Self {
-        Self {
-            poll: Duration::from_secs(1),
-            interval: Duration::from_secs(3600),
-            rate: 100 << 20,
-            patience: Duration::from_secs(120),
-            min_rate: 1 << 20,
-            copies_per_second: 50,
-            keep_spooled: Duration::from_secs(3600),
-            slice: 8 << 20,
-            window: Window::default(),
-            checkpoint_interval: Duration::from_secs(10),
-        }
+glimpse_text::section! {
+    /// The `[workers.replicator]` section of the configuration.
+    pub struct ReplicatorConfig {
+        /// How often the replicator polls for changed records.
+        pub poll: Duration = Duration::from_secs(1), with "values::duration";
+        /// How often all records are scanned, besides when a node comes or goes.
+        pub interval: Duration = Duration::from_secs(3600), with "values::duration";
+        /// Maximum bytes per second and node for copying and verifying.
+        pub rate: u64 = 100 << 20, with "values::size" => min_size(1 << 20);
+        /// An image is postponed if copying takes this much longer than at `min_rate`.
+        pub patience: Duration = Duration::from_secs(120), key "timeout", was "patience", with "values::duration";
+        /// Slowest expected bytes per second, excluding throttling.
+        pub min_rate: u64 = 1 << 20, with "values::size" => min_size(1);
+        /// Maximum copies per second, which limits small images.
+        pub copies_per_second: u32 = 50 => min(1);
+        /// Data copied per step.
+        pub slice: u64 = 8 << 20, key "read_size", was "slice", with "values::size" => min_size(1 << 20);
+        /// How long a repaired image stays in the local spool, in case a server executes a timed-out delete late.
+        pub keep_spooled: Duration = Duration::from_secs(3600), with "values::duration_or_zero";
+        /// When the replicator may run, including for repairs (cron, UTC). Empty means always.
+        pub window: Window;
+        /// How often progress is saved.
+        pub checkpoint_interval: Duration = Duration::from_secs(10), with "values::duration";
     }
 }

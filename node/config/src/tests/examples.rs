@@ -1,6 +1,7 @@
-//! Tests of the short example files in `ops/examples`.
+//! Tests of the example files in `ops`.
 
-use crate::{Config, renamed};
+use super::{load_with, reference::render_example, sorted_assignments};
+use crate::{Config, renamed, schema::KEYS};
 
 const EXAMPLES: [(&str, &str); 3] = [
     ("node", include_str!("../../../../ops/examples/node.toml")),
@@ -38,4 +39,47 @@ fn the_short_examples_are_valid_apart_from_the_files_that_they_name() {
             );
         }
     }
+}
+
+#[test]
+fn examples_use_only_common_keys() {
+    for (name, text) in EXAMPLES {
+        for line in sorted_assignments(&text.parse().unwrap()) {
+            let line = line.replace("[0]", "");
+            let is_common = KEYS
+                .iter()
+                .any(|key| key.is_common && line.starts_with(&format!(".{} =", key.path())));
+            assert!(is_common, "{name}: {line}");
+        }
+    }
+}
+
+#[test]
+fn examples_use_packaged_data_directories() {
+    let data_dir = |text: &str| toml::from_str::<Config>(text).unwrap().node.data_dir;
+    let node = include_str!("../../../../ops/package/config/glimpse.toml");
+    let edge = include_str!("../../../../ops/package/config/edge.toml");
+    assert_eq!(data_dir(&render_example()), data_dir(node));
+    for (name, text) in EXAMPLES {
+        let packaged = if name == "edge" { edge } else { node };
+        assert_eq!(data_dir(text), data_dir(packaged), "{name}");
+    }
+}
+
+#[test]
+fn copied_example_keeps_nova_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("nova.conf");
+    std::fs::write(
+        &file,
+        "[DEFAULT]\ninstances_path = /srv/nova\nforce_raw_images = false\n",
+    )
+    .unwrap();
+    let variables = [
+        ("GLIMPSE_EDGE__UPSTREAM", "http://127.0.0.1:1"),
+        ("GLIMPSE_EDGE__NOVA__NOVA_CONFIG", file.to_str().unwrap()),
+    ];
+    let nova = load_with(&render_example(), &variables).unwrap().edge.nova;
+    assert_eq!(nova.instances_path, Some("/srv/nova".into()));
+    assert!(!nova.force_raw_images);
 }

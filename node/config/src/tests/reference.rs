@@ -1,114 +1,130 @@
-//! Generates `docs/reference/configuration.md` from `ops/glimpse.example.toml`, and fails if the page is stale.
+//! Generates the reference and the example files from the declarations of the keys, and fails if they are stale.
 
-use std::mem::take;
+use glimpse_text::section::{Key, Shape};
+use toml::{Table, Value};
 
-use toml::Table;
-
-use super::EXAMPLE;
-use crate::{NbdConfig, NovaRule, Placement, SiteConfig, WebhookConfig, is_live};
-
-const PAGE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../docs/reference/configuration.md"
-);
+use crate::{Config, renamed::renamed_keys, schema::KEYS};
 
 const UPDATE: &str = "UPDATE_REFERENCE=1 cargo test -p glimpse-config reference";
 
-const INTRODUCTION: &str = "\
-# Configuration keys
+const MAX_COMMON_KEYS: usize = 100;
 
-This page lists every key with its default. A key with \"yes\" under Reloads takes effect on `glimpse reload`; the
-others need a restart. An edge reloads only [some keys](../edge.md#reload) outside `[edge]`.
-[configure.md](../configure.md) explains values, environment variables and old key names.
+const MAX_LINE_LENGTH: usize = 120;
 
-The page is generated from [glimpse.example.toml](../../ops/glimpse.example.toml). To change it, edit that file and run
+const EXAMPLE_HEADING: &str = "\
+# The common keys of Glimpse's configuration. This file works as it is, and has the default values except for data_dir.
+# docs/reference/configuration.md (/usr/share/glimpse/configuration.md in a package) lists all keys.
+#
+# Write sizes as \"20GiB\" (powers of 1024) and durations as \"30s\" (ms, s, m, h or d). A number such as (413) is the
+# HTTP status beyond a limit. Environment variables override the file: GLIMPSE_API__LISTEN sets `listen` in `[api]`.
+# `glimpse check --config FILE` reports errors, unknown keys, insecure settings and missing resources.
 ";
 
-struct Section {
-    /// The header as written, such as `[api]` or `[[stores]]`.
-    header: String,
-    description: String,
-    /// Whether the example shows the section only in comments.
-    is_commented: bool,
-    keys: Vec<Key>,
-}
+const PAGE_HEADING: &str = "\
+# Configuration keys
 
-struct Key {
-    name: String,
-    default: String,
-    description: String,
+Most deployments need only the [common keys](#common-keys), which are also in
+[glimpse.example.toml](../../ops/glimpse.example.toml). [Advanced keys](#advanced-keys) and [old names](#old-names)
+follow. [configure.md](../configure.md) explains values and environment variables.
+
+- A change needs a restart, unless the key says where it *reloads* with `glimpse reload`.
+- A number such as (503) is the HTTP status of a request that exceeds the limit.
+- An empty file name or URL means none, unless stated otherwise.
+- Each `[[list]]` except `[[stores]]` is empty by default. Its table shows the defaults of an entry.
+";
+
+/// A table of the configuration, with a selection of its keys and their defaults.
+struct Section {
+    table: &'static Key,
+    keys: Vec<(&'static Key, Value)>,
 }
 
 impl Section {
-    fn name(&self) -> &str {
-        self.header.trim_matches(['[', ']'])
-    }
-}
-
-fn is_name(text: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    !text.is_empty() && text.chars().all(is_plain)
-}
-
-/// Parses `name = value`. A trailing comment becomes the description.
-fn parse_key(text: &str) -> Option<Key> {
-    // A `#` may also be inside a string, so the comment starts at the first one that follows a complete value.
-    let ends = text.match_indices('#').map(|(at, _)| at);
-    ends.chain([text.len()]).find_map(|end| {
-        let (pair, comment) = text.split_at(end);
-        let (name, value) = pair.parse::<Table>().ok()?.into_iter().next()?;
-        Some(Key {
-            name,
-            default: value.to_string(),
-            description: comment.trim_start_matches('#').trim().to_owned(),
-        })
-    })
-}
-
-/// Splits a file into sections. A comment describes the header or key directly below it.
-fn parse(file: &str) -> Vec<Section> {
-    let mut sections: Vec<Section> = Vec::new();
-    let mut comments: Vec<String> = Vec::new();
-    let mut unfinished = String::new();
-    for line in file.lines() {
-        let is_comment = line.starts_with('#');
-        let text = line.strip_prefix('#').unwrap_or(line).trim();
-        let is_header = text.starts_with(if is_comment { "[[" } else { "[" })
-            && text.ends_with(']')
-            && is_name(text.trim_matches(['[', ']']));
-        if line.is_empty() {
-            comments.clear();
-            continue;
-        }
-        if is_header {
-            sections.push(Section {
-                header: text.to_owned(),
-                description: take(&mut comments).join(" "),
-                is_commented: is_comment,
-                keys: Vec::new(),
-            });
-            continue;
-        }
-        let key = if !is_comment {
-            // A list may span several lines.
-            unfinished += &format!("{text}\n");
-            parse_key(&unfinished)
-        } else if sections.last().is_some_and(|last| last.is_commented) && text.contains(" = ") {
-            parse_key(text)
-        } else {
-            None
-        };
-        if let Some(mut key) = key {
-            unfinished.clear();
-            comments.push(take(&mut key.description));
-            key.description = take(&mut comments).join(" ").trim().to_owned();
-            sections.last_mut().unwrap().keys.push(key);
-        } else if is_comment {
-            comments.push(text.trim_start_matches('#').trim().to_owned());
+    fn header(&self) -> String {
+        match self.table.shape {
+            Shape::List => format!("[[{}]]", self.table.path()),
+            Shape::Table | Shape::Value => format!("[{}]", self.table.path()),
         }
     }
-    assert!(unfinished.is_empty(), "cannot parse {unfinished}");
+}
+
+/// Returns the defaults of a table, or of an entry if `path` names a list.
+pub(super) fn defaults_of(path: &str) -> Table {
+    let lists = KEYS.iter().filter(|key| key.shape == Shape::List);
+    let headers = Vec::from_iter(lists.map(|key| format!("[[{}]]", key.path())));
+    let mut config: Config = toml::from_str(&headers.join("\n")).unwrap();
+    config.stores = Config::default().stores;
+    let mut value = Value::Table(Table::try_from(config).unwrap());
+    for name in path.split('.') {
+        let below = &value[name];
+        value = below.as_array().map_or(below, |list| &list[0]).clone();
+    }
+    value.as_table().unwrap().clone()
+}
+
+/// Returns the tables that have selected keys, in the order of their declaration.
+fn select_sections(is_selected: fn(&Key) -> bool) -> Vec<Section> {
+    let mut sections = Vec::new();
+    for table in KEYS.iter().filter(|key| key.shape != Shape::Value) {
+        let path = table.path();
+        let defaults = defaults_of(&path);
+        let keys: Vec<_> = KEYS
+            .iter()
+            .filter(|key| key.section == path && key.shape == Shape::Value && is_selected(key))
+            .map(|key| (key, defaults[key.name].clone()))
+            .collect();
+        if !keys.is_empty() {
+            sections.push(Section { table, keys });
+        }
+    }
     sections
+}
+
+/// Formats `text` as TOML comment lines that each start with `prefix`.
+fn wrap_comment(prefix: &str, text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < MAX_LINE_LENGTH => *line += &format!(" {word}"),
+            Some(_) | None => lines.push(format!("{prefix}# {word}")),
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+/// Formats sections as TOML. Lists that are empty by default are commented out. A file that is not for operators has
+/// no descriptions, and example values only in those lists.
+fn render_toml(sections: &[Section], is_for_operators: bool) -> String {
+    let mut file = format!("# Generated by `{UPDATE}`.\n");
+    for section in sections {
+        let is_commented = section.table.shape == Shape::List && section.table.name != "stores";
+        let prefix = if is_commented { "# " } else { "" };
+        file.push('\n');
+        if is_for_operators {
+            file += &wrap_comment("", section.table.description);
+        }
+        file += &format!("{prefix}{}\n", section.header());
+        for (key, default) in &section.keys {
+            if is_for_operators {
+                file += &wrap_comment(prefix, key.description);
+            }
+            let example = key.example.filter(|_| is_for_operators || is_commented);
+            let value = example.map_or_else(|| default.clone(), Value::from);
+            file += &format!("{prefix}{} = {value}\n", key.name);
+        }
+    }
+    file
+}
+
+/// Returns the text of `ops/glimpse.example.toml`.
+pub(super) fn render_example() -> String {
+    let keys = render_toml(&select_sections(|key| key.is_common), true);
+    format!("{EXAMPLE_HEADING}#\n{keys}")
+}
+
+/// Returns a file that sets every key, from which `tests/released` records the keys of a release.
+pub(super) fn render_all_keys() -> String {
+    render_toml(&select_sections(|_| true), false)
 }
 
 /// Turns each `docs/NAME.md` into a link.
@@ -116,17 +132,15 @@ fn link_pages(text: &str) -> String {
     let mut parts = text.split("docs/");
     let mut linked = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        linked += &match part.split_once(".md").filter(|(page, _)| is_name(page)) {
-            Some((page, rest)) => format!("[{page}.md](../{page}.md){rest}"),
-            None => format!("docs/{part}"),
-        };
+        let (page, rest) = part.split_once(".md").unwrap();
+        linked += &format!("[{page}.md](../{page}.md){rest}");
     }
     linked
 }
 
-/// Converts a comment to Markdown that fits in a table cell. Code spans are kept.
-fn markdown(comment: &str) -> String {
-    let parts = comment
+/// Converts a description to Markdown that fits in a table cell. Code spans are kept.
+fn to_markdown(description: &str) -> String {
+    let parts = description
         .split('`')
         .enumerate()
         .map(|(index, part)| match index % 2 {
@@ -136,99 +150,86 @@ fn markdown(comment: &str) -> String {
     Vec::from_iter(parts).join("`").replace('|', "\\|")
 }
 
-fn render(sections: &[Section]) -> String {
-    let mut page = format!("{INTRODUCTION}`{UPDATE}`.\n");
-    for section in sections {
-        page += &format!("\n## `{}`\n", section.header);
-        if !section.description.is_empty() {
-            page += &format!("\n{}\n", markdown(&section.description));
+fn render_page() -> String {
+    let mut page = format!("{PAGE_HEADING}\nGenerated by `{UPDATE}`.\n");
+    let mut described = std::collections::BTreeSet::new();
+    for (title, sections) in [
+        ("Common keys", select_sections(|key| key.is_common)),
+        ("Advanced keys", select_sections(|key| !key.is_common)),
+    ] {
+        page += &format!("\n## {title}\n");
+        for section in sections {
+            page += &format!("\n### `{}`\n", section.header());
+            if described.insert(section.header()) {
+                page += &format!("\n{}\n", to_markdown(section.table.description));
+            }
+            page += "\n| Key | Default | Description |\n| --- | --- | --- |\n";
+            for (key, default) in section.keys {
+                let reloads = match (key.node_reloads, key.edge_reloads) {
+                    (true, true) => " *Reloads: node, edge.*",
+                    (true, false) => " *Reloads: node.*",
+                    (false, true) => " *Reloads: edge.*",
+                    (false, false) => "",
+                };
+                let description = to_markdown(key.description);
+                page += &format!(
+                    "| `{}` | `{default}` | {description}{reloads} |\n",
+                    key.name
+                );
+            }
         }
-        if section.is_commented {
-            page += "\nThis list is empty by default. The table shows an example entry.\n";
-        }
-        if !section.keys.is_empty() {
-            page += "\n| Key | Default | Description | Reloads |\n| --- | --- | --- | --- |\n";
-        }
-        for key in &section.keys {
-            let (name, description) = (&key.name, markdown(&key.description));
-            let default = key.default.replace('|', "\\|");
-            let reloads = match is_live(&format!("{}.{name}", section.name())) {
-                true => "yes",
-                false => "no",
-            };
-            page += &format!("| `{name}` | `{default}` | {description} | {reloads} |\n");
-        }
+    }
+    page += "\n## Old names\n\nThese [still work](../configure.md#renamed-keys).\n";
+    page += "\n| Old name | New name |\n| --- | --- |\n";
+    for (section, old, new) in renamed_keys() {
+        page += &format!("| `{section}.{old}` | `{new}` |\n");
     }
     page
 }
 
 #[test]
-fn the_page_matches_the_example_file() {
-    let page = render(&parse(EXAMPLE));
-    if std::env::var_os("UPDATE_REFERENCE").is_some() {
-        std::fs::write(PAGE, &page).unwrap();
-    }
-    let is_current = std::fs::read_to_string(PAGE).unwrap() == page;
-    assert!(is_current, "{PAGE} is stale; run `{UPDATE}`");
-}
-
-#[test]
-fn every_key_of_the_commented_out_lists_is_described() {
-    let sections = parse(EXAMPLE);
-    for (name, defaults) in [
-        ("placement", Table::try_from(Placement::default())),
-        ("sites", Table::try_from(SiteConfig::default())),
-        (
-            "notifications.webhooks",
-            Table::try_from(WebhookConfig::default()),
-        ),
-        ("edge.nbd", Table::try_from(NbdConfig::default())),
-        ("edge.nova.images", Table::try_from(NovaRule::default())),
+fn generated_files_are_current() {
+    for (file, text) in [
+        ("docs/reference/configuration.md", render_page()),
+        ("ops/glimpse.example.toml", render_example()),
+        ("tests/released/all_keys.toml", render_all_keys()),
     ] {
-        let section = sections.iter().find(|it| it.name() == name).unwrap();
-        let described = section
-            .keys
-            .iter()
-            .filter(|key| !key.description.is_empty());
-        let mut found = Vec::from_iter(described.map(|key| key.name.clone()));
-        found.sort();
-        let mut expected = Vec::from_iter(defaults.unwrap().keys().cloned());
-        expected.sort();
-        assert_eq!(found, expected, "{name}");
+        let path = format!("{}/../../{file}", env!("CARGO_MANIFEST_DIR"));
+        if std::env::var_os("UPDATE_REFERENCE").is_some() {
+            std::fs::write(&path, &text).unwrap();
+        }
+        let is_current = std::fs::read_to_string(&path).is_ok_and(|written| written == text);
+        assert!(is_current, "{file} is stale; run `{UPDATE}`");
     }
 }
 
 #[test]
-fn comments_above_and_after_a_key_become_its_description() {
-    let file = [
-        "# The heading of the file.",
-        "",
-        "# Logging (docs/monitoring.md).",
-        "[log]",
-        "# A level, or *;",
-        "# `a|*` is code.",
-        "level = \"a#b\"",
-        "# A list.",
-        "list = [",
-        "  1,",
-        "]",
-        "",
-        "# Rules.",
-        "# [[placement]]",
-        "# copies = 1  # How many; see #2.",
-        "# # Where.",
-        "# store = \"local\"",
-    ];
-    let page = render(&parse(&file.join("\n")));
-    for expected in [
-        "## `[log]`\n\nLogging ([monitoring.md](../monitoring.md)).\n",
-        "| `level` | `\"a#b\"` | A level, or \\*; `a\\|*` is code. | yes |\n",
-        "| `list` | `[1]` | A list. | no |\n",
-        "## `[[placement]]`\n\nRules.\n",
-        "| `copies` | `1` | How many; see #2. | no |\n",
-        "| `store` | `\"local\"` | Where. | no |\n",
-    ] {
-        assert!(page.contains(expected), "{expected} is not in {page}");
+fn common_keys_are_limited() {
+    let count = KEYS.iter().filter(|key| key.is_common).count();
+    assert!(count <= MAX_COMMON_KEYS, "{count} keys are common");
+}
+
+#[test]
+fn every_key_is_described() {
+    for key in KEYS.iter() {
+        assert!(key.description.ends_with('.'), "{}", key.path());
     }
-    assert!(!page.contains("heading"), "{page}");
+}
+
+#[test]
+fn page_lists_common_keys_first() {
+    let page = render_page();
+    let (common, advanced) = page.split_once("## Advanced keys").unwrap();
+    assert!(common.contains("| `copies` | `1` |"));
+    let row = "| `access` | `true` | Log one line per request. *Reloads: node, edge.* |";
+    assert!(advanced.contains(row) && !common.contains(row));
+    assert!(advanced.contains("| `stores.retry_pause` | `retry_delay` |"));
+}
+
+#[test]
+fn descriptions_are_escaped_for_markdown() {
+    assert_eq!(
+        to_markdown("A level, or *; `a|*` is code (docs/monitoring.md)."),
+        "A level, or \\*; `a\\|*` is code ([monitoring.md](../monitoring.md))."
+    );
 }

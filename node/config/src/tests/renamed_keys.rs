@@ -2,22 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use toml::{Table, Value};
+use toml::Table;
 
-use super::{assert_rejected, load, load_with};
-use crate::{
-    Config, changed_keys, is_live, renamed::RENAMED_KEYS, schema, serialize_with_old_names,
-};
-
-/// Returns the defaults of a section. For a list of tables, returns those of its first entry.
-fn defaults_of(section: &str) -> Table {
-    let mut value = Value::Table(schema::default_table());
-    for name in section.split('.') {
-        let below = &value[name];
-        value = below.as_array().map_or(below, |list| &list[0]).clone();
-    }
-    value.as_table().unwrap().clone()
-}
+use super::{assert_rejected, load, load_with, reference::defaults_of};
+use crate::{Config, changed_keys, is_live, renamed::renamed_keys, serialize_with_old_names};
 
 /// Returns a valid value that is not the key's default, as TOML and as the text of a variable.
 fn other_value(section: &str, new: &str) -> (String, &'static str) {
@@ -60,7 +48,7 @@ fn settings(config: &Config) -> Table {
 #[test]
 fn an_old_name_gives_the_same_configuration_as_the_new_one() {
     let defaults = load("").unwrap();
-    for &(section, old, new) in RENAMED_KEYS {
+    for (section, old, new) in renamed_keys() {
         let (value, plain) = other_value(section, new);
         let expected = load(&file(section, &[new], &value)).unwrap();
         let changed = match section {
@@ -89,7 +77,7 @@ fn an_old_name_gives_the_same_configuration_as_the_new_one() {
 
 #[test]
 fn serde_accepts_either_name_but_not_both() {
-    for &(section, old, new) in RENAMED_KEYS {
+    for (section, old, new) in renamed_keys() {
         let (value, _) = other_value(section, new);
         let parse = |names: &[&str]| toml::from_str::<Config>(&file(section, names, &value));
         let (by_old, by_new) = (parse(&[old]).unwrap(), parse(&[new]).unwrap());
@@ -100,7 +88,7 @@ fn serde_accepts_either_name_but_not_both() {
 
 #[test]
 fn both_names_together_are_an_error_that_names_both() {
-    for &(section, old, new) in RENAMED_KEYS {
+    for (section, old, new) in renamed_keys() {
         let (value, plain) = other_value(section, new);
         let key = format!("{}.{new}", section.replace("stores", "stores[0]"));
         let words = format!("is also set under its old name, {old};");
@@ -165,7 +153,7 @@ fn an_old_name_is_valid_only_in_its_own_section() {
 #[test]
 fn no_name_collides_with_another_key() {
     let mut seen = BTreeSet::new();
-    for &(section, old, new) in RENAMED_KEYS {
+    for (section, old, new) in renamed_keys() {
         assert!(seen.insert((section, old)), "{section}.{old}");
         assert!(seen.insert((section, new)), "{section}.{new}");
         let known = defaults_of(section);
@@ -190,20 +178,10 @@ fn a_reloadable_key_is_reloadable_under_both_names() {
 #[test]
 fn json_output_has_both_names() {
     let json = serialize_with_old_names(&Config::default(), serde_json::value::Serializer).unwrap();
-    for &(section, old, new) in RENAMED_KEYS {
+    for (section, old, new) in renamed_keys() {
         let path = section.replace('.', "/").replace("stores", "stores/0");
         let fields = json.pointer(&format!("/{path}")).unwrap();
         assert!(!fields[new].is_null(), "{section}.{new}");
         assert_eq!(fields[old], fields[new], "{section}.{old}");
-    }
-}
-
-#[test]
-fn the_manual_lists_every_renamed_key() {
-    let manual = include_str!("../../../../docs/configure.md");
-    for &(section, old, new) in RENAMED_KEYS {
-        let header = file(section, &[], "");
-        let row = format!("| `{}` | `{old}` | `{new}` |", header.trim_end());
-        assert!(manual.contains(&row), "docs/configure.md lacks {row}");
     }
 }

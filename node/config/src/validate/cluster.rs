@@ -1,17 +1,10 @@
 //! Validates `[cluster]`: the listener, the certificates and the bootstrap members.
 
-use std::{collections::HashSet, net::SocketAddr, time::Duration};
+use std::{collections::HashSet, net::SocketAddr};
 
 use glimpse_host::data_dir::CLUSTER_CA;
 
 use crate::{Config, Problem, Problems, peer_tls, sections::cluster::parse as member};
-
-/// The shortest lifetime of a certificate or a token. Their expiry is in whole seconds, and a certificate is renewed
-/// after half of its lifetime.
-const MIN_LIFETIME: Duration = Duration::from_secs(2);
-
-/// The longest lifetime of a certificate or a token.
-const MAX_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 impl Problem {
     /// Returns true if the problem is only that the node has no cluster CA yet.
@@ -49,18 +42,6 @@ impl Config {
                 "cluster.min_copies",
                 "must not be greater than cluster.copies",
             );
-        }
-        for (key, lifetime) in [
-            ("cluster.certificate_lifetime", cluster.certificate_lifetime),
-            ("cluster.token_lifetime", cluster.token_lifetime),
-            (
-                "edge.site.certificate_lifetime",
-                self.edge.site.certificate_lifetime,
-            ),
-        ] {
-            if !(MIN_LIFETIME..=MAX_LIFETIME).contains(&lifetime) {
-                found.add(key, "must be from 2s to 3650d");
-            }
         }
         if cluster.listen.is_empty() {
             return;

@@ -8,14 +8,6 @@ use crate::{
 impl Config {
     pub(super) fn check_formats(&self, found: &mut Problems) {
         let formats = &self.image_format;
-        for (key, names) in [
-            ("image_format.disk_formats", &formats.disk_formats),
-            ("image_format.container_formats", &formats.container_formats),
-        ] {
-            if names.is_empty() {
-                found.add(key, "must not be empty: no image could become active");
-            }
-        }
         for (key, names, known) in [
             (
                 "image_format.vmdk_allowed_types",

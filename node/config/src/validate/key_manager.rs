@@ -28,8 +28,5 @@ impl Config {
             let key = "key_manager.use_service_account";
             found.add(key, "needs auth.mode = \"keystone\"");
         }
-        found.require_nonzero("key_manager.concurrent_calls", manager.concurrent_calls);
-        let answer_size = manager.answer_size as u64;
-        found.require_size("key_manager.max_response_size", answer_size, 4 << 10);
     }
 }

@@ -25,15 +25,6 @@ impl Config {
         if !uri.is_empty() && !is_url(uri) {
             found.add("auth.keystone.www_authenticate_uri", NOT_A_URL);
         }
-        for (key, count) in [
-            ("concurrent_calls", keystone.concurrent_calls),
-            ("queued_validations", keystone.queued_validations),
-            ("cached_tokens", keystone.cached_tokens),
-        ] {
-            found.require_nonzero(&format!("auth.keystone.{key}"), count);
-        }
-        let answer_size = keystone.answer_size as u64;
-        found.require_size("auth.keystone.max_response_size", answer_size, 16 << 10);
         if self.auth.mode == AuthMode::Keystone {
             keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
         }

@@ -1,34 +1,11 @@
-//! Validates `[workers.registry_auditor]`, `[workers.updater]`, `[workers.purger]` and `[workers.snapshotter]`, and
-//! resolves the destination of scheduled snapshots.
+//! Validates `[workers.snapshotter]`, and resolves the destination of scheduled snapshots.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use crate::{Config, Problems, StoreConfig};
 
-/// The minimum of `workers.purger.keep_ids`. The node needs a deleted image's ID to recognize its leftover data in the
-/// stores. Also, external caches are keyed by image ID, so a reused ID could serve the wrong data (OSSN-0075).
-const MIN_KEEP_IDS: Duration = Duration::from_hours(30 * 24);
-
 impl Config {
-    pub(super) fn check_maintenance(&self, found: &mut Problems) {
-        let workers = &self.workers;
-        let (auditor, keep_ids) = (&workers.registry_auditor, workers.purger.keep_ids);
-        for (key, count) in [
-            ("batch", auditor.slice),
-            ("max_findings", auditor.max_findings),
-            ("max_owners", auditor.max_owners),
-        ] {
-            found.require_nonzero(&format!("workers.registry_auditor.{key}"), count);
-        }
-        found.require_size("workers.updater.read_size", workers.updater.slice, 1 << 20);
-        if !keep_ids.is_zero() && keep_ids < MIN_KEEP_IDS {
-            let message = "must be 0s (IDs stay reserved forever) or at least 30d";
-            found.add("workers.purger.keep_ids", message);
-        }
-        self.check_snapshotter(found);
-    }
-
-    fn check_snapshotter(&self, found: &mut Problems) {
+    pub(super) fn check_snapshotter(&self, found: &mut Problems) {
         let snapshotter = &self.workers.snapshotter;
         let mut add =
             |key: &str, message: &str| found.add(format!("workers.snapshotter.{key}"), message);
@@ -70,7 +47,6 @@ impl Config {
                 );
             }
         }
-        found.require_nonzero("workers.snapshotter.keep", snapshotter.keep);
     }
 
     /// Returns the store that `workers.snapshotter.store` names.

@@ -18,8 +18,6 @@ impl Config {
                 found.add(key, "needs edge.upstream");
             }
         }
-        found.require_nonzero("edge.nbd_limits.connections", edge.nbd_limits.connections);
-        found.require_nonzero("edge.nbd_limits.in_flight", edge.nbd_limits.in_flight);
         for (index, nbd) in edge.nbd.iter().enumerate() {
             let mut refuse =
                 |key, message: &str| found.add(format!("edge.nbd[{index}].{key}"), message);

@@ -10,7 +10,6 @@ use crate::{AmqpConfig, Config, Problems, WebhookConfig, database::read_secret, 
 
 const MAX_WEBHOOKS: usize = 16;
 const MAX_TOPICS: usize = 16;
-const MAX_BATCH: usize = 4096;
 
 /// Maximum length of an exchange or a topic. AMQP allows 255 bytes for a name, and a routing key adds the priority.
 const MAX_NAME_BYTES: usize = 240;
@@ -52,22 +51,7 @@ impl Config {
                 "must have no broker or webhook on an edge; its upstream sends the notifications";
             found.add("notifications", message);
         }
-        if !(1..=255).contains(&config.publisher_id.len()) {
-            found.add("notifications.publisher_id", "must be 1 to 255 bytes");
-        }
         check_event_types("notifications.disabled", &config.disabled, found);
-        if config.max_backlog == 0 {
-            found.add("notifications.max_backlog", "must be at least 1");
-        }
-        found.require_size(
-            "notifications.max_backlog_size",
-            config.max_backlog_size,
-            1 << 20,
-        );
-        if !(1..=MAX_BATCH).contains(&config.batch) {
-            let message = format!("must be from 1 to {MAX_BATCH}");
-            found.add("notifications.batch", message);
-        }
         if config.amqp.is_on() {
             check_amqp(&config.amqp, found);
         }

@@ -36,7 +36,5 @@ impl Config {
                 }
             }
         }
-        let at_once = self.workers.site_replicator.at_once;
-        found.require_nonzero("workers.site_replicator.concurrency", at_once);
     }
 }

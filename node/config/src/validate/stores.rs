@@ -58,13 +58,6 @@ impl Config {
             if !names.insert(&store.name) {
                 found.add(key("name"), format!("{:?} is used twice", store.name));
             }
-            for (name, count) in [
-                ("threads", store.threads),
-                ("concurrent_calls", store.concurrent_calls),
-                ("parallel_parts", store.parallel_parts),
-            ] {
-                found.require_nonzero(&key(name), count);
-            }
             if store.kind != "file" && store.cache == StoreCache::Trust {
                 found.add(
                     key("cache"),

@@ -6,40 +6,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::values;
 
-/// The `[log]` section of the configuration: the level, format and destination of the log.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LogConfig {
-    /// A level from `error` to `trace`, or a list of `target=level` directives.
-    pub level: String,
-    /// The log format: `human`, `json` or `auto`.
-    pub format: LogFormat,
-    /// Whether to log one line per request.
-    pub access: bool,
-    /// Bytes of log lines to buffer while the destination is slow. When the buffer is full, lines are dropped and
-    /// counted.
-    #[serde(with = "values::size")]
-    pub buffer: usize,
-    /// A file that the log is appended to, instead of standard error.
-    #[serde(with = "values::optional_path")]
-    pub file: Option<PathBuf>,
-    /// Whether to log to systemd's journal instead of standard error.
-    pub journal: bool,
-    /// The socket of the journal's native protocol.
-    pub journal_socket: PathBuf,
-}
-
-impl Default for LogConfig {
-    fn default() -> Self {
-        Self {
-            level: "info".to_owned(),
-            format: LogFormat::Auto,
-            access: true,
-            buffer: 4 << 20,
-            file: None,
-            journal: false,
-            journal_socket: "/run/systemd/journal/socket".into(),
-        }
+glimpse_text::section! {
+    /// The `[log]` section of the configuration.
+    pub struct LogConfig {
+        /// "off", "error", "warn", "info", "debug" or "trace", optionally per target: "info,glimpse_registry=debug".
+        pub level: String = "info".to_owned() => common, node_reloads, edge_reloads;
+        /// "human", "json", or "auto" ("human" only on a terminal).
+        pub format: LogFormat = LogFormat::Auto => common;
+        /// Log one line per request.
+        pub access: bool = true => node_reloads, edge_reloads;
+        /// Output buffered for a slow reader. Further lines are dropped and counted.
+        pub buffer: usize = 4 << 20, with "values::size" => min_size(64 << 10);
+        /// Append to this file instead of standard error. A reload or SIGHUP reopens it.
+        pub file: Option<PathBuf>, with "values::optional_path" => common;
+        /// Log to systemd's journal, with priorities and fields, instead of standard error. Ignores `format`.
+        pub journal: bool = false;
+        /// The journal's native socket.
+        pub journal_socket: PathBuf = "/run/systemd/journal/socket".into();
     }
 }
 

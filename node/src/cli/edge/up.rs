@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use super::authority::{self, PUBLIC_FILE_MODE, path_error, write_temp_file};
 use crate::cli::{host_checks, serve::serve};
 
-const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.example.toml.\n\n";
+const HEADING: &str = "# Written by `glimpse edge up`. All keys are in docs/reference/configuration.md.\n\n";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Up {

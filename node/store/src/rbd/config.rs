@@ -1,35 +1,22 @@
 //! Configuration of the `rbd` driver.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     key::is_name,
     remote::{Problem, problems},
 };
 
-/// The Ceph pool that a store uses, and how to connect to it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Config {
-    /// Path of Ceph's configuration file. If empty, the library searches its default locations. The file and the
-    /// keyring are read again for each connection.
-    pub ceph_conf: String,
-    /// The Ceph user, without the `client.` prefix. If empty, the library's default is used.
-    pub user: String,
-    /// The name of the pool.
-    pub pool: String,
-    /// A separate pool, possibly erasure-coded, for the data of new images. If empty, `pool` is used.
-    pub data_pool: String,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            ceph_conf: String::new(),
-            user: String::new(),
-            pool: "images".to_owned(),
-            data_pool: String::new(),
-        }
+glimpse_text::section! {
+    /// The `[stores.rbd]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct Config {
+        /// Path of ceph.conf, read with its keyring for each connection. Empty uses Ceph's default paths.
+        pub ceph_conf: String => common;
+        /// Ceph user, without the "client." prefix. Empty means "admin".
+        pub user: String => common;
+        /// Ceph pool that holds the images.
+        pub pool: String = "images".to_owned() => common;
+        /// Pool, possibly erasure-coded, for new images' data. Empty means `pool`.
+        pub data_pool: String;
     }
 }
 

@@ -7,29 +7,30 @@ use crate::{
     remote::{Problem, http_client::is_endpoint, problems},
 };
 
-/// The bucket that a store uses, and how to access it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Config {
-    /// The server's URL: `http(s)://host[:port]`.
-    pub endpoint: String,
-    /// The name of the bucket.
-    pub bucket: String,
-    /// The region that requests are signed for.
-    pub region: String,
-    /// Whether the bucket name goes in the host or in the path.
-    pub addressing: Addressing,
-    /// Whether to create the bucket if an upload finds it missing.
-    pub create_bucket: bool,
-    /// The access key. If empty, credentials come from `credentials_file`. Without that, they come from the
-    /// environment, a web identity, or the role of the container or instance.
-    pub access_key: Secret,
-    /// The secret that belongs to `access_key`.
-    pub secret_key: Secret,
-    /// A file in the format of `~/.aws/credentials`. It is read again when the server rejects its credentials.
-    pub credentials_file: String,
-    /// The section of `credentials_file` to use.
-    pub profile: String,
+glimpse_text::section! {
+    /// The `[stores.s3]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct Config {
+        /// URL of the server, as `http(s)://host[:port]`.
+        pub endpoint: String => common;
+        /// Bucket that holds the images.
+        pub bucket: String => common;
+        /// Region for signing requests. If the server reports another, the node logs and uses that.
+        pub region: String = super::DEFAULT_REGION.to_owned() => common;
+        /// Where requests name the bucket: "path", "virtual" (host name) or "auto" ("virtual" for AWS).
+        pub addressing: Addressing = Addressing::Auto;
+        /// Create the bucket if an upload finds it missing.
+        pub create_bucket: bool = false;
+        /// Access key ID. Empty uses `credentials_file`, or else the `AWS_*` variables, `~/.aws`, a web identity, or
+        /// the container's or instance's role.
+        pub access_key: Secret;
+        /// Secret key that belongs to `access_key`.
+        pub secret_key: Secret;
+        /// File like `~/.aws/credentials`, reread when the server rejects the credentials.
+        pub credentials_file: String => common;
+        /// Section of `credentials_file` to use.
+        pub profile: String = "default".to_owned();
+    }
 }
 
 /// Where the bucket name goes in request URLs.
@@ -43,22 +44,6 @@ pub enum Addressing {
     Path,
     /// Virtual-hosted style: `bucket.host/key`.
     Virtual,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            endpoint: String::new(),
-            bucket: String::new(),
-            region: super::DEFAULT_REGION.to_owned(),
-            addressing: Addressing::Auto,
-            create_bucket: false,
-            access_key: Secret::default(),
-            secret_key: Secret::default(),
-            credentials_file: String::new(),
-            profile: "default".to_owned(),
-        }
-    }
 }
 
 impl Config {

@@ -1,7 +1,5 @@
 //! Configuration of the `swift` driver.
 
-use serde::{Deserialize, Serialize};
-
 use super::location::is_project_id;
 use crate::{
     Secret,
@@ -9,96 +7,66 @@ use crate::{
     remote::{Problem, http_client::is_endpoint, problems},
 };
 
-/// The containers that a store uses, in one account or in the accounts of all projects, and how to access them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Config {
-    /// The account's name in location URLs: `swift+config://REFERENCE/container/name`.
-    pub reference: String,
-    /// The URL of the authentication service, including the version in its path.
-    pub auth_url: String,
-    /// The authentication protocol: 1 (Swift's own, also used by Ceph's gateway), or Keystone version 2 or 3.
-    pub auth_version: u8,
-    /// The user, as `project:user`. With version 1, use the form that the server expects.
-    pub user: String,
-    /// Version 3: an application credential to use instead of `user`. `key` is then its secret.
-    pub application_credential_id: String,
-    /// The password.
-    pub key: Secret,
-    /// A file that contains the password, as an alternative to `key`. It is read at each login.
-    pub key_file: String,
-    /// Version 3: the ID of the user's domain. Ignored if `user_domain_name` is set.
-    pub user_domain_id: String,
-    /// Version 3: the name of the user's domain.
-    pub user_domain_name: String,
-    /// Version 3: the ID of the project's domain. Ignored if `project_domain_name` is set.
-    pub project_domain_id: String,
-    /// Version 3: the name of the project's domain.
-    pub project_domain_name: String,
-    /// The URL of the account. If empty, it is taken from the login response.
-    pub endpoint: String,
-    /// The endpoint interface to select from the catalog: `public`, `internal` or `admin`.
-    pub interface: String,
-    /// The service type to select from the catalog.
-    pub service_type: String,
-    /// The region to select from the catalog. May be empty if there is only one.
-    pub region: String,
-    /// The name of the container, or the name prefix if there are several.
-    pub container: String,
-    /// Number of leading digits of an image's ID that are appended, after `_`, to the container name. With 0, all
-    /// images share one container.
-    pub multiple_containers_seed: usize,
-    /// Whether to create a container if an upload finds it missing.
-    pub create_container: bool,
-    /// The server's limit on segments per static large object. An object with more segments gets nested manifests if
-    /// possible, and otherwise becomes a dynamic large object.
-    pub max_manifest_segments: usize,
-    /// Whether to keep each image in its own container in its owner's account. See [`super::TenantStore`].
-    pub multi_tenant: bool,
-    /// Multi-tenant: whether to access accounts through Keystone trusts from their users, in addition to the
-    /// permissions of `user`.
-    pub use_trusts: bool,
-    /// Multi-tenant: the roles that a trust delegates.
-    pub trust_roles: Vec<String>,
-    /// Multi-tenant: IDs of projects that may write to all containers.
-    pub admin_tenants: Vec<String>,
-    /// Multi-tenant: whether every authenticated user may read the containers of public and community images
-    /// (OSSN-0025).
-    pub public_acl: bool,
-    /// Multi-tenant: how many unused containers per account, and unfinished uploads per container, one scan examines.
-    /// Each scan takes the first ones by name, because they are removed only after two scans have seen them.
-    pub max_leftovers: usize,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            reference: "ref1".to_owned(),
-            auth_url: String::new(),
-            auth_version: 3,
-            user: String::new(),
-            application_credential_id: String::new(),
-            key: Secret::default(),
-            key_file: String::new(),
-            user_domain_id: "default".to_owned(),
-            user_domain_name: String::new(),
-            project_domain_id: "default".to_owned(),
-            project_domain_name: String::new(),
-            endpoint: String::new(),
-            interface: "public".to_owned(),
-            service_type: "object-store".to_owned(),
-            region: String::new(),
-            container: "glance".to_owned(),
-            multiple_containers_seed: 0,
-            create_container: false,
-            max_manifest_segments: 1000,
-            multi_tenant: false,
-            use_trusts: true,
-            trust_roles: vec!["member".to_owned()],
-            admin_tenants: Vec::new(),
-            public_acl: true,
-            max_leftovers: 8,
-        }
+glimpse_text::section! {
+    /// The `[stores.swift]` section of the configuration.
+    #[derive(PartialEq, Eq)]
+    pub struct Config {
+        /// Account name in locations: `swift+config://REFERENCE/container/id`. Never change it once images exist.
+        pub reference: String = "ref1".to_owned();
+        /// Login URL, such as `https://keystone:5000/v3` or `https://swift/auth/v1.0`.
+        pub auth_url: String => common;
+        /// 1 for Swift's or Ceph's built-in authentication; 2 or 3 for Keystone.
+        pub auth_version: u8 = 3;
+        /// The user, as "project:user", or for version 1 as the server expects.
+        pub user: String => common;
+        /// Version 3: application credential instead of `user`, with `key` as its secret.
+        pub application_credential_id: String;
+        /// Password of the user.
+        pub key: Secret;
+        /// File with the password, instead of `key`. It is read at each login.
+        pub key_file: String => common;
+        /// Version 3: user's domain ID, unless `user_domain_name` is set.
+        pub user_domain_id: String = "default".to_owned();
+        /// User's domain name.
+        pub user_domain_name: String;
+        /// Version 3: project's domain ID, unless `project_domain_name` is set.
+        pub project_domain_id: String = "default".to_owned();
+        /// Project's domain name.
+        pub project_domain_name: String;
+        /// Account URL. Empty uses the login response's.
+        pub endpoint: String;
+        /// Catalog interface: "public", "internal" or "admin".
+        pub interface: String = "public".to_owned();
+        /// Catalog service type.
+        pub service_type: String = "object-store".to_owned();
+        /// Catalog region. Optional if there is only one.
+        pub region: String;
+        /// Container for images, or the name prefix of several.
+        pub container: String = "glance".to_owned() => common;
+        /// Leading image ID digits appended to the container name after `_`. 0 means one container.
+        pub multiple_containers_seed: usize = 0;
+        /// Create a container if an upload finds it missing.
+        pub create_container: bool = false;
+        /// The server's segment limit for static large objects, or 0 if unsupported. Larger objects get nested
+        /// manifests, or else become dynamic.
+        pub max_manifest_segments: usize = 1000;
+        /// Store each image in a container `CONTAINER_ID` of its owner's account. Ignores `reference`,
+        /// `multiple_containers_seed` and `create_container`.
+        pub multi_tenant: bool = false;
+        /// Multi-tenant: access accounts through their users' Keystone trusts. Otherwise `user` needs Swift's
+        /// `reseller_admin_role`.
+        pub use_trusts: bool = true;
+        /// Multi-tenant: roles that a trust delegates, including one of Swift's `operator_roles`. Users need all of
+        /// them.
+        pub trust_roles: Vec<String> = vec!["member".to_owned()];
+        /// Multi-tenant: IDs of projects that may write to all image containers.
+        pub admin_tenants: Vec<String>;
+        /// Multi-tenant: let all authenticated users read public and community images from Swift, bypassing the policy
+        /// (OSSN-0025).
+        pub public_acl: bool = true;
+        /// Multi-tenant: leftover containers per account, and unfinished uploads per container, that an orphan scan
+        /// examines. It takes the first by name, because removal needs two scans.
+        pub max_leftovers: usize = 8;
     }
 }
 
