@@ -234,7 +234,7 @@ pub async fn restore(
     let servers = open_remote_stores(config, &head.cluster_id, &cluster_id).await?;
     // Each node may have used different store directories, so also collect directories from the images' `file://` URLs.
     let mut roots = head.stores.clone();
-    let mut seen = |location: &Location| {
+    let mut collect_root = |location: &Location| {
         if let Some(path) = location.url.strip_prefix("file://") {
             let path: Vec<u8> = percent_decode_str(path).collect();
             let root = Path::new(OsStr::from_bytes(&path)).parent();
@@ -245,7 +245,7 @@ pub async fn restore(
         }
     };
     let mut restore =
-        |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut seen);
+        |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut collect_root);
     let failed = |error: migration::Error| BackupError::Database(error.with_findings());
     let mut filled = None;
     let (made, spared) = match database {
@@ -392,10 +392,10 @@ fn salvage_with<T>(
     let made = fs::DirBuilder::new().mode(0o700).create(&scratch);
     made.map_err(io_error_at(&scratch))?;
     let opened = open(&data_dir.registry(), &scratch).map_err(BackupError::from);
-    let written = opened.and_then(|(view, more)| {
+    let written = opened.and_then(|(view, losses)| {
         let (cluster, stores) = (&data_dir.identity().cluster_id, data_dir.store_roots()?);
         let size = write(path, cluster, &config.node.name, stores, &view)?;
-        Ok((size, more))
+        Ok((size, losses))
     });
     drop(fs::remove_dir_all(&scratch));
     written

@@ -125,10 +125,10 @@ impl Disks {
         match tokio::time::timeout(CHECK_TIMEOUT, look).await {
             Ok(Some(found)) => found,
             Ok(None) | Err(_) => {
-                let silent = vec!["the disks are not responding".to_owned()];
+                let unresponsive = vec!["the disks are not responding".to_owned()];
                 Found {
-                    reasons: silent.clone(),
-                    warnings: silent,
+                    reasons: unresponsive.clone(),
+                    warnings: unresponsive,
                 }
             }
         }
@@ -182,13 +182,13 @@ mod tests {
             panic!("{reasons:?}");
         };
         let folder = temp.path().join("registry");
-        let told = format!(
+        let expected = format!(
             "{} needed (registry.segment_size), in {}",
             1_u64 << 60,
             folder.display()
         );
         assert!(
-            log.contains(" bytes free, ") && log.ends_with(&told),
+            log.contains(" bytes free, ") && log.ends_with(&expected),
             "{log}"
         );
         assert!(

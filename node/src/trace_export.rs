@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use async_trait::async_trait;
 use bytes::Bytes;
 use glimpse_config::{Config, TracingConfig};
@@ -42,7 +43,7 @@ pub(crate) struct TraceExport {
 
 impl TraceExport {
     /// Turns tracing on, without contacting the collector. Returns `None` if `tracing.endpoint` is empty. Blocks.
-    pub(crate) fn start(config: &Config) -> Result<Option<Self>, String> {
+    pub(crate) fn start(config: &Config) -> anyhow::Result<Option<Self>> {
         let settings = &config.tracing;
         let Some(url) = settings.url() else {
             return Ok(None);
@@ -54,7 +55,7 @@ impl TraceExport {
             .with_endpoint(url)
             .with_timeout(settings.timeout)
             .build()
-            .map_err(|cause| format!("tracing: {cause}"))?;
+            .map_err(|cause| anyhow!("tracing: {cause}"))?;
         let resource = Resource::builder_empty()
             .with_service_name(settings.service_name.clone())
             .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
@@ -63,7 +64,7 @@ impl TraceExport {
                 config.node.name.clone(),
             ));
         exporter.set_resource(&resource.build());
-        let no_thread = |cause: std::io::Error| format!("tracing: cannot start a thread: {cause}");
+        let no_thread = |cause: std::io::Error| anyhow!("tracing: cannot start a thread: {cause}");
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
@@ -138,14 +139,14 @@ struct CollectorClient {
 }
 
 impl CollectorClient {
-    fn new(settings: &TracingConfig) -> Result<Self, String> {
+    fn new(settings: &TracingConfig) -> anyhow::Result<Self> {
         let tls = glimpse_tls::client_config_or_plain(
             Trust::new(settings.ca_file.as_deref(), false),
             None,
         );
-        let tls = tls.map_err(|cause| format!("tracing.ca_file: {cause}"))?;
+        let tls = tls.map_err(|cause| anyhow!("tracing.ca_file: {cause}"))?;
         let headers = settings.read_headers();
-        let headers = headers.map_err(|cause| format!("tracing.headers_file: {cause}"))?;
+        let headers = headers.map_err(|cause| anyhow!("tracing.headers_file: {cause}"))?;
         let client = reqwest::Client::builder()
             .no_proxy()
             // A redirect would send the credentials to another server.
@@ -155,7 +156,7 @@ impl CollectorClient {
             .tls_backend_preconfigured(tls)
             .build();
         Ok(Self {
-            client: client.map_err(|cause| format!("tracing: {cause}"))?,
+            client: client.map_err(|cause| anyhow!("tracing: {cause}"))?,
             is_failing: AtomicBool::new(false),
         })
     }

@@ -9,6 +9,7 @@ mod variables;
 
 use std::{collections::BTreeMap, path::Path};
 
+use anyhow::{anyhow, bail};
 use serde_json::{Map, Value};
 
 /// Settings that contain the address of an API.
@@ -69,14 +70,14 @@ fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
 
 /// Loads the cloud `name` from the file at `path`, ignoring other files and the environment. Without a file, the cloud
 /// has no settings.
-pub(crate) fn in_file(path: Option<&Path>, name: &str) -> Result<Cloud, String> {
+pub(crate) fn in_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
     let Some(path) = path else {
         return Ok(Cloud::default());
     };
-    let file = files::read(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
-    let none = || format!("{} has no cloud {name}", path.display());
-    let entry = file["clouds"].get(name).ok_or_else(none)?;
-    resolve(entry, None, None).map_err(|cause| format!("{}: cloud {name}: {cause}", path.display()))
+    let file = files::read(path).map_err(|cause| anyhow!("{}: {cause}", path.display()))?;
+    let not_found = || anyhow!("{} has no cloud {name}", path.display());
+    let entry = file["clouds"].get(name).ok_or_else(not_found)?;
+    resolve(entry, None, None).map_err(|cause| anyhow!("{}: cloud {name}: {cause}", path.display()))
 }
 
 /// Selects a cloud, in this order:
@@ -97,55 +98,56 @@ pub fn find(
     if variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
-    let own = settings::resolve(&entry_from_variables(environment), &Value::Null, region);
-    let own = own.map_err(|cause| format!("OS_* variables: {cause}"))?;
-    let own_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
-    let is_own = own
+    let from_variables =
+        settings::resolve(&entry_from_variables(environment), &Value::Null, region);
+    let from_variables = from_variables.map_err(|cause| format!("OS_* variables: {cause}"))?;
+    let variables_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
+    let is_defined_by_variables = from_variables
         .text(&ADDRESSES)
-        .or(own.text(&["auth_type", "token"]))
+        .or(from_variables.text(&["auth_type", "token"]))
         .is_some();
-    let found = match name.map_or(is_own || has_endpoint, |name| name == own_name) {
+    let found = match name.map_or(is_defined_by_variables || has_endpoint, |name| {
+        name == variables_name
+    }) {
         true => Ok(None),
-        false => find_in_files(name, region, &own, environment, &mut warnings),
+        false => find_in_files(name, region, &from_variables, environment, &mut warnings),
     };
     match found {
         Ok(cloud) => {
-            let mut cloud = cloud.unwrap_or(own);
+            let mut cloud = cloud.unwrap_or(from_variables);
             cloud.name = name.map(str::to_owned);
             cloud.warnings.append(&mut warnings);
             Ok(cloud)
         }
         Err(cause) => {
-            warnings.insert(0, cause);
+            warnings.insert(0, cause.to_string());
             Err(warnings.join("; "))
         }
     }
 }
 
-/// Loads the cloud `name`, or else the only cloud in the files, and takes missing settings from `own`, which holds the
-/// values of the `OS_*` variables. Returns `None` if no cloud is named and the files have none.
+/// Loads the cloud `name`, or else the only cloud in the files, and takes missing settings from `from_variables`,
+/// which holds the values of the `OS_*` variables. Returns `None` if no cloud is named and the files have none.
 fn find_in_files(
     name: Option<&str>,
     region: Option<&str>,
-    own: &Cloud,
+    from_variables: &Cloud,
     environment: &Environment,
     warnings: &mut Vec<String>,
-) -> Result<Option<Cloud>, String> {
+) -> anyhow::Result<Option<Cloud>> {
     let is_named = name.is_some();
     let (sources, clouds) = read_clouds(is_named, environment, warnings)?;
     let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
     let (name, entry) = match name {
         Some(name) if sources.is_empty() => {
-            return Err(format!("cloud {name}: no clouds.yaml was found"));
+            bail!("cloud {name}: no clouds.yaml was found");
         }
         Some(name) => {
-            let none = || format!("{sources} has no cloud {name}; available clouds: {names}");
-            clouds.get_key_value(name).ok_or_else(none)?
+            let not_found = || anyhow!("{sources} has no cloud {name}; available clouds: {names}");
+            clouds.get_key_value(name).ok_or_else(not_found)?
         }
         None if clouds.len() > 1 => {
-            return Err(format!(
-                "{sources} has several clouds; select one with --os-cloud: {names}"
-            ));
+            bail!("{sources} has several clouds; select one with --os-cloud: {names}");
         }
         None => match clouds.iter().next() {
             Some(only) => only,
@@ -158,7 +160,7 @@ fn find_in_files(
     };
     let wanted = variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
     let cloud = resolve(entry, public.as_ref(), region.or(wanted));
-    let mut cloud = cloud.map_err(|cause| format!("cloud {name}: {cause}"))?;
+    let mut cloud = cloud.map_err(|cause| anyhow!("cloud {name}: {cause}"))?;
     if let (Some(wanted), Some(regions)) = (wanted, entry["region_name"].as_str())
         && !regions.split(',').any(|region| region == wanted)
     {
@@ -166,8 +168,8 @@ fn find_in_files(
             "OS_REGION_NAME={wanted} overrides region_name {regions} of cloud {name}"
         ));
     }
-    variables::fill(&mut cloud, own);
-    let ignored = variables::ignored(&cloud, own, environment).join(", ");
+    variables::fill(&mut cloud, from_variables);
+    let ignored = variables::ignored(&cloud, from_variables, environment).join(", ");
     if !ignored.is_empty() {
         warnings.push(format!(
             "these variables differ from cloud {name} and are ignored: {ignored}"
@@ -211,9 +213,9 @@ fn read_clouds(
     is_named: bool,
     environment: &Environment,
     warnings: &mut Vec<String>,
-) -> Result<(String, Map<String, Value>), String> {
+) -> anyhow::Result<(String, Map<String, Value>)> {
     let mut paths: Vec<String> = Vec::new();
-    let mut read = |stem: &str, key: &str| -> Result<Value, String> {
+    let mut read = |stem: &str, key: &str| -> anyhow::Result<Value> {
         let first = variable(environment, key);
         let found = files::search(stem, first, environment)?;
         if let Some(first) = first
@@ -255,7 +257,7 @@ fn read_clouds(
 
 /// Builds a cloud's settings from its `clouds.yaml` entry and the vendor profile that the entry names in `public` (the
 /// content of `clouds-public.yaml`). A missing profile is an error only if the entry has no API address itself.
-fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> Result<Cloud, String> {
+fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> anyhow::Result<Cloud> {
     let name = settings::profile_name(entry);
     let profile = name.and_then(|name| public?["public-clouds"].get(name));
     let mut cloud = settings::resolve(entry, profile.unwrap_or(&Value::Null), region)?;
@@ -265,9 +267,9 @@ fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> Resul
         );
         if cloud.text(&ADDRESSES).is_none() {
             // Fail instead of falling back to OS_AUTH_URL, which could send this cloud's password to another provider.
-            return Err(format!(
+            bail!(
                 "{message}: add auth_url to the cloud's entry, because OS_AUTH_URL does not replace a profile"
-            ));
+            );
         }
         cloud.warnings.push(message);
     }
@@ -350,21 +352,21 @@ clouds:
             ),
             ("three", None, "no cloud three; available clouds: one, two"),
         ] {
-            let Err(told) = find(Some(name), region, false, &set) else {
+            let Err(error_text) = find(Some(name), region, false, &set) else {
                 panic!("{name} was found");
             };
-            assert!(told.contains(words), "{told}");
+            assert!(error_text.contains(words), "{error_text}");
         }
     }
 
     #[test]
     fn without_a_name_it_is_that_of_the_variables_or_the_only_one() {
         let several = folder(&[("clouds.yaml", CLOUDS)]);
-        let own = [("OS_AUTH_URL", "http://own"), ("OS_CACERT", "ca.pem")];
-        let set = environment(several.path(), &own);
+        let from_variables = [("OS_AUTH_URL", "http://own"), ("OS_CACERT", "ca.pem")];
+        let set = environment(several.path(), &from_variables);
         let found = find(None, None, false, &set).unwrap();
         assert_eq!(found.text(&["auth_url"]), Some("http://own"));
-        let set = environment(several.path(), &own[1..]);
+        let set = environment(several.path(), &from_variables[1..]);
         assert!(find(None, None, false, &set).is_err());
         let found = find(None, None, true, &set).unwrap();
         assert_eq!(found.text(&["cacert"]), Some("ca.pem"));
@@ -372,15 +374,15 @@ clouds:
         let single = folder(&[("clouds.yml", "clouds: {a: {auth: {auth_url: http://a}}}")]);
         let found = find(None, None, false, &environment(single.path(), &[])).unwrap();
         assert_eq!(found.text(&["auth_url"]), Some("http://a"));
-        let none = folder(&[]);
-        let found = find(None, None, false, &environment(none.path(), &[])).unwrap();
+        let empty = folder(&[]);
+        let found = find(None, None, false, &environment(empty.path(), &[])).unwrap();
         assert_eq!(found.text(&["auth_url"]), None);
         let broken = folder(&[("clouds.yaml", "clouds: [")]);
         assert!(find(None, None, false, &environment(broken.path(), &[])).is_err());
     }
 
     /// Finds the cloud `c` whose entry is `entry`.
-    fn find_entry(entry: &str, variables: &[(&str, &str)]) -> Result<Cloud, String> {
+    fn find_entry(entry: &str, variables: &[(&str, &str)]) -> anyhow::Result<Cloud> {
         let text = format!("\u{feff}clouds:\r\n  c: {entry}\r\n");
         let folder = folder(&[("clouds.yaml", text.as_str())]);
         find(
@@ -389,6 +391,7 @@ clouds:
             false,
             &environment(folder.path(), variables),
         )
+        .map_err(anyhow::Error::msg)
     }
 
     #[test]
@@ -471,7 +474,7 @@ clouds:
             ("{profile: ours}", "OS_AUTH_URL does not replace a profile"),
             (long.as_str(), "expands to more than"),
         ] {
-            let error = find_entry(entry, &[]).err().unwrap();
+            let error = find_entry(entry, &[]).err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         }
         let cloud = find_entry(

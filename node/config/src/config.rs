@@ -89,29 +89,29 @@ impl Config {
     /// Returns the Keystone settings for reading unified limits: `[auth.keystone]` with the URL, account and TLS keys
     /// replaced by those of `[limits.keystone]`. Returns `None` if `limits.keystone.auth_url` is empty.
     pub fn limits_account(&self) -> Option<KeystoneConfig> {
-        let own = self.limits.keystone.clone();
+        let account = self.limits.keystone.clone();
         let shared = self.auth.keystone.clone();
-        (!own.auth_url.is_empty()).then_some(KeystoneConfig {
-            auth_url: own.auth_url,
-            username: own.username,
-            user_id: own.user_id,
-            password: own.password,
-            project_name: own.project_name,
-            project_id: own.project_id,
-            user_domain_name: own.user_domain_name,
-            user_domain_id: own.user_domain_id,
-            project_domain_name: own.project_domain_name,
-            project_domain_id: own.project_domain_id,
-            application_credential_id: own.application_credential_id,
-            application_credential_name: own.application_credential_name,
-            application_credential_secret: own.application_credential_secret,
-            cafile: own.cafile,
-            certfile: own.certfile,
-            keyfile: own.keyfile,
-            insecure: own.insecure,
-            region_name: match own.region_name.is_empty() {
+        (!account.auth_url.is_empty()).then_some(KeystoneConfig {
+            auth_url: account.auth_url,
+            username: account.username,
+            user_id: account.user_id,
+            password: account.password,
+            project_name: account.project_name,
+            project_id: account.project_id,
+            user_domain_name: account.user_domain_name,
+            user_domain_id: account.user_domain_id,
+            project_domain_name: account.project_domain_name,
+            project_domain_id: account.project_domain_id,
+            application_credential_id: account.application_credential_id,
+            application_credential_name: account.application_credential_name,
+            application_credential_secret: account.application_credential_secret,
+            cafile: account.cafile,
+            certfile: account.certfile,
+            keyfile: account.keyfile,
+            insecure: account.insecure,
+            region_name: match account.region_name.is_empty() {
                 true => shared.region_name,
-                false => own.region_name,
+                false => account.region_name,
             },
             ..shared
         })

@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 
+use anyhow::{Context as _, anyhow, bail};
 use glimpse_text::section::dotted;
 use toml::{Table, Value};
 
@@ -35,21 +36,21 @@ where
         .collect();
     // Sort so that a whole table is set before its individual keys, and so that errors have a stable order.
     variables.sort();
-    let mut spelled: Vec<(Spelling, String)> = Vec::new();
+    let mut seen_spellings: Vec<(Spelling, String)> = Vec::new();
     for (variable, value) in variables {
-        let placed = match value.into_string() {
+        let applied = match value.into_string() {
             Ok(text) => apply_variable(known, table, &variable, &text),
-            Err(_) => Err("the value is not valid UTF-8".to_owned()),
+            Err(_) => Err(anyhow!("the value is not valid UTF-8")),
         };
-        match placed {
+        match applied {
             Ok((key, spellings)) => {
                 for spelling in spellings {
-                    problems.extend(name_conflict(&spelled, &spelling, &variable));
-                    spelled.push((spelling, variable.clone()));
+                    problems.extend(name_conflict(&seen_spellings, &spelling, &variable));
+                    seen_spellings.push((spelling, variable.clone()));
                 }
                 overrides.push(Override { key, variable });
             }
-            Err(message) => problems.push(Problem::new(variable, message)),
+            Err(cause) => problems.push(Problem::new(variable, cause.to_string())),
         }
     }
     (overrides, problems)
@@ -100,7 +101,7 @@ fn apply_variable(
     table: &mut Table,
     name: &str,
     text: &str,
-) -> Result<(String, Vec<Spelling>), String> {
+) -> anyhow::Result<(String, Vec<Spelling>)> {
     let path = name
         .strip_prefix(PREFIX)
         .unwrap_or(name)
@@ -112,7 +113,7 @@ fn apply_variable(
     while let Some(part) = parts.next() {
         let current = renamed::current_name(&section, part);
         let Some(default) = known.get(current) else {
-            return Err(unknown_variable_message(all, &path));
+            bail!(unknown_variable_message(all, &path));
         };
         if parts.peek().is_none() {
             let mut given = Table::from_iter([(part.to_owned(), parse_typed(default, text)?)]);
@@ -125,13 +126,13 @@ fn apply_variable(
                 _ => schema::unknown_keys(known, &given),
             });
             if let Some(problem) = problems.first() {
-                return Err(problem.to_string());
+                bail!("{problem}");
             }
             table.extend(given);
             return Ok((dotted(&section, current), spellings));
         }
         let Value::Table(inner) = default else {
-            return Err(format!("{part:?} has no keys below it"));
+            bail!("{part:?} has no keys below it");
         };
         known = inner;
         section = dotted(&section, part);
@@ -139,35 +140,35 @@ fn apply_variable(
             .entry(part)
             .or_insert_with(|| Value::Table(Table::new()));
         let Value::Table(below) = below else {
-            return Err(format!("{part:?} is not a table in the file"));
+            bail!("{part:?} is not a table in the file");
         };
         table = below;
     }
-    Err(unknown_variable_message(all, &path))
+    bail!(unknown_variable_message(all, &path))
 }
 
 /// Parses `text` as a value of the same type as `default`.
-fn parse_typed(default: &Value, text: &str) -> Result<Value, String> {
+fn parse_typed(default: &Value, text: &str) -> anyhow::Result<Value> {
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),
         Value::Integer(_) => text
             .trim()
             .parse()
             .map(Value::Integer)
-            .map_err(|_| format!("{text:?} is not an integer")),
+            .map_err(|_| anyhow!("{text:?} is not an integer")),
         Value::Boolean(_) => text
             .trim()
             .parse()
             .map(Value::Boolean)
-            .map_err(|_| format!("{text:?} is neither true nor false")),
+            .map_err(|_| anyhow!("{text:?} is neither true nor false")),
         Value::Array(_) if text.trim().is_empty() => Ok(Value::Array(Vec::new())),
         Value::Array(items) if !text.trim_start().starts_with('[') => {
-            let like = items
+            let item_default = items
                 .first()
                 .cloned()
                 .unwrap_or(Value::String(String::new()));
             text.split(',')
-                .map(|item| parse_typed(&like, item.trim()))
+                .map(|item| parse_typed(&item_default, item.trim()))
                 .collect::<Result<_, _>>()
                 .map(Value::Array)
         }
@@ -175,12 +176,12 @@ fn parse_typed(default: &Value, text: &str) -> Result<Value, String> {
             .parse::<Table>()
             .ok()
             .and_then(|mut table| table.remove("value"))
-            .ok_or_else(|| "the value is not valid TOML".to_owned()),
+            .context("the value is not valid TOML"),
         Value::Float(_) => text
             .trim()
             .parse()
             .map(Value::Float)
-            .map_err(|_| format!("{text:?} is not a number")),
-        Value::Datetime(_) => Err("this key cannot be set by a variable".to_owned()),
+            .map_err(|_| anyhow!("{text:?} is not a number")),
+        Value::Datetime(_) => Err(anyhow!("this key cannot be set by a variable")),
     }
 }

@@ -29,7 +29,7 @@ pub fn is_live(key: &str) -> bool {
         .any(|key| key.node_reloads || is_for_edge && key.edge_reloads)
 }
 
-/// A configuration that can be reis_stored while other threads read it.
+/// A configuration that can be replaced while other threads read it.
 pub struct LiveConfig {
     first: Config,
     later: Box<[OnceLock<Box<Config>>]>,
@@ -47,7 +47,7 @@ impl LiveConfig {
         }
     }
 
-    /// Returns a number that changes whenever the configuration is reis_stored.
+    /// Returns a number that changes whenever the configuration is replaced.
     pub fn version(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }

@@ -2,6 +2,7 @@
 //!
 //! They are evaluated in UTC, so that they mean the same on all nodes and on every day of the year.
 
+use anyhow::anyhow;
 use croner::{
     Cron,
     parser::{CronParser, Seconds, Year},
@@ -23,21 +24,21 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    fn parse(written: String, seconds: Seconds) -> Result<Self, String> {
+    fn parse(written: String, seconds: Seconds) -> anyhow::Result<Self> {
         if written.is_empty() {
             return Ok(Self::default());
         }
         let parser = CronParser::builder().seconds(seconds);
         let cron = parser.year(Year::Disallowed).build().parse(&written);
         let cron =
-            cron.map_err(|error| format!("{written:?} is not a valid cron expression: {error}"))?;
+            cron.map_err(|error| anyhow!("{written:?} is not a valid cron expression: {error}"))?;
         let schedule = Self {
             written,
             cron: Some(cron),
         };
         match schedule.next_after(Timestamp(0)) {
             Some(_) => Ok(schedule),
-            None => Err(format!("{:?} never matches a date", schedule.written)),
+            None => Err(anyhow!("{:?} never matches a date", schedule.written)),
         }
     }
 
@@ -61,7 +62,7 @@ fn to_utc_datetime(time: Timestamp) -> Option<DateTime> {
 impl TryFrom<String> for Schedule {
     type Error = String;
     fn try_from(written: String) -> Result<Self, String> {
-        Self::parse(written, Seconds::Optional)
+        Self::parse(written, Seconds::Optional).map_err(|cause| cause.to_string())
     }
 }
 
@@ -94,7 +95,9 @@ impl Window {
 impl TryFrom<String> for Window {
     type Error = String;
     fn try_from(written: String) -> Result<Self, String> {
-        Schedule::parse(written, Seconds::Disallowed).map(Self)
+        Schedule::parse(written, Seconds::Disallowed)
+            .map(Self)
+            .map_err(|cause| cause.to_string())
     }
 }
 

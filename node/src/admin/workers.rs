@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::{anyhow, bail};
 use axum::{
     extract::{Path, Request, State},
     response::Response,
@@ -112,7 +113,7 @@ fn apply_settings_query(
     mut settings: Settings,
     query: &str,
     worker: &WorkerControl,
-) -> Result<Settings, String> {
+) -> anyhow::Result<Settings> {
     let keys = [
         ("rate", worker.pace.rate.is_some()),
         ("items_per_second", worker.pace.items_per_second.is_some()),
@@ -125,9 +126,9 @@ fn apply_settings_query(
         let pair = percent_decode_str(pair).decode_utf8_lossy();
         let (key, value) = pair
             .split_once('=')
-            .ok_or_else(|| format!("{pair:?} is not key=value"))?;
+            .ok_or_else(|| anyhow!("{pair:?} is not key=value"))?;
         let value = Some(value).filter(|value| !value.is_empty());
-        let invalid = |why: String| format!("{key}: {why}");
+        let invalid = |why: String| anyhow!("{key}: {why}");
         match supported.iter().copied().find(|name| *name == key) {
             Some("rate") => settings.rate = value.map(parse_size).transpose().map_err(invalid)?,
             Some("items_per_second") => {
@@ -148,7 +149,7 @@ fn apply_settings_query(
                     for. `glimpse task list` shows them, and pausing the importer holds them back";
                 return Err(invalid(why.into()));
             }
-            _ if supported.is_empty() => return Err(format!("{} has no settings", worker.name)),
+            _ if supported.is_empty() => bail!("{} has no settings", worker.name),
             _ => {
                 let keys = supported.join(", ");
                 return Err(invalid(format!("{} supports only {keys}", worker.name)));

@@ -11,7 +11,7 @@ use glimpse_cli::{
     admin::AdminListener,
     arguments::{ConfigAndOutput, OutputFormat},
     client::runtime,
-    output::{CommandResult, Output, show},
+    output::{CommandError, CommandResult, Output, show},
 };
 use glimpse_config::Config;
 use glimpse_host::{clock::SystemClock, terminal::escape_inline, timestamp};
@@ -173,54 +173,59 @@ fn describe(left_out: &RescueLosses) -> String {
 
 /// Asks the running node to write a backup to its data directory, where only the node's user can read it, and then
 /// moves the backup to `file`.
-fn save(config: &Config, file: &Path) -> Result<(), String> {
+fn save(config: &Config, file: &Path) -> Result<(), CommandError> {
     if file.exists() {
-        return Err(format!("{} already exists", file.display()));
+        return Err(format!("{} already exists", file.display()).into());
     }
     let folder = file
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
     if let Some(folder) = folder.filter(|folder| !folder.is_dir()) {
-        return Err(format!("{} is not a directory", folder.display()));
+        return Err(format!("{} is not a directory", folder.display()).into());
     }
     let admin = AdminListener::of(config);
     let _notice = glimpse_cli::progress::WaitNotice::start(format!(
         "the node at {admin} to write the snapshot, which in a cluster needs a quorum"
     ));
-    let (code, answer) = admin.call("POST /snapshot", SNAPSHOT_TIMEOUT)?;
+    let (code, response) = admin.call("POST /snapshot", SNAPSHOT_TIMEOUT)?;
     if code != 200 {
-        let cause = answer["error"].as_str();
+        let cause = response["error"].as_str();
         return Err(cause
             .unwrap_or("the node did not write a snapshot")
-            .to_owned());
+            .to_owned()
+            .into());
     }
-    let path = answer["path"].as_str();
-    let made = Path::new(path.ok_or("the node did not return the snapshot's path")?);
+    let path = response["path"].as_str();
+    let snapshot_path =
+        Path::new(path.ok_or_else(|| "the node did not return the snapshot's path".to_owned())?);
     // Check the path in the response. Otherwise any process on the admin address could make this command move an
     // arbitrary file.
-    let is_made = made.file_name().is_some_and(|name| name == backup::MADE)
-        && made.with_file_name("FORMAT").is_file();
-    if !is_made {
+    let is_snapshot = snapshot_path
+        .file_name()
+        .is_some_and(|name| name == backup::MADE)
+        && snapshot_path.with_file_name("FORMAT").is_file();
+    if !is_snapshot {
         return Err(format!(
             "{} is not a snapshot in a data directory. Check that the node at {admin} runs on this machine and that \
              you can access its data directory.",
-            made.display()
-        ));
+            snapshot_path.display()
+        ).into());
     }
-    let moved = fs::rename(made, file).or_else(|cause| {
+    let moved = fs::rename(snapshot_path, file).or_else(|cause| {
         if cause.kind() != io::ErrorKind::CrossesDevices {
             return Err(cause);
         }
-        fs::copy(made, file)?;
+        fs::copy(snapshot_path, file)?;
         fs::File::open(file)?.sync_all()?;
-        fs::remove_file(made)
+        fs::remove_file(snapshot_path)
     });
     moved.map_err(|cause| {
         format!(
             "cannot move {} to {}: {cause}",
-            made.display(),
+            snapshot_path.display(),
             file.display()
         )
+        .into()
     })
 }
 
@@ -229,7 +234,7 @@ pub(super) async fn restore(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
     file: &Path,
-) -> Result<(Value, String), String> {
+) -> Result<(Value, String), CommandError> {
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
@@ -278,7 +283,7 @@ fn inspect(file: &Path, output: Output) -> CommandResult {
             .find(|(table, _)| *table == name)
             .map_or(0, |(_, rows)| *rows)
     };
-    let shown = json!({
+    let record = json!({
         "cluster_id": head.cluster_id,
         "node": head.node,
         "program": head.program,
@@ -289,5 +294,5 @@ fn inspect(file: &Path, output: Output) -> CommandResult {
         "tasks": rows("tasks"),
         "namespaces": rows("namespaces"),
     });
-    Ok(show(&shown, output))
+    Ok(show(&record, output))
 }

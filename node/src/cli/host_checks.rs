@@ -72,9 +72,9 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
 /// Returns the problem, if any, with a directory that the node creates when it is missing. `makes_parents` says whether
 /// the node also creates its parents.
 pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String> {
-    let shown = path.display();
+    let display_path = path.display();
     match path.metadata() {
-        Ok(found) if !found.is_dir() => Some(format!("{shown} is not a directory")),
+        Ok(found) if !found.is_dir() => Some(format!("{display_path} is not a directory")),
         Ok(_) => cannot_write(path),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
             let mut parent = parent_dir(path);
@@ -85,22 +85,24 @@ pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String
                 Ok(_) => cannot_write(parent),
                 Err(cause) => {
                     let parent = parent.display();
-                    Some(format!("{shown} cannot be created: {parent}: {cause}"))
+                    Some(format!(
+                        "{display_path} cannot be created: {parent}: {cause}"
+                    ))
                 }
             }
         }
-        Err(cause) => Some(format!("{shown}: {cause}")),
+        Err(cause) => Some(format!("{display_path}: {cause}")),
     }
 }
 
 /// Returns the problem, if any, with the log file. The node creates the file, but not its directory.
 fn check_log_file(path: &Path) -> Option<String> {
-    let shown = path.display();
+    let display_path = path.display();
     match path.metadata() {
-        Ok(found) if found.is_dir() => Some(format!("{shown} is a directory")),
+        Ok(found) if found.is_dir() => Some(format!("{display_path} is a directory")),
         Ok(_) => {
             let cause = access(path, Access::WRITE_OK).err()?;
-            Some(format!("{shown} cannot be written: {cause}"))
+            Some(format!("{display_path} cannot be written: {cause}"))
         }
         Err(_) => check_directory(path, false),
     }
@@ -125,14 +127,14 @@ pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
     // A directory that does not exist yet will be on the file system of its nearest existing ancestor.
     let path: PathBuf = std::path::absolute(data_dir).ok()?;
     let existing = path.ancestors().find(|path| path.metadata().is_ok())?;
-    let whole = DiskSpace::of(existing).ok()?.total;
+    let total_bytes = DiskSpace::of(existing).ok()?.total;
     // Skip the check on file systems that report a size of zero.
-    (whole != 0 && pool > whole).then(|| {
+    (total_bytes != 0 && pool > total_bytes).then(|| {
         format!(
             "{} is more than the total size of the file system at {} ({})",
             format_size(pool),
             existing.display(),
-            format_size(whole)
+            format_size(total_bytes)
         )
     })
 }

@@ -128,7 +128,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         .manual("Glimpse")
         .render(out)?;
     let name = command.get_display_name().unwrap_or_default();
-    let asks_a_cloud = [
+    let uses_cloud = [
         "image",
         "task",
         "metadefs",
@@ -140,7 +140,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
     .iter()
     .any(|part| name.starts_with(&format!("glimpse-{part}")));
     let sections: &[Section] = match command.get_name() {
-        _ if asks_a_cloud => &[EXIT_STATUS, CLOUD],
+        _ if uses_cloud => &[EXIT_STATUS, CLOUD],
         _ if name.starts_with("glimpse-worker") => &[EXIT_STATUS, ENVIRONMENT, FILES],
         "glimpse" | "serve" | "up" => &[EXIT_STATUS, ENVIRONMENT, FILES, SIGNALS],
         "check" | "doctor" | "status" | "reload" | "list" | "explain" | "store" | "stat" => {

@@ -12,7 +12,7 @@ use glimpse_sql::{Export, Finding, Readiness};
 use super::{Error, Result, ScratchDir, fail_on_findings, socket::Client};
 
 /// Once one round of copying recent changes takes less than this, the database is current enough to switch to. Writes
-/// are blocked for about one more such round during the switch. Not configurable.
+/// are blocked for about one more such round during the switch.
 const CAUGHT_UP_ROUND_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of rounds of copying recent changes. After that the export proceeds even if the rounds are slow.
 const MAX_CATCH_UP_ROUNDS: usize = 20;
@@ -50,7 +50,7 @@ pub(crate) async fn run(
     scratch: &ScratchDir,
     until: ExportStage,
 ) -> Result<Exported> {
-    let begun = Instant::now();
+    let started = Instant::now();
     node.follow()?;
     let (cluster_id, copy) = node.snapshot(scratch)?;
     let source = copy.view();
@@ -79,11 +79,12 @@ pub(crate) async fn run(
         return Ok(done);
     }
     let mut export = copy_and_verify(to, &cluster_id, &source, scratch, REFUSED).await?;
-    done.times.push(("copying_and_comparing", begun.elapsed()));
+    done.times
+        .push(("copying_and_comparing", started.elapsed()));
     for _ in 0..MAX_CATCH_UP_ROUNDS {
-        let begun = Instant::now();
+        let started = Instant::now();
         catch_up(&mut node, &mut export).await?;
-        if begun.elapsed() < CAUGHT_UP_ROUND_TIME {
+        if started.elapsed() < CAUGHT_UP_ROUND_TIME {
             break;
         }
     }
@@ -91,9 +92,9 @@ pub(crate) async fn run(
     done.written = export.written();
     done.left_out = export.left_out().to_vec();
     if done.is_cut_over {
-        let begun = Instant::now();
+        let started = Instant::now();
         cut_over(node, export, &why).await?;
-        done.times.push(("cutting_over", begun.elapsed()));
+        done.times.push(("cutting_over", started.elapsed()));
     }
     Ok(done)
 }

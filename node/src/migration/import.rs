@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Result, fail_on_findings};
 
-/// How often a waiting node checks whether the import has ended. Not configurable, and short because all writers are
+/// How often a waiting node checks whether the import has ended. It is short because all writers are
 /// blocked during this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -65,7 +65,7 @@ pub(crate) async fn run(
     from: &glimpse_sql::Config,
     options: ImportOptions,
 ) -> Result<Imported> {
-    let (begun, mut done) = (Instant::now(), Imported::default());
+    let (started, mut done) = (Instant::now(), Imported::default());
     let (data_dir, mut state) = prepare(config, from).await?;
     // Use only two thirds of `registry.table_cache`, to leave memory for the buffer of unwritten changes. That buffer
     // is always full, because the disk never keeps up with an import.
@@ -80,9 +80,9 @@ pub(crate) async fn run(
     let has_closed = Import::has_closed(from, &name).await?;
     if has_closed && tables.exists() {
         // An earlier import closed the database but was interrupted in its final step, so finish that step.
-        let whole = Mirror::open(&tables, memory)?;
-        done.counts = glimpse_sql::counts(&whole.view())?;
-        whole.stand_alone(&tables, raft_id, rand::random())?;
+        let imported = Mirror::open(&tables, memory)?;
+        done.counts = glimpse_sql::counts(&imported.view())?;
+        imported.stand_alone(&tables, raft_id, rand::random())?;
         data_dir.end_import()?;
         done.is_cut_over = true;
         return Ok(done);
@@ -96,10 +96,10 @@ pub(crate) async fn run(
     let clock = Arc::new(SystemClock::default());
     let mut import = Import::begin(from, &name, (&mirror, memory), clock).await?;
     import.catch_up().await?;
-    done.times.push(("copying", begun.elapsed()));
+    done.times.push(("copying", started.elapsed()));
     done.flaws = import.flaws()?;
     if !state.is_compared {
-        let (begun, [differences, flaws]) = (Instant::now(), import.compare().await?);
+        let (started, [differences, flaws]) = (Instant::now(), import.compare().await?);
         fail_on_findings(
             differences,
             "the imported copy differs from the database; nothing was closed",
@@ -108,7 +108,7 @@ pub(crate) async fn run(
         DataDir::keep_import(data_dir.root(), &state)?;
         import.catch_up().await?;
         done.flaws = flaws;
-        done.times.push(("comparing", begun.elapsed()));
+        done.times.push(("comparing", started.elapsed()));
     }
     let unreached = unreachable_stores(config, &import.view())?;
     done.flaws.extend(unreached.clone());
@@ -133,13 +133,13 @@ pub(crate) async fn run(
          and join that node (docs/migrate.md)",
         config.node.name
     );
-    let begun = Instant::now();
+    let started = Instant::now();
     import.close(&why).await?;
     done.counts = import.counts()?;
-    let whole = import.into_mirror();
-    whole.stand_alone(&mirror, raft_id, rand::random())?;
+    let imported = import.into_mirror();
+    imported.stand_alone(&mirror, raft_id, rand::random())?;
     data_dir.end_import()?;
-    done.times.push(("cutting_over", begun.elapsed()));
+    done.times.push(("cutting_over", started.elapsed()));
     done.is_cut_over = true;
     Ok(done)
 }
@@ -223,14 +223,14 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
 
 /// Waits until no import into the data directory is in progress.
 pub(crate) async fn wait_for_import(config: &Config) {
-    let is_under_way =
+    let is_in_progress =
         || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);
-    if is_under_way() {
+    if is_in_progress() {
         tracing::info!("waiting for `glimpse registry import --cut-over` to end");
         crate::systemd::report_ready("Waiting for `glimpse registry import --cut-over` to end")
             .await;
     }
-    while is_under_way() {
+    while is_in_progress() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -35,7 +35,7 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use super::{Error, Result, ScratchDir};
 use crate::app::App;
 
-/// Maximum number of concurrent connections. It is not configurable, because only the operator can connect.
+/// Maximum number of concurrent connections. Only the operator can connect.
 const MAX_CONNECTIONS: usize = 4;
 /// Maximum size of a request line.
 const MAX_REQUEST_BYTES: u64 = 64 << 10;

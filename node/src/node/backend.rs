@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_cluster::Cluster;
-use glimpse_config::{Config, RegistryConfig};
+use glimpse_config::Config;
 use glimpse_host::{
     clock::SystemClock,
     data_dir::{DataDir, InitialIdentity},
@@ -124,55 +124,28 @@ pub(super) fn settings(
     data_dir: &DataDir,
     beginning: Beginning,
 ) -> glimpse_registry::Config {
-    let RegistryConfig {
-        kind: _,
-        url: _,
-        password_file: _,
-        read_url: _,
-        encryption_key_file: _,
-        causal_reads: _,
-        retries: _,
-        retry_interval: _,
-        poll_interval: _,
-        page: _,
-        history: _,
-        worker_self_reference_url: _,
-        queue,
-        max_batch,
-        max_batch_size,
-        max_command_size,
-        timeout,
-        tick,
-        election_ticks,
-        heartbeat_ticks,
-        checkpoint_size,
-        checkpoint_interval,
-        keep_entries,
-        keep_size,
-        segment_size,
-        table_cache,
-    } = config.registry;
+    let registry = &config.registry;
     glimpse_registry::Config {
         dir: data_dir.registry(),
         replication: glimpse_replication::Config {
             raft_id: data_dir.identity().raft_id,
             beginning,
-            tick,
-            election_ticks,
-            heartbeat_ticks,
-            queue,
-            max_batch,
-            max_batch_bytes: max_batch_size,
-            max_command_bytes: max_command_size,
-            timeout,
-            checkpoint_bytes: checkpoint_size,
-            checkpoint_interval,
-            keep_entries,
-            keep_bytes: keep_size,
-            segment_bytes: segment_size,
+            tick: registry.tick,
+            election_ticks: registry.election_ticks,
+            heartbeat_ticks: registry.heartbeat_ticks,
+            queue: registry.queue,
+            max_batch: registry.max_batch,
+            max_batch_bytes: registry.max_batch_size,
+            max_command_bytes: registry.max_command_size,
+            timeout: registry.timeout,
+            checkpoint_bytes: registry.checkpoint_size,
+            checkpoint_interval: registry.checkpoint_interval,
+            keep_entries: registry.keep_entries,
+            keep_bytes: registry.keep_size,
+            segment_bytes: registry.segment_size,
         },
         upload_lease: config.limits.upload_lease,
-        table_cache_bytes: table_cache,
+        table_cache_bytes: registry.table_cache,
         incarnation: rand::random(),
     }
 }

@@ -98,12 +98,12 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
     let respond = |status, body: fn(String, String) -> serde_json::Value| {
         let cluster = Arc::clone(cluster);
         any(async move || {
-            let missed = cluster
+            let last_error = cluster
                 .last_connect_error()
                 .map(|cause| format!("; last error: {cause}"));
             let reason = format!(
                 "the registry has no leader: waiting for a quorum of the nodes in cluster.bootstrap{}",
-                missed.unwrap_or_default()
+                last_error.unwrap_or_default()
             );
             glimpse_http::admin::json(status, &body(cluster.name(), reason))
         })

@@ -135,9 +135,9 @@ fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartErr
 
 /// Runs a startup step, and logs its duration if it was slow.
 fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
-    let begun = Instant::now();
+    let started = Instant::now();
     let done = work();
-    let took = begun.elapsed();
+    let took = started.elapsed();
     if took >= SLOW_STEP_THRESHOLD {
         tracing::info!(part, took_ms = took.as_millis() as u64, "opened");
     }

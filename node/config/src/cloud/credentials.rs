@@ -1,7 +1,8 @@
 //! Turns the settings of a cloud into the body of a Keystone login request, without any network access.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, anyhow, bail};
 use glimpse_keystone::login::{Domain, Identity, LoginScope, Reference};
 use glimpse_tls::Trust;
 use http::HeaderValue;
@@ -10,9 +11,9 @@ use serde_json::Value;
 use crate::cloud::Cloud;
 
 /// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
-pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
-    let mut token =
-        HeaderValue::from_str(token).map_err(|_| "the token contains invalid characters")?;
+pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
+    let mut token = HeaderValue::from_str(token)
+        .map_err(|_| anyhow!("the token contains invalid characters"))?;
     token.set_sensitive(true);
     Ok(token)
 }
@@ -26,7 +27,7 @@ fn user<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
-fn scope<'c>(cloud: &'c Cloud, kind: &str) -> Result<Option<LoginScope<'c>>, String> {
+fn scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginScope<'c>>> {
     let get = |name: &str| cloud.text(&[name]);
     let project_or_domain = if let Some(id) = get("project_id") {
         Some(LoginScope::Project(Reference::Id(id)))
@@ -41,14 +42,14 @@ fn scope<'c>(cloud: &'c Cloud, kind: &str) -> Result<Option<LoginScope<'c>>, Str
     let trust = get("trust_id").map(LoginScope::Trust);
     let system = match get("system_scope") {
         Some("all") => Some(LoginScope::System),
-        Some(_) => return Err("system_scope must be all".to_owned()),
+        Some(_) => bail!("system_scope must be all"),
         None => None,
     };
     let mut scopes = [project_or_domain, trust, system].into_iter().flatten();
     match (scopes.next(), scopes.next()) {
         (only, None) => Ok(only),
         (_, Some(_)) => {
-            Err("set only one of a project, a domain, trust_id and system_scope".to_owned())
+            bail!("set only one of a project, a domain, trust_id and system_scope")
         }
     }
 }
@@ -109,6 +110,10 @@ pub enum Credentials {
 impl Credentials {
     /// Determines the login method and credentials from a cloud's settings.
     pub fn from_cloud(cloud: &Cloud) -> Result<Self, String> {
+        Self::from_settings(cloud).map_err(|cause| cause.to_string())
+    }
+
+    fn from_settings(cloud: &Cloud) -> anyhow::Result<Self> {
         let token = cloud.text(&["token"]);
         let kind = match cloud.text(&["auth_type"]) {
             Some(kind) => kind,
@@ -122,7 +127,7 @@ impl Credentials {
         let given = token.map(token_header).transpose()?;
         let need = |name: &str| {
             let value = cloud.text(&[name]);
-            value.ok_or_else(|| format!("{name} is not set, but auth_type {kind} requires it"))
+            value.ok_or_else(|| anyhow!("{name} is not set, but auth_type {kind} requires it"))
         };
         let identity = match kind {
             "none" | "None" => return Ok(Self::Token(None)),
@@ -136,7 +141,7 @@ impl Credentials {
                 scope(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {
-                let user = user(cloud, kind).ok_or("neither username nor user_id is set")?;
+                let user = user(cloud, kind).context("neither username nor user_id is set")?;
                 Some(Identity::Password(user, need("password")?))
             }
             "v3applicationcredential" => {
@@ -145,15 +150,15 @@ impl Credentials {
                     Some(Identity::Credential(id, secret))
                 } else {
                     let name = need("application_credential_name")?;
-                    let user = user(cloud, kind).ok_or("neither username nor user_id is set")?;
+                    let user = user(cloud, kind).context("neither username nor user_id is set")?;
                     Some(Identity::NamedCredential(user, name, secret))
                 }
             }
             other => {
-                return Err(format!(
+                bail!(
                     "auth_type {other} is not supported; use password, v3applicationcredential, \
                      token, admin_token or none"
-                ));
+                );
             }
         };
         let url = need("auth_url")?;
@@ -175,12 +180,13 @@ impl Credentials {
     }
 }
 
-/// Checks that a cloud's settings are complete for a login, and that the TLS files they name are usable.
-pub(crate) fn check(cloud: &Cloud) -> Result<(), String> {
-    match Credentials::from_cloud(cloud)? {
-        Credentials::Token(_) => Ok(()),
-        Credentials::Keystone { url, .. } => tls_config(cloud, &url).map(drop),
+/// Checks that the cloud `name` in `file` has all settings for a login, and that the TLS files it names are usable.
+pub(crate) fn check_login(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
+    let cloud = super::in_file(file, name)?;
+    if let Credentials::Keystone { url, .. } = Credentials::from_settings(&cloud)? {
+        tls_config(&cloud, &url).map_err(anyhow::Error::msg)?;
     }
+    Ok(())
 }
 
 /// Returns the TLS settings for requests to `url`. An error names the setting whose file is unusable.
@@ -213,7 +219,7 @@ mod tests {
     use super::*;
 
     /// Returns the `auth` member of the request for a token.
-    fn request(settings: &[(&str, &str)]) -> Result<Value, String> {
+    fn request(settings: &[(&str, &str)]) -> anyhow::Result<Value> {
         let mut cloud = Cloud::default();
         let account = [
             ("auth_url", "http://127.0.0.1:1"),
@@ -223,7 +229,7 @@ mod tests {
         for (name, value) in account.iter().chain(settings) {
             cloud.set(name, value);
         }
-        let Credentials::Keystone { request, .. } = Credentials::from_cloud(&cloud)? else {
+        let Credentials::Keystone { request, .. } = Credentials::from_settings(&cloud)? else {
             panic!("the cloud has no login");
         };
         Ok(request.unwrap()["auth"].clone())
@@ -246,7 +252,9 @@ mod tests {
         ] {
             assert_eq!(request(&[setting]).unwrap()["scope"], scope);
         }
-        let error = request(&[("project_id", "p"), ("trust_id", "t")]).unwrap_err();
+        let error = request(&[("project_id", "p"), ("trust_id", "t")])
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("only one"), "{error}");
     }
 }

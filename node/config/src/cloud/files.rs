@@ -37,7 +37,7 @@ pub(super) fn search(
     stem: &str,
     first: Option<&str>,
     environment: &Environment,
-) -> Result<Option<(PathBuf, Value)>, String> {
+) -> anyhow::Result<Option<(PathBuf, Value)>> {
     let folders = search_folders(environment);
     let named = folders.iter().flat_map(|folder| {
         ["yaml", "yml", "json"].map(|extension| folder.join(format!("{stem}.{extension}")))
@@ -46,7 +46,7 @@ pub(super) fn search(
         match read(&path) {
             Ok(file) => return Ok(Some((path, file))),
             Err(cause) if SKIPPED_ERRORS.contains(&cause.kind()) => {}
-            Err(cause) => return Err(format!("{}: {cause}", path.display())),
+            Err(cause) => anyhow::bail!("{}: {cause}", path.display()),
         }
     }
     Ok(None)
@@ -55,11 +55,11 @@ pub(super) fn search(
 fn search_folders(environment: &Environment) -> Vec<PathBuf> {
     let get = |name: &str| variable(environment, name);
     let config = |home: &str| Path::new(home).join(".config");
-    let own = get("XDG_CONFIG_HOME").map(PathBuf::from);
-    let own = own.or_else(|| get("HOME").map(config));
+    let user_config = get("XDG_CONFIG_HOME").map(PathBuf::from);
+    let user_config = user_config.or_else(|| get("HOME").map(config));
     let home = get("SNAP_REAL_HOME").or(get("HOME")).map(config);
     let site = get("XDG_CONFIG_DIRS").unwrap_or("/etc/xdg");
-    let bases = own
+    let bases = user_config
         .into_iter()
         .chain(home)
         .chain(site.split(':').map(PathBuf::from));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, anyhow, bail};
 use glimpse_host::yaml;
 use serde_json::{Map, Value};
 
@@ -86,12 +87,12 @@ pub(super) fn resolve(
     entry: &Value,
     profile: &Value,
     wanted: Option<&str>,
-) -> Result<Cloud, String> {
+) -> anyhow::Result<Cloud> {
     for layer in [entry, profile] {
-        yaml::reject_tags(layer).map_err(|cause| cause.to_string())?;
+        yaml::reject_tags(layer).map_err(|cause| anyhow!("{cause}"))?;
     }
     if !entry.is_object() {
-        return Err("the entry is not a mapping of settings".to_owned());
+        bail!("the entry is not a mapping of settings");
     }
     let (region, values) = choose_region(entry, profile, wanted)?;
     let (mut top, mut auth) = (BTreeMap::new(), BTreeMap::new());
@@ -121,7 +122,7 @@ pub(super) fn resolve(
         if let Some(template) = cloud.text(&[name]) {
             let is_path = matches!(name, "cacert" | "cert" | "key");
             let text = expand(template, &cloud.settings, is_path);
-            let text = text.map_err(|cause| format!("{name}: {cause}"))?;
+            let text = text.map_err(|cause| anyhow!("{name}: {cause}"))?;
             cloud.set(name, &text);
         }
     }
@@ -163,11 +164,11 @@ fn warnings(
         }
     }
     for (name, inside) in auth.iter().filter(|(_, value)| !value.is_empty()) {
-        if let Some(beside) = top.get(name)
-            && !beside.is_empty()
-            && beside != inside
+        if let Some(outside) = top.get(name)
+            && !outside.is_empty()
+            && outside != inside
         {
-            let place = match cloud.settings.get(name) == Some(beside) {
+            let place = match cloud.settings.get(name) == Some(outside) {
                 true => "outside",
                 false => "inside",
             };
@@ -211,7 +212,7 @@ fn choose_region(
     entry: &Value,
     profile: &Value,
     wanted: Option<&str>,
-) -> Result<(String, Value), String> {
+) -> anyhow::Result<(String, Value)> {
     let keys = ["regions", "region_name", "region-name"];
     let mut candidates = [entry, profile]
         .into_iter()
@@ -225,7 +226,7 @@ fn choose_region(
             let name = wanted.unwrap_or(name.as_str());
             return Ok((name.to_owned(), Value::Null));
         }
-        Some(Value::Object(_)) => return Err("regions must be a list".to_owned()),
+        Some(Value::Object(_)) => bail!("regions must be a list"),
         Some(_) | None => Vec::new(),
     };
     let regions = regions
@@ -240,19 +241,19 @@ fn choose_region(
     }
     let names = Vec::from_iter(regions.iter().map(|(name, _)| name.as_str())).join(", ");
     let found = regions.into_iter().find(|(name, _)| name == wanted);
-    found.ok_or_else(|| format!("there is no region {wanted}; available regions: {names}"))
+    found.ok_or_else(|| anyhow!("there is no region {wanted}; available regions: {names}"))
 }
 
 /// Splits a region entry into its name and the settings it overrides. An entry is either a name or a mapping with
 /// `name` and `values`. A null in `values` overrides nothing.
-fn split_region(region: &Value) -> Result<(String, Value), String> {
+fn split_region(region: &Value) -> anyhow::Result<(String, Value)> {
     let mut keys = region.as_object().into_iter().flat_map(Map::keys);
     let is_valid = keys.all(|key| key == "name" || key == "values");
     let name = region
         .as_str()
         .or(region["name"].as_str())
         .filter(|_| is_valid);
-    let name = name.ok_or("a region must be a name, or a mapping with name and values")?;
+    let name = name.context("a region must be a name, or a mapping with name and values")?;
     let mut values = region["values"].as_object().cloned().unwrap_or_default();
     values.retain(|_, value| !value.is_null());
     Ok((name.to_owned(), Value::Object(values)))
@@ -264,10 +265,10 @@ fn expand(
     template: &str,
     settings: &BTreeMap<String, String>,
     is_path: bool,
-) -> Result<String, String> {
+) -> anyhow::Result<String> {
     let invalid = |cause: String| match is_path {
         true => Ok(template.to_owned()),
-        false => Err(cause),
+        false => Err(anyhow!(cause)),
     };
     let mut text = String::new();
     let mut rest = template;
@@ -286,9 +287,7 @@ fn expand(
         };
         text.push_str(value);
         if text.len() > MAX_EXPANDED_BYTES {
-            return Err(format!(
-                "the value expands to more than {MAX_EXPANDED_BYTES} bytes"
-            ));
+            bail!("the value expands to more than {MAX_EXPANDED_BYTES} bytes");
         }
         rest = after;
     }

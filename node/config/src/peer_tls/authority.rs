@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -54,19 +55,19 @@ impl Authority {
         let certificate = CertificateDer::from_pem_slice(certificate.as_bytes());
         let certificate = certificate.map_err(|_| NO_CERTIFICATE)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| NO_KEY)?;
-        Self::new(certificate, &key)
+        Self::new(certificate, &key).map_err(|cause| cause.to_string())
     }
 
     /// Builds a CA from its certificate and its private key. Fails if they do not belong together.
     pub(super) fn new(
         certificate: CertificateDer<'static>,
         key: &PrivateKeyDer<'_>,
-    ) -> Result<Self, String> {
-        let key = KeyPair::try_from(key).map_err(|_| NO_KEY)?;
+    ) -> anyhow::Result<Self> {
+        let key = KeyPair::try_from(key).map_err(|_| anyhow!(NO_KEY))?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = subject(&certificate).ok_or(NO_CERTIFICATE)?;
+        params.distinguished_name = subject(&certificate).context(NO_CERTIFICATE)?;
         if public_key(&certificate).as_deref() != Some(key.der_bytes()) {
-            return Err("the private key does not belong to the certificate".to_owned());
+            bail!("the private key does not belong to the certificate");
         }
         let issuer = Issuer::new(params, key);
         Ok(Self {
@@ -104,31 +105,28 @@ impl Authority {
 
     /// Issues a TLS certificate for `name` with a new key. `expires` is in seconds since the Unix epoch. The chain ends
     /// with the CA's certificate.
-    pub(super) fn issue(&self, name: &str, expires: u64) -> Result<CertifiedKey, String> {
-        let create = || -> Result<(CertificateDer<'static>, KeyPair), rcgen::Error> {
-            let mut params = CertificateParams::new([name.to_owned()])?;
-            params.distinguished_name = distinguished_name(name);
-            params.not_before = date_time_ymd(1970, 1, 1);
-            params.not_after =
-                params.not_before + Duration::from_secs(expires.min(MAX_EXPIRY_SECONDS));
-            params.extended_key_usages = vec![
-                ExtendedKeyUsagePurpose::ServerAuth,
-                ExtendedKeyUsagePurpose::ClientAuth,
-            ];
-            let key = KeyPair::generate()?;
-            let certificate = params.signed_by(&key, &self.issuer)?;
-            Ok((certificate.der().clone(), key))
-        };
-        let (own, key) = create().map_err(|cause| cause.to_string())?;
-        let chain = vec![own, self.certificate.clone()];
-        CertifiedKey::from_der(chain, key.into(), &ring::default_provider())
-            .map_err(|cause| cause.to_string())
+    pub(super) fn issue(&self, name: &str, expires: u64) -> anyhow::Result<CertifiedKey> {
+        let mut params = CertificateParams::new([name.to_owned()])?;
+        params.distinguished_name = distinguished_name(name);
+        params.not_before = date_time_ymd(1970, 1, 1);
+        params.not_after = params.not_before + Duration::from_secs(expires.min(MAX_EXPIRY_SECONDS));
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &self.issuer)?;
+        let chain = vec![certificate.der().clone(), self.certificate.clone()];
+        Ok(CertifiedKey::from_der(
+            chain,
+            key.into(),
+            &ring::default_provider(),
+        )?)
     }
 
     /// Signs `message` with the CA's key.
-    pub(super) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
-        let signature = self.issuer.key().sign(message);
-        signature.map_err(|cause| cause.to_string())
+    pub(super) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        self.issuer.key().sign(message)
     }
 }
 

@@ -38,7 +38,11 @@ impl RenewingCertificate {
     pub fn new(authority: Authority, name: &str, lifetime: Duration) -> Result<Self, String> {
         let lifetime_seconds = lifetime.as_secs();
         let expires = UnixTime::now().as_secs().saturating_add(lifetime_seconds);
-        let key = Arc::new(authority.issue(name, expires)?);
+        let key = Arc::new(
+            authority
+                .issue(name, expires)
+                .map_err(|cause| cause.to_string())?,
+        );
         Ok(Self {
             authority,
             name: name.to_owned(),
@@ -73,7 +77,7 @@ impl RenewingCertificate {
                 }
                 Err(cause) => {
                     tracing::error!(
-                        cause,
+                        cause = cause.to_string(),
                         "cannot renew the certificate for connections to peers"
                     );
                 }

@@ -44,7 +44,8 @@ pub fn revocations_file(files: &ClusterTls) -> PathBuf {
 
 /// Returns the line that revokes the certificate `id`.
 pub fn revoke(authority: &Authority, id: &str) -> Result<String, String> {
-    let signature = authority.sign(signed_message(id).as_bytes())?;
+    let signature = authority.sign(signed_message(id).as_bytes());
+    let signature = signature.map_err(|cause| cause.to_string())?;
     Ok(format!("{id} {}\n", hex::encode(signature)))
 }
 

@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::Context as _;
 use glimpse_host::{data_dir, tls::read_pair};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
@@ -54,7 +55,7 @@ pub struct SiteTls {
 impl SiteTls {
     /// Loads the edge's certificate, and the revocations in its data directory `data_dir` and beside its CA file.
     pub fn open(site: &EdgeSiteConfig, data_dir: &Path) -> Result<Self, String> {
-        let tls = Self::from_files(site)?;
+        let tls = Self::from_files(site).map_err(|cause| cause.to_string())?;
         tls.revocations()
             .merge(&revocations::read_list(&data_dir.join(REVOKED))?);
         tls.read_revocations_file()?;
@@ -63,7 +64,7 @@ impl SiteTls {
 
     /// Checks that the edge's own CA file accepts the certificate that the edge would present now, and returns its ID.
     pub fn verify_files(site: &EdgeSiteConfig) -> Result<String, String> {
-        let tls = Self::from_files(site)?;
+        let tls = Self::from_files(site).map_err(|cause| cause.to_string())?;
         let presented = tls.presented();
         let (own, others) = presented
             .cert
@@ -77,28 +78,28 @@ impl SiteTls {
         Ok(tls.id)
     }
 
-    fn from_files(site: &EdgeSiteConfig) -> Result<Self, String> {
+    fn from_files(site: &EdgeSiteConfig) -> anyhow::Result<Self> {
         let (files, provider) = (&site.tls, Arc::new(ring::default_provider()));
-        let (chain, key) = read_pair(&files.cert, &files.key).map_err(|cause| cause.to_string())?;
-        let own = chain.first().ok_or("there is no certificate")?;
-        let id = revocations::certificate_id(own).ok_or("the certificate cannot be parsed")?;
+        let (chain, key) = read_pair(&files.cert, &files.key)?;
+        let own = chain.first().context("there is no certificate")?;
+        let id = revocations::certificate_id(own).context("the certificate cannot be parsed")?;
         let mut renewing = None;
         if authority::is_ca(own) {
             let authority = Authority::new(own.clone(), &key)?;
-            let issued =
-                RenewingCertificate::new(authority, &site.name, site.certificate_lifetime)?;
+            let issued = RenewingCertificate::new(authority, &site.name, site.certificate_lifetime)
+                .map_err(anyhow::Error::msg)?;
             renewing = Some(Arc::new(issued));
         }
         let configured = CertifiedKey::from_der(chain, key, &provider);
-        let configured = Arc::new(configured.map_err(|cause| cause.to_string())?);
+        let configured = Arc::new(configured?);
 
-        let authorities = load_ca_certificates(files).map_err(|cause| cause.to_string())?;
-        let roots = Arc::new(load_ca_roots(files).map_err(|cause| cause.to_string())?);
-        let clients = client_verifier(&roots).map_err(|cause| cause.to_string())?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
+        let authorities = load_ca_certificates(files)?;
+        let roots = Arc::new(load_ca_roots(files)?);
+        let clients = client_verifier(&roots)?;
+        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider).build()?;
         let verifier = Arc::new(SiteVerifier {
             clients,
-            servers: servers.map_err(|cause| cause.to_string())?,
+            servers,
             revocations: Revocations::new(&authorities),
         });
         let clients: Arc<dyn ClientCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
@@ -109,8 +110,7 @@ impl SiteTls {
                 let own = SingleCertAndKey::from(Arc::clone(&configured));
                 tls_configs(Arc::new(own), clients, servers)
             }
-        };
-        let configs = configs.map_err(|cause| cause.to_string())?;
+        }?;
         Ok(Self {
             server: configs.server,
             client: configs.client,

@@ -78,8 +78,8 @@ glimpse_text::section! {
 pub fn parse(entry: &str) -> Option<(&str, &str)> {
     let (name, address) = entry.split_once('@')?;
     let (host, port) = address.rsplit_once(':')?;
-    let whole = !name.is_empty() && !host.is_empty();
-    (whole && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
+    let is_complete = !name.is_empty() && !host.is_empty();
+    (is_complete && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
 }
 
 /// Returns true if a certificate or a token can have this lifetime. Their expiry is in whole seconds, and a certificate

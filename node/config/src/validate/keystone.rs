@@ -31,13 +31,13 @@ impl Config {
     }
 
     pub(crate) fn warn_limits_keystone(&self, found: &mut Problems) {
-        let own = &self.limits.keystone;
-        let is_set = *own != LimitsKeystoneConfig::default();
+        let limits_keystone = &self.limits.keystone;
+        let is_set = *limits_keystone != LimitsKeystoneConfig::default();
         if is_set && !self.limits.unified {
             found.add("limits.keystone", "has no effect: limits.unified is off");
-        } else if is_set && own.auth_url.is_empty() {
+        } else if is_set && limits_keystone.auth_url.is_empty() {
             found.add("limits.keystone", "has no effect without auth_url");
-        } else if own.insecure {
+        } else if limits_keystone.insecure {
             let message =
                 "anyone between this node and Keystone can read the password and change the limits";
             found.add("limits.keystone.insecure", message);

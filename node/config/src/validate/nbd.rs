@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use glimpse_registry::image::ImageId;
 
-use crate::{Config, Problems, cloud::credentials};
+use crate::{Config, Problems, cloud::credentials::check_login};
 
 impl Config {
     pub(super) fn check_local_readers(&self, found: &mut Problems) {
@@ -39,8 +39,8 @@ impl Config {
             }
             if nbd.credentials.is_some() == nbd.cloud.is_empty() {
                 refuse("cloud", "must be set together with credentials");
-            } else if let Err(cause) = nbd.cloud().and_then(|cloud| credentials::check(&cloud)) {
-                refuse("credentials", &cause);
+            } else if let Err(cause) = check_login(nbd.credentials.as_deref(), &nbd.cloud) {
+                refuse("credentials", &cause.to_string());
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Config, Problems, cloud::credentials, load_site_cloud, problems::is_url};
+use crate::{Config, Problems, cloud::credentials::check_login, problems::is_url};
 
 impl Config {
     pub(super) fn check_sites(&self, found: &mut Problems) {
@@ -24,8 +24,8 @@ impl Config {
                     "must be a URL such as \"https://images.example.org\"",
                 );
             }
-            if let Err(cause) = load_site_cloud(site).and_then(|cloud| credentials::check(&cloud)) {
-                refuse("credentials", &cause);
+            if let Err(cause) = check_login(site.credentials.as_deref(), &site.name) {
+                refuse("credentials", &cause.to_string());
             }
         }
         for (index, rule) in self.placement.iter().enumerate() {

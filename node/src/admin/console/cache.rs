@@ -11,8 +11,9 @@ use super::respond;
 use crate::admin::{Admin, unavailable};
 
 pub(super) async fn contents(State(admin): State<Arc<Admin>>) -> Response {
-    let turn = Arc::clone(&admin.app.data.cached.survey_limiter).acquire_owned();
-    let Ok(Ok(permit)) = tokio::time::timeout(admin.app.config.cluster.timeout, turn).await else {
+    let acquire = Arc::clone(&admin.app.data.cached.survey_limiter).acquire_owned();
+    let Ok(Ok(permit)) = tokio::time::timeout(admin.app.config.cluster.timeout, acquire).await
+    else {
         return unavailable("other requests are scanning the cache");
     };
     blocking(move || {

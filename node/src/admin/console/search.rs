@@ -73,8 +73,8 @@ fn by_name(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPa
     let (mut page, mut bytes) = (SearchPage::default(), 0);
     // The marker's name may have no further images, and one more name shows that there is a next page.
     for name in view.names_with_prefix(prefix, from.unwrap_or_default(), PAGE_IMAGES + 2)? {
-        let room = PAGE_IMAGES - page.images.len();
-        page.has_more |= room == 0 || bytes >= MAX_PAGE_BYTES;
+        let remaining = PAGE_IMAGES - page.images.len();
+        page.has_more |= remaining == 0 || bytes >= MAX_PAGE_BYTES;
         if page.has_more {
             break;
         }
@@ -83,7 +83,7 @@ fn by_name(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPa
             view,
             &[Filter::Text(TextColumn::Name, vec![name])],
             marker,
-            room,
+            remaining,
         )?;
         bytes += named.images.iter().map(|it| it.weight()).sum::<usize>();
         page.images.extend(named.images);

@@ -105,9 +105,9 @@ fn print_tokens(
 }
 
 /// Checks that the data directory can be written, before the cluster records the node and its token is used up.
-fn check_data_dir(config: &Config) -> Result<(), String> {
+fn check_data_dir(config: &Config) -> Result<(), CommandError> {
     match check_directory(&config.node.data_dir, false) {
-        Some(problem) => Err(format!("cannot join: node.data_dir: {problem}")),
+        Some(problem) => Err(format!("cannot join: node.data_dir: {problem}").into()),
         None => Ok(()),
     }
 }

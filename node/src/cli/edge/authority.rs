@@ -10,7 +10,7 @@ use std::{
     path::Path,
 };
 
-use glimpse_cli::output::print_message;
+use glimpse_cli::output::{CommandError, print_message};
 use glimpse_config::{
     EdgeSiteConfig,
     peer_tls::{
@@ -30,7 +30,7 @@ pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 
 /// Ensures that the files in `site.tls` hold an edge certificate from the site CA in `dir`, creating the CA if needed.
 /// Valid existing files are kept, in which case `dir` need not exist.
-pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<(), String> {
+pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<(), CommandError> {
     let (cert_file, files) = (dir.join(CERT), &site.tls);
     if let Ok(id) = SiteTls::verify_files(site) {
         if !cert_file.exists() {
@@ -41,7 +41,8 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
                 "{} was issued by a CA other than {}; remove it to get a new certificate",
                 files.cert.display(),
                 cert_file.display()
-            ));
+            )
+            .into());
         }
         // Release 8c8fe7e did not record the certificates that it issued.
         record_issued(dir, &id);
@@ -62,20 +63,20 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
 }
 
 /// Loads the site CA from `dir`.
-pub(super) fn open(dir: &Path) -> Result<Authority, String> {
+pub(super) fn open(dir: &Path) -> Result<Authority, CommandError> {
     let (cert, key) = (read(&dir.join(CERT))?, read(&dir.join(KEY))?);
     Authority::from_pem(&cert, &key).map_err(|cause| invalid_ca(dir, &cause))
 }
 
-fn invalid_ca(dir: &Path, cause: &str) -> String {
+fn invalid_ca(dir: &Path, cause: &str) -> CommandError {
     path_error(dir, format!("{CERT} and {KEY} are not a valid CA: {cause}"))
 }
 
 /// Creates a CA. Existing files are never replaced, so edges that run this concurrently in one directory all end up
 /// with the same CA.
-fn create_ca(dir: &Path) -> Result<(), String> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|cause| path_error(dir, cause))?;
+fn create_ca(dir: &Path) -> Result<(), CommandError> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|cause| path_error(dir, cause))?;
     let key_file = dir.join(KEY);
     write_new(&key_file, &generate_key()?, SECRET_FILE_MODE)?;
     let cert = create_root("Glimpse site authority", &read(&key_file)?);
@@ -118,25 +119,25 @@ fn append_issued(dir: &Path, id: &str) -> io::Result<()> {
     file.sync_all()
 }
 
-pub(super) fn read(path: &Path) -> Result<String, String> {
+pub(super) fn read(path: &Path) -> Result<String, CommandError> {
     glimpse_text::read_pem(path).map_err(|cause| path_error(path, cause))
 }
 
 /// Replaces a file atomically and durably.
-pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CommandError> {
     let written = write_temp_file(path, text, mode)?.persist(path);
     written.map_err(|cause| path_error(path, cause.error))?;
     sync_parent(path)
 }
 
-fn sync_parent(path: &Path) -> Result<(), String> {
+fn sync_parent(path: &Path) -> Result<(), CommandError> {
     let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let synced = File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
     synced.map_err(|cause| path_error(path, cause))
 }
 
 /// Writes a file atomically, unless it already exists.
-fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CommandError> {
     match write_temp_file(path, text, mode)?.persist_noclobber(path) {
         Err(cause) if cause.error.kind() != io::ErrorKind::AlreadyExists => {
             Err(path_error(path, cause.error))
@@ -146,7 +147,11 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), String> {
 }
 
 /// Writes and syncs a temporary file in the directory of `path`, ready to be renamed into place.
-pub(super) fn write_temp_file(path: &Path, text: &str, mode: u32) -> Result<NamedTempFile, String> {
+pub(super) fn write_temp_file(
+    path: &Path,
+    text: &str,
+    mode: u32,
+) -> Result<NamedTempFile, CommandError> {
     let write = || {
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
         file.write_all(text.as_bytes())?;
@@ -157,6 +162,6 @@ pub(super) fn write_temp_file(path: &Path, text: &str, mode: u32) -> Result<Name
     write().map_err(|cause| path_error(path, cause))
 }
 
-pub(super) fn path_error(path: &Path, cause: impl std::fmt::Display) -> String {
-    format!("{}: {cause}", path.display())
+pub(super) fn path_error(path: &Path, cause: impl std::fmt::Display) -> CommandError {
+    CommandError::Failed(format!("{}: {cause}", path.display()))
 }

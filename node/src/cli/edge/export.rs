@@ -50,7 +50,7 @@ impl Export {
 
     async fn serve(&self) -> CommandResult {
         let client = self.server.client_at(None).await?;
-        let listens =
+        let listen_for =
             |kind| signal(kind).map_err(|cause| format!("cannot handle signals: {cause}"));
         let (listener, uri) = self.bind().await?;
         let image = find(&client, &self.image).await?;
@@ -61,8 +61,8 @@ impl Export {
         let retry_for = Duration::from_secs(self.retry_for);
         let source = Arc::new(RemoteDisk::new(client, id, size, retry_for).await);
         source.check().await.map_err(|cause| cause.to_string())?;
-        let mut terminate = listens(SignalKind::terminate())?;
-        let mut interrupt = listens(SignalKind::interrupt())?;
+        let mut terminate = listen_for(SignalKind::terminate())?;
+        let mut interrupt = listen_for(SignalKind::interrupt())?;
         let report = json!({"image": id.to_string(), "size": size, "uri": uri});
         // Keep serving even if standard output is closed.
         let _ = self.server.output().print(&report, 0, || uri + "\n");

@@ -42,7 +42,7 @@ impl Revoke {
                 "this is not the site's CA, which is in {}",
                 files.ca.display()
             );
-            return Err(path_error(&self.site_ca, cause).into());
+            return Err(path_error(&self.site_ca, cause));
         }
 
         let path = revocations::revocations_file(files);
@@ -81,6 +81,6 @@ impl Revoke {
         let id = certificate.as_ref().and_then(revocations::certificate_id);
         let cause =
             "neither a certificate ID (32 hexadecimal digits) nor a readable PEM certificate";
-        id.ok_or_else(|| CommandError::Usage(path_error(path, cause)))
+        id.ok_or_else(|| CommandError::Usage(path_error(path, cause).to_string()))
     }
 }

@@ -25,7 +25,8 @@ use serde_json::{Value, json};
 use super::authority::{self, PUBLIC_FILE_MODE, path_error, write_temp_file};
 use crate::cli::{host_checks, serve::serve};
 
-const HEADING: &str = "# Written by `glimpse edge up`. All keys are in docs/reference/configuration.md.\n\n";
+const HEADING: &str =
+    "# Written by `glimpse edge up`. All keys are in docs/reference/configuration.md.\n\n";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Up {
@@ -189,7 +190,7 @@ impl Up {
         upstream: &str,
         ca_file: Option<String>,
         tls: &ClusterTls,
-    ) -> Result<toml::Table, String> {
+    ) -> Result<toml::Table, CommandError> {
         let mut settings = json!({
             "node": {"data_dir": absolute_path_string(&self.data_dir)?},
             "api": {"listen": self.listen},
@@ -208,7 +209,7 @@ impl Up {
             let tls = json!({"cert": cert?, "key": key?, "ca": ca?});
             settings["edge"]["site"] = json!({"listen": listen, "peers": self.peers, "tls": tls});
         }
-        toml::Table::try_from(settings).map_err(|cause| cause.to_string())
+        toml::Table::try_from(settings).map_err(|cause| cause.to_string().into())
     }
 }
 
@@ -217,32 +218,33 @@ impl Up {
 fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
     match glimpse_text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
-        Err(cause) => Err(path_error(file, cause).into()),
+        Err(cause) => Err(path_error(file, cause)),
         Ok(text) if text.parse().is_ok_and(|had: toml::Table| had == *settings) => Ok(true),
         Ok(_) => Err(CommandError::Usage(path_error(
             file,
             "the file has different settings and was not changed; use it with `glimpse serve --config`, or remove it",
-        ))),
+        ).to_string())),
     }
 }
 
 /// Checks that the upstream is an Image API, and describes whether it supports Glimpse's chunk extension.
-async fn check_upstream(upstream: &Client) -> Result<&'static str, String> {
+async fn check_upstream(upstream: &Client) -> Result<&'static str, CommandError> {
     let get = async |path| upstream.call(Method::GET, path, |request| request).await;
     let versions = get("/versions").await?;
     let document: Value = serde_json::from_slice(&versions.body).unwrap_or_default();
     if !items(&document["versions"]).any(is_image_api) {
         let status = versions.status;
-        return Err(format!(
-            "{NO_IMAGE_API}: /versions returned {status} and lists no version 2"
-        ));
+        return Err(
+            format!("{NO_IMAGE_API}: /versions returned {status} and lists no version 2").into(),
+        );
     }
     // Under a wrong path prefix, every path returns the version list, so check a real endpoint too.
     let status = get("/v2/images?limit=1").await?.status;
     if !matches!(status.as_u16(), 200 | 401 | 403) {
         return Err(format!(
             "{NO_IMAGE_API}: /v2/images returned {status}; check the path of the URL"
-        ));
+        )
+        .into());
     }
     Ok(match offers_chunks(upstream).await {
         true => {
@@ -279,13 +281,13 @@ fn startup_problems(config: &Config) -> Vec<String> {
 }
 
 /// Expands `~` and makes a path absolute, so that the configuration works from any directory.
-fn absolute_path(path: &Path) -> Result<PathBuf, String> {
+fn absolute_path(path: &Path) -> Result<PathBuf, CommandError> {
     let in_home = path.strip_prefix("~").ok().zip(std::env::home_dir());
     let path = in_home.map_or_else(|| path.to_owned(), |(rest, home)| home.join(rest));
     absolute(&path).map_err(|cause| path_error(&path, cause))
 }
 
-fn absolute_path_string(path: &Path) -> Result<String, String> {
+fn absolute_path_string(path: &Path) -> Result<String, CommandError> {
     let text = absolute_path(path)?.into_os_string().into_string();
     text.map_err(|_| path_error(path, "paths in a configuration must be valid UTF-8"))
 }

@@ -160,9 +160,9 @@ impl CommandContext {
 
     /// Returns the configured database, or `None` if the registry is replicated.
     fn configured_database(&self) -> Result<Option<Database>> {
-        let own = self.config.registry.database();
-        let own = own.map_err(|problem| Error::Refused(problem.to_string()))?;
-        Ok(own.map(|it| self.with_progress(it)))
+        let configured = self.config.registry.database();
+        let configured = configured.map_err(|problem| Error::Refused(problem.to_string()))?;
+        Ok(configured.map(|it| self.with_progress(it)))
     }
 
     /// Returns the settings for a database given by URL on the command line.
@@ -218,7 +218,7 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
                 format!("the database: {cause}")
             }
-            (_, Ok(Some(own))) => format!("{}: {cause}", own.target),
+            (_, Ok(Some(configured))) => format!("{}: {cause}", configured.target),
         },
         Err(error) => error.to_string(),
     };
@@ -253,7 +253,7 @@ async fn run_action(action: &Action, context: &CommandContext) -> Result<Command
         Action::Restore { file } => {
             let database = context.configured_database()?;
             let restored = backup::restore(&context.config, database.as_ref(), file).await;
-            let (report, text) = restored.map_err(Error::Refused)?;
+            let (report, text) = restored.map_err(|error| Error::Refused(error.to_string()))?;
             Ok(CommandOutput::Report(report, text))
         }
         Action::Check => inspection::check(context).await,

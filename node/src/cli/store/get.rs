@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use futures_util::TryStreamExt as _;
+use glimpse_cli::output::CommandError;
 use glimpse_store::{Store, StoreError};
 use tokio::io::AsyncWriteExt as _;
 
@@ -12,7 +13,7 @@ pub(in crate::cli) async fn run(
     url: &str,
     size: u64,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let in_file = |cause: std::io::Error| format!("{}: {cause}", path.display());
     let mut options = tokio::fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
@@ -30,5 +31,5 @@ pub(in crate::cli) async fn run(
     if copied.is_err() {
         drop(tokio::fs::remove_file(path).await);
     }
-    copied
+    copied.map_err(CommandError::Failed)
 }

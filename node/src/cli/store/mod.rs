@@ -187,7 +187,7 @@ async fn list(opened_stores: &[OpenedStore], output: Output) -> ExitCode {
 async fn find<'a>(
     opened_stores: &'a [OpenedStore],
     url: &str,
-) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), String> {
+) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), CommandError> {
     let stat =
         async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
     let (mut failed, mut skipped) = (Vec::new(), String::new());
@@ -204,9 +204,7 @@ async fn find<'a>(
         }
     }
     match failed.is_empty() {
-        true => Err(format!(
-            "this location belongs to no configured store{skipped}"
-        )),
-        false => Err(failed.join("\n")),
+        true => Err(format!("this location belongs to no configured store{skipped}").into()),
+        false => Err(failed.join("\n").into()),
     }
 }
