@@ -25,28 +25,19 @@ impl Config {
         if !uri.is_empty() && !is_url(uri) {
             found.add("auth.keystone.www_authenticate_uri", NOT_A_URL);
         }
-        for (key, count) in [
-            ("concurrent_calls", keystone.concurrent_calls),
-            ("queued_validations", keystone.queued_validations),
-            ("cached_tokens", keystone.cached_tokens),
-        ] {
-            found.require_nonzero(&format!("auth.keystone.{key}"), count);
-        }
-        let answer_size = keystone.answer_size as u64;
-        found.require_size("auth.keystone.max_response_size", answer_size, 16 << 10);
         if self.auth.mode == AuthMode::Keystone {
             keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
         }
     }
 
     pub(crate) fn warn_limits_keystone(&self, found: &mut Problems) {
-        let own = &self.limits.keystone;
-        let is_set = *own != LimitsKeystoneConfig::default();
+        let limits_keystone = &self.limits.keystone;
+        let is_set = *limits_keystone != LimitsKeystoneConfig::default();
         if is_set && !self.limits.unified {
             found.add("limits.keystone", "has no effect: limits.unified is off");
-        } else if is_set && own.auth_url.is_empty() {
+        } else if is_set && limits_keystone.auth_url.is_empty() {
             found.add("limits.keystone", "has no effect without auth_url");
-        } else if own.insecure {
+        } else if limits_keystone.insecure {
             let message =
                 "anyone between this node and Keystone can read the password and change the limits";
             found.add("limits.keystone.insecure", message);
