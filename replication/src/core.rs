@@ -26,7 +26,7 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::{
     RawNode, StateRole,
-    eraftpb::{Message, MessageType},
+    eraftpb::{Entry, Message, MessageType},
 };
 
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
     election::ElectionTimeouts,
     log::Log,
     members,
-    proposals::{Proposal, Proposals, Responder},
+    proposals::{Proposals, Responder, Waiter, command_entry},
     read::Reads,
     transport::{self, Attached, Snapshot, Transport},
 };
@@ -78,8 +78,9 @@ pub struct Core<M: StateMachine> {
     /// The group's members as of the last tick.
     members: Arc<[Peer]>,
     is_changing_members: bool,
-    /// The applied index while this node is the group's only member, or 0. See [`Core::standalone_applied`].
-    standalone_applied: Arc<AtomicU64>,
+    /// The applied index while this node is the only member, and 0 otherwise. A non-zero index covers every
+    /// acknowledged write, so a read can use it without asking a quorum.
+    pub(crate) standalone_applied: Arc<AtomicU64>,
 }
 
 /// Tracks a snapshot that was sent to one member.
@@ -120,9 +121,12 @@ fn ticks(time: Duration, tick: Duration) -> u64 {
 }
 
 impl<M: StateMachine> Core<M> {
-    fn deadline(&self) -> u64 {
-        let patience = ticks(self.config.timeout, self.config.tick);
-        self.now.saturating_add(patience.max(1))
+    fn with_deadline<T>(&self, responder: Responder<T>) -> Waiter<T> {
+        let timeout_ticks = ticks(self.config.timeout, self.config.tick);
+        Waiter {
+            responder,
+            deadline: self.now.saturating_add(timeout_ticks.max(1)),
+        }
     }
 
     /// Queues a command until there is a leader, and responds once it is applied on this node.
@@ -130,18 +134,18 @@ impl<M: StateMachine> Core<M> {
     /// After [`Unavailable::NoLeader`] the command will never be applied. After [`Unavailable::Timeout`] it may have
     /// been applied, or may be applied later.
     pub fn propose(&mut self, command: Bytes, answer: Responder<M::Outcome>) {
-        self.enqueue_proposal(Proposal::Command(command), answer);
+        self.enqueue_proposal(command_entry(command), answer);
     }
 
     /// Queues a membership change, and responds as [`Core::propose`] does. Raft refuses the change while another one is
     /// in progress, which the caller may see only as a timeout.
     pub fn change_members(&mut self, change: &MemberChange, answer: Responder<M::Outcome>) {
-        self.enqueue_proposal(Proposal::Members(members::encode(change)), answer);
+        self.enqueue_proposal(members::change_entry(change), answer);
     }
 
-    pub(crate) fn enqueue_proposal(&mut self, proposal: Proposal, answer: Responder<M::Outcome>) {
-        let deadline = self.deadline();
-        self.proposals.enqueue(proposal, answer, deadline);
+    pub(crate) fn enqueue_proposal(&mut self, proposal: Entry, answer: Responder<M::Outcome>) {
+        let waiter = self.with_deadline(answer);
+        self.proposals.enqueue(proposal, waiter);
     }
 
     /// Publishes the applied index for reads on a single-member group. Must be called before a write is acknowledged
@@ -159,17 +163,11 @@ impl<M: StateMachine> Core<M> {
         self.standalone_applied.store(applied, Ordering::Release);
     }
 
-    /// Returns a shared value that holds the applied index while this node is the only member, and 0 otherwise. A
-    /// non-zero index covers every acknowledged write, so a read can use it without asking a quorum.
-    pub(crate) fn standalone_applied(&self) -> &Arc<AtomicU64> {
-        &self.standalone_applied
-    }
-
     /// Queues a linearizable read. The response is an index that is applied on this node and covers every write
     /// acknowledged before this call.
     pub fn read(&mut self, answer: Responder<LogIndex>) {
-        let deadline = self.deadline();
-        self.reads.enqueue(answer, deadline);
+        let waiter = self.with_deadline(answer);
+        self.reads.enqueue(waiter);
     }
 
     /// Returns the number of proposals and reads that are waiting for a response.

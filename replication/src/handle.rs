@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft::eraftpb::Entry;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
     driver::{self, Driver, STOPPED},
     inbox::Inbox,
     members,
-    proposals::Proposal,
+    proposals::command_entry,
     transport::Message,
 };
 
@@ -105,10 +106,8 @@ pub fn start<M: StateMachine>(
         // raft-rs panics where its invariants are broken; that must stop the node, not hang it.
         let result = catch_unwind(AssertUnwindSafe(|| driver::run(driver, &shared)));
         shared.end(result.unwrap_or_else(|panic| {
-            Err(Fault {
-                what: "the Raft thread panicked",
-                cause: panic_message(panic.as_ref()),
-            })
+            let cause = panic_message(panic.as_ref());
+            Err(Fault::new("the Raft thread panicked", cause))
         }));
     })?;
     *handle.0.thread.lock() = Some(thread);
@@ -132,7 +131,7 @@ pub(crate) fn assemble<M: StateMachine>(
     })?;
     let shared = Arc::new(Shared {
         inbox,
-        standalone_applied: Arc::clone(core.standalone_applied()),
+        standalone_applied: Arc::clone(&core.standalone_applied),
         status: Mutex::new(Status::default()),
         leader: watch::Sender::default(),
         leader_changed: Notify::new(),
@@ -169,17 +168,16 @@ impl<O: Send + 'static> Handle<O> {
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit });
         }
-        self.submit(Proposal::Command(command)).await
+        self.submit(command_entry(command)).await
     }
 
     /// Proposes a membership change and waits until it is applied on this node. See
     /// [`crate::core::Core::change_members`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Unavailable> {
-        let change = Proposal::Members(members::encode(change));
-        self.submit(change).await.map(drop)
+        self.submit(members::change_entry(change)).await.map(drop)
     }
 
-    async fn submit(&self, proposal: Proposal) -> Result<O, Unavailable> {
+    async fn submit(&self, proposal: Entry) -> Result<O, Unavailable> {
         let (answer, answered) = oneshot::channel();
         if self.0.shared.inbox.propose(proposal, answer)? {
             self.wake_soon();

@@ -5,12 +5,9 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use parking_lot::{Condvar, Mutex};
+use raft::eraftpb::Entry;
 
-use crate::{
-    LogIndex, Unavailable,
-    proposals::{Proposal, Responder},
-    transport::Message,
-};
+use crate::{LogIndex, Unavailable, proposals::Responder, transport::Message};
 
 /// Maximum number of queued peer messages. Further ones are dropped, which Raft tolerates like any network loss.
 const MAX_MESSAGES: usize = 4096;
@@ -19,7 +16,7 @@ const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The queued input that the Raft thread takes in one iteration (turn) of its loop.
 pub(crate) struct Input<O> {
-    pub(crate) proposals: Vec<(Proposal, Responder<O>)>,
+    pub(crate) proposals: Vec<(Entry, Responder<O>)>,
     pub(crate) reads: Vec<Responder<LogIndex>>,
     pub(crate) messages: Vec<Message>,
     message_bytes: usize,
@@ -103,7 +100,7 @@ impl<O> Inbox<O> {
     /// then call [`Inbox::wake`], and may delay that to let more requests arrive.
     pub(crate) fn propose(
         &self,
-        proposal: Proposal,
+        proposal: Entry,
         answer: Responder<O>,
     ) -> Result<bool, Unavailable> {
         self.put(|input| {

@@ -41,8 +41,8 @@ pub mod transport;
 
 pub use crate::{
     handle::{Handle, start},
-    log::{LOG_FORMAT, SYNC_MARKER, stored_format as found_log_format, torn_writes},
-    offline::{begin_at, salvage},
+    log::{LOG_FORMAT, SYNC_MARKER, begin_at, stored_format as found_log_format, torn_writes},
+    offline::salvage,
     syncs::Syncs,
 };
 #[doc(hidden)]
@@ -79,6 +79,15 @@ pub struct Fault {
     pub what: &'static str,
     /// Why the operation failed.
     pub cause: String,
+}
+
+impl Fault {
+    /// Creates the fault for the failed operation `what`.
+    #[doc(hidden)]
+    pub fn new(what: &'static str, cause: impl ToString) -> Self {
+        let cause = cause.to_string();
+        Self { what, cause }
+    }
 }
 
 /// The state that the group replicates. The Raft thread owns it and makes every call.

@@ -1,13 +1,12 @@
 //! Encodes membership changes as Raft log entries.
 
-use bytes::Bytes;
 use protobuf::Message as _;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
 use crate::MemberChange;
 
-/// Returns the data of the log entry that makes `change`.
-pub(crate) fn encode(change: &MemberChange) -> Bytes {
+/// Returns the log entry that makes `change`.
+pub(crate) fn change_entry(change: &MemberChange) -> Entry {
     let parts = [
         (ConfChangeType::AddNode, &change.voters),
         (ConfChangeType::AddLearnerNode, &change.learners),
@@ -23,6 +22,10 @@ pub(crate) fn encode(change: &MemberChange) -> Bytes {
     });
     let mut all = ConfChangeV2::default();
     all.set_changes(parts.collect::<Vec<_>>().into());
-    // Encoding to memory fails only if a required field is missing, and none is.
-    all.write_to_bytes().unwrap_or_default().into()
+    Entry {
+        entry_type: EntryType::EntryConfChangeV2,
+        // Encoding to memory fails only if a required field is missing, and none is.
+        data: all.write_to_bytes().unwrap_or_default().into(),
+        ..Entry::default()
+    }
 }

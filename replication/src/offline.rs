@@ -1,30 +1,12 @@
-//! Offline recovery operations: starting a new group from an existing state, and salvaging the log of a group that has
-//! lost its quorum.
-
-use std::sync::Arc;
+//! Salvages the log of a group that has lost its quorum.
 
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
 
-use crate::{
-    Committed, LogIndex, StartError, StateMachine,
-    disk::Disk,
-    log::{Log, scan},
-};
+use crate::{Committed, StartError, StateMachine, disk::Disk, log::scan};
 
 /// Number of log entries that [`salvage`] applies to the state machine at a time.
 const BATCH: usize = 1000;
-
-/// Creates the log of a new group in an empty directory. Its only member is `raft_id`, and its state machine is at
-/// `index`. `id` is a random number that becomes the log's ID.
-pub fn begin_at(
-    disk: Arc<dyn Disk>,
-    raft_id: u64,
-    index: LogIndex,
-    id: u64,
-) -> Result<(), StartError> {
-    Log::begin_at(disk, raft_id, index, id)
-}
 
 /// Applies every entry in the log to `machine`, including entries that only this member may have. Without the other
 /// members it is impossible to know whether those were acknowledged. Does not write to the log.

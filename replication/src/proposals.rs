@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::Entry;
 use tokio::sync::oneshot;
 
 use crate::Unavailable;
@@ -43,18 +43,26 @@ impl Origin {
     }
 }
 
-/// The payload of a proposal.
-pub(crate) enum Proposal {
-    /// A command for the state machine.
-    Command(Bytes),
-    /// A membership change, encoded by [`crate::members`].
-    Members(Bytes),
+/// Returns the log entry that proposes a command to the state machine.
+pub(crate) fn command_entry(data: Bytes) -> Entry {
+    Entry {
+        data,
+        ..Entry::default()
+    }
 }
 
-struct PendingProposal<O> {
-    responder: Responder<O>,
-    /// The tick at which the proposal times out.
-    deadline: u64,
+/// A caller that waits for the response to a proposal or read.
+pub(crate) struct Waiter<T> {
+    pub(crate) responder: Responder<T>,
+    /// The tick at which the request times out.
+    pub(crate) deadline: u64,
+}
+
+impl<T> Waiter<T> {
+    pub(crate) fn respond(self, response: Result<T, Unavailable>) {
+        // The send fails only if the caller has stopped waiting, which is harmless.
+        let _ = self.responder.send(response);
+    }
 }
 
 /// This node's proposals that are waiting for a response.
@@ -62,9 +70,9 @@ pub(crate) struct Proposals<O> {
     origin: Origin,
     next: u64,
     /// Proposals not yet passed to Raft, with their ticket numbers.
-    queued: VecDeque<(u64, Proposal)>,
+    queued: VecDeque<(u64, Entry)>,
     /// The waiting callers by ticket number, which is also the order of their deadlines.
-    waiting: BTreeMap<u64, PendingProposal<O>>,
+    waiting: BTreeMap<u64, Waiter<O>>,
     /// The ticket numbers of this node's proposals, by their index in the local log. Until an entry is committed,
     /// another leader's entry may replace it.
     tickets_by_index: BTreeMap<u64, u64>,
@@ -90,16 +98,11 @@ impl<O> Proposals<O> {
         self.queued.len()
     }
 
-    /// Queues a proposal that times out at the tick `deadline`.
-    pub(crate) fn enqueue(&mut self, proposal: Proposal, responder: Responder<O>, deadline: u64) {
-        let ticket = self.next;
+    /// Queues a proposal until Raft can take it.
+    pub(crate) fn enqueue(&mut self, proposal: Entry, waiter: Waiter<O>) {
+        self.waiting.insert(self.next, waiter);
+        self.queued.push_back((self.next, proposal));
         self.next += 1;
-        let pending = PendingProposal {
-            responder,
-            deadline,
-        };
-        self.waiting.insert(ticket, pending);
-        self.queued.push_back((ticket, proposal));
     }
 
     /// Takes the next entries to propose, up to `max` entries and `max_bytes` bytes. The first entry is taken
@@ -108,20 +111,12 @@ impl<O> Proposals<O> {
         let mut tickets = BytesMut::with_capacity(self.queued.len().min(max) * TICKET_BYTES);
         let mut entries = Vec::with_capacity(self.queued.len().min(max));
         let mut size = 0;
-        while let Some((ticket, Proposal::Command(data) | Proposal::Members(data))) =
-            self.queued.front()
-            && entries.len() < max
+        while entries.len() < max
+            && let Some((_, next)) = self.queued.front()
+            && (entries.is_empty() || size + next.data.len() <= max_bytes)
+            && let Some((ticket, mut entry)) = self.queued.pop_front()
         {
-            size += data.len();
-            if size > max_bytes && !entries.is_empty() {
-                break;
-            }
-            let ticket = *ticket;
-            let (entry_type, data) = match self.queued.pop_front() {
-                Some((_, Proposal::Command(data))) => (EntryType::EntryNormal, data),
-                Some((_, Proposal::Members(data))) => (EntryType::EntryConfChangeV2, data),
-                None => break,
-            };
+            size += entry.data.len();
             // Skip a command whose caller has already stopped waiting.
             let waiting = self.waiting.get(&ticket);
             if waiting.is_none_or(|waiting| waiting.responder.is_closed()) {
@@ -129,12 +124,8 @@ impl<O> Proposals<O> {
                 continue;
             }
             self.origin.write_ticket(ticket, &mut tickets);
-            entries.push(Entry {
-                entry_type,
-                data,
-                context: tickets.split().freeze(),
-                ..Entry::default()
-            });
+            entry.context = tickets.split().freeze();
+            entries.push(entry);
         }
         entries
     }
@@ -142,7 +133,7 @@ impl<O> Proposals<O> {
     /// Fails the proposals that Raft has dropped, given by their tickets (`contexts`). They will never be applied.
     pub(crate) fn fail_dropped(&mut self, contexts: impl IntoIterator<Item = Bytes>) {
         for context in contexts {
-            self.respond(&context, || Err(Unavailable::NoLeader));
+            self.respond(&context, Err(Unavailable::NoLeader));
         }
     }
 
@@ -154,16 +145,11 @@ impl<O> Proposals<O> {
     }
 
     /// Responds to the caller of the proposal whose ticket is `context`, if that caller is waiting on this node.
-    pub(crate) fn respond(
-        &mut self,
-        context: &[u8],
-        answer: impl FnOnce() -> Result<O, Unavailable>,
-    ) {
+    pub(crate) fn respond(&mut self, context: &[u8], response: Result<O, Unavailable>) {
         if let Some(ticket) = self.origin.parse_ticket(context)
             && let Some(waiting) = self.waiting.remove(&ticket)
         {
-            // The send fails only if the caller has stopped waiting, which is harmless.
-            let _ = waiting.responder.send(answer());
+            waiting.respond(response);
         }
     }
 
@@ -175,7 +161,7 @@ impl<O> Proposals<O> {
             && *first.key() <= index
         {
             if let Some(waiting) = self.waiting.remove(&first.remove()) {
-                let _ = waiting.responder.send(Err(why.clone()));
+                waiting.respond(Err(why.clone()));
             }
         }
     }
@@ -192,7 +178,7 @@ impl<O> Proposals<O> {
             } else {
                 Unavailable::NoLeader
             };
-            let _ = first.remove().responder.send(Err(why));
+            first.remove().respond(Err(why));
         }
         while let Some((ticket, _)) = self.queued.front()
             && !self.waiting.contains_key(ticket)
@@ -205,7 +191,7 @@ impl<O> Proposals<O> {
     pub(crate) fn fail_queued(&mut self, why: &Unavailable) {
         for (ticket, _) in self.queued.drain(..) {
             if let Some(waiting) = self.waiting.remove(&ticket) {
-                let _ = waiting.responder.send(Err(why.clone()));
+                waiting.respond(Err(why.clone()));
             }
         }
     }
@@ -215,7 +201,7 @@ impl<O> Proposals<O> {
         self.queued.clear();
         self.tickets_by_index.clear();
         while let Some((_, waiting)) = self.waiting.pop_first() {
-            let _ = waiting.responder.send(Err(why.clone()));
+            waiting.respond(Err(why.clone()));
         }
     }
 }

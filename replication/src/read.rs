@@ -8,14 +8,10 @@ use std::mem;
 
 use crate::{
     LogIndex, Unavailable,
-    proposals::{Origin, Responder},
+    proposals::{Origin, Waiter},
 };
 
-struct PendingRead {
-    responder: Responder<LogIndex>,
-    /// The tick at which the read times out.
-    deadline: u64,
-}
+type PendingRead = Waiter<LogIndex>;
 
 struct Round {
     number: u64,
@@ -53,12 +49,9 @@ impl Reads {
         self.waiting.len() + round + behind
     }
 
-    /// Queues a read that times out at the tick `deadline`.
-    pub(crate) fn enqueue(&mut self, responder: Responder<LogIndex>, deadline: u64) {
-        self.waiting.push(PendingRead {
-            responder,
-            deadline,
-        });
+    /// Queues a read for the next round.
+    pub(crate) fn enqueue(&mut self, reader: Waiter<LogIndex>) {
+        self.waiting.push(reader);
     }
 
     /// Begins a ReadIndex round if reads are waiting and none is in progress. Returns the ID that Raft echoes with the
@@ -90,8 +83,7 @@ impl Reads {
     pub(crate) fn complete_up_to(&mut self, applied: LogIndex) {
         let done = self.awaiting_apply.extract_if(.., |it| it.0 <= applied);
         for reader in done.flat_map(|(_, readers)| readers) {
-            // The send fails only if the caller has stopped waiting, which is harmless.
-            let _ = reader.responder.send(Ok(applied));
+            reader.respond(Ok(applied));
         }
     }
 
@@ -113,7 +105,7 @@ impl Reads {
         let finished = self.awaiting_apply.iter_mut();
         let behind = finished.flat_map(|(_, readers)| readers.extract_if(.., is_late));
         for reader in self.waiting.extract_if(.., is_late).chain(behind) {
-            let _ = reader.responder.send(Err(why.clone()));
+            reader.respond(Err(why.clone()));
         }
     }
 
@@ -123,7 +115,7 @@ impl Reads {
         let finished = self.awaiting_apply.drain(..);
         let behind = finished.flat_map(|(_, readers)| readers);
         for reader in self.waiting.drain(..).chain(behind) {
-            let _ = reader.responder.send(Err(why.clone()));
+            reader.respond(Err(why.clone()));
         }
     }
 }

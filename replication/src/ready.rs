@@ -24,11 +24,6 @@ use crate::{
     transport,
 };
 
-fn fault(what: &'static str, cause: impl ToString) -> Fault {
-    let cause = cause.to_string();
-    Fault { what, cause }
-}
-
 impl<M: StateMachine> Core<M> {
     /// Processes Raft's next `Ready`: sends, persists and applies its contents.
     pub(crate) fn handle_ready(&mut self) -> Result<(), Fault> {
@@ -87,7 +82,8 @@ impl<M: StateMachine> Core<M> {
             log.set_hard_state(hard.clone());
         }
         if ready.must_sync() {
-            log.append(installed.into_iter().chain(Log::entries(entries)).collect())?;
+            let entries = entries.into_iter().map(Record::Entry);
+            log.append(installed.into_iter().chain(entries).collect())?;
         }
         Ok(())
     }
@@ -98,7 +94,8 @@ impl<M: StateMachine> Core<M> {
         let index = snapshot.get_metadata().index;
         tracing::info!(raft.index = index, "installing a snapshot");
         let received = self.received_snapshot.take().filter(|(of, _)| *of == index);
-        let (_, data) = received.ok_or_else(|| fault("installing a snapshot", "it has no data"))?;
+        let (_, data) =
+            received.ok_or_else(|| Fault::new("installing a snapshot", "it has no data"))?;
         if !is_planted("the log does not know that a snapshot is being installed") {
             self.raw.mut_store().begin_install(snapshot)?;
         }
@@ -124,7 +121,7 @@ impl<M: StateMachine> Core<M> {
                 // No version of Glimpse proposes this type of entry.
                 EntryType::EntryConfChange => {
                     let cause = "the entry has an unknown type";
-                    return Err(fault("changing the membership", cause));
+                    return Err(Fault::new("changing the membership", cause));
                 }
             };
             tickets.push(entry.context);
@@ -135,7 +132,7 @@ impl<M: StateMachine> Core<M> {
         }
         let outcomes = self.machine.apply(&committed)?;
         if outcomes.len() != committed.len() || self.machine.applied_index() != last {
-            return Err(fault(
+            return Err(Fault::new(
                 "applying",
                 format!(
                     "{} outcomes for {} entries up to {last}, applied index {}",
@@ -147,7 +144,7 @@ impl<M: StateMachine> Core<M> {
         }
         self.publish_applied_index();
         for (ticket, outcome) in tickets.iter().zip(outcomes) {
-            self.proposals.respond(ticket, || Ok(outcome));
+            self.proposals.respond(ticket, Ok(outcome));
         }
         self.proposals.fail_up_to(last, &Unavailable::NoLeader);
         self.machine.settle()
@@ -157,7 +154,7 @@ impl<M: StateMachine> Core<M> {
     /// machine applies the entry, because after a checkpoint beyond that entry a restart would never replay the change.
     fn apply_change(&mut self, entry: &Entry) -> Result<(), Fault> {
         let change = ConfChangeV2::parse_from_bytes(&entry.data)
-            .map_err(|error| fault("reading a membership change", error))?;
+            .map_err(|error| Fault::new("reading a membership change", error))?;
         match self.raw.apply_conf_change(&change) {
             Ok(members) => {
                 // raft-rs lets a leader that is no longer a voter keep leading and drop every proposal, so step down
@@ -205,7 +202,7 @@ impl<M: StateMachine> Core<M> {
                 ),
                 body: message
                     .write_to_bytes()
-                    .map_err(|error| fault("encoding a message", error))?,
+                    .map_err(|error| Fault::new("encoding a message", error))?,
                 snapshot,
             });
         }

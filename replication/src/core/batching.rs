@@ -64,11 +64,6 @@ impl<M: StateMachine> Core<M> {
         // Raise the message size limit for new entries, so that an up-to-date follower gets the whole batch in one
         // round.
         self.raw.raft.max_msg_size = self.config.max_batch_bytes as u64;
-        self.submit_all();
-        self.raw.raft.max_msg_size = MAX_APPEND_BYTES;
-    }
-
-    fn submit_all(&mut self) {
         for message in std::mem::take(&mut self.forwarded) {
             if let Err(error) = self.raw.step(message) {
                 tracing::debug!(%error, "dropped commands forwarded by a peer");
@@ -86,6 +81,7 @@ impl<M: StateMachine> Core<M> {
         if !entries.is_empty() {
             self.submit_entries(entries);
         }
+        self.raw.raft.max_msg_size = MAX_APPEND_BYTES;
     }
 
     fn submit_entries(&mut self, entries: Vec<Entry>) {

@@ -56,16 +56,10 @@ impl<M: StateMachine> Core<M> {
     /// Opens the log and replays the entries that the state machine lacks. If this node is the only voter, it is the
     /// leader on return and has applied its whole log.
     pub fn new(parts: Parts<M>) -> Result<Self, StartError> {
-        let Parts {
-            config,
-            disk,
-            transport,
-            machine,
-            seed,
-        } = parts;
+        let config = parts.config;
         validate_config(&config)?;
-        let mut random = Random::new(seed);
-        let applied = machine.applied_index();
+        let mut random = Random::new(parts.seed);
+        let applied = parts.machine.applied_index();
         let raft_config = raft_config(&config, applied);
         let invalid = |error: raft::Error| StartError::Config(error.to_string());
         raft_config.validate().map_err(invalid)?;
@@ -75,7 +69,7 @@ impl<M: StateMachine> Core<M> {
             beginning: &config.beginning,
             id: random.next_u64(),
         };
-        let log = Log::open(disk, &options)?;
+        let log = Log::open(parts.disk, &options)?;
         let origin = Origin {
             raft_id: config.raft_id,
             run: log.run_id(),
@@ -87,12 +81,12 @@ impl<M: StateMachine> Core<M> {
                 // Randomize the first checkpoint. Members write the same log and should not all checkpoint at the same
                 // time.
                 next: config.checkpoint_bytes / 2 + random.below(config.checkpoint_bytes / 2 + 1),
-                durable: machine.durable_index(),
+                durable: parts.machine.durable_index(),
             },
             config,
             raw,
-            machine,
-            transport,
+            machine: parts.machine,
+            transport: parts.transport,
             proposals: Proposals::new(origin),
             reads: Reads::new(origin),
             forwarded: Vec::new(),

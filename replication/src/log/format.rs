@@ -34,6 +34,8 @@
 
 use std::{fs, io, os::unix::fs::FileExt as _, path::Path};
 
+use bytes::Buf as _;
+
 /// The unit in bytes that a disk writes atomically. Frames start at multiples of it.
 pub(crate) const SECTOR: usize = 512;
 /// Size of a frame header in bytes.
@@ -53,31 +55,20 @@ pub(crate) struct Header {
     pub(crate) payload_crc: u32,
 }
 
-fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
-    let mut field = [0; 4];
-    field.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(field)
-}
-
-fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
-    let mut field = [0; 8];
-    field.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(field)
-}
-
 impl Header {
     /// Reads the header at the beginning of `bytes`; `None` if there is no valid one.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        if !bytes.starts_with(&MAGIC) || crc32fast::hash(&bytes[..36]) != u32_at(bytes, 36) {
+        let mut fields = bytes.strip_prefix(&MAGIC)?;
+        if !bytes.ends_with(&crc32fast::hash(&bytes[..36]).to_le_bytes()) {
             return None;
         }
         Some(Self {
-            version: u32_at(bytes, 4),
-            log: u64_at(bytes, 8),
-            sequence: u64_at(bytes, 16),
-            length: u32_at(bytes, 24),
-            payload_crc: u32_at(bytes, 28),
+            version: fields.get_u32_le(),
+            log: fields.get_u64_le(),
+            sequence: fields.get_u64_le(),
+            length: fields.get_u32_le(),
+            payload_crc: fields.get_u32_le(),
         })
     }
 

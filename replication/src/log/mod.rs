@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, HardState, Snapshot};
 
 use self::{
     marker::{MarkerWriter, SyncedFrame},
@@ -35,6 +35,7 @@ mod tests;
 pub use self::{
     format::{LOG_FORMAT, stored_format},
     marker::SYNC_MARKER,
+    open::begin_at,
     torn::torn_writes,
 };
 pub(crate) use self::{open::Options, storage::SnapshotSlot};
@@ -113,10 +114,9 @@ impl Log {
             if let (Record::Entry(entry), Some(segment)) = (&record, self.segments.last_mut()) {
                 segment.last_index = segment.last_index.max(entry.index);
             }
-            self.state.apply(record).map_err(|cause| Fault {
-                what: "appending to the log",
-                cause,
-            })?;
+            self.state
+                .apply(record)
+                .map_err(|cause| Fault::new("appending to the log", cause))?;
         }
         Ok(())
     }
@@ -244,10 +244,9 @@ impl Log {
 
     /// Returns the free space on the disk in bytes.
     pub(crate) fn available(&self) -> Result<u64, Fault> {
-        self.disk.available().map_err(|error| Fault {
-            what: "checking the free space on the log's disk",
-            cause: error.to_string(),
-        })
+        self.disk
+            .available()
+            .map_err(|error| Fault::new("checking the free space on the log's disk", error))
     }
 
     /// Discards the entries up to `index`. Segments that become obsolete are removed later, because removing them all
@@ -257,17 +256,14 @@ impl Log {
             return Ok(());
         }
         let Some(term) = self.state.term(index) else {
-            return Err(Fault {
-                what: "compacting the log",
-                cause: format!("it does not contain entry {index}"),
-            });
+            let cause = format!("it does not contain entry {index}");
+            return Err(Fault::new("compacting the log", cause));
         };
         self.append(vec![Record::Compacted(Position { index, term })])
     }
 
     fn poison(&mut self, what: &'static str, error: &std::io::Error) -> Fault {
-        let cause = error.to_string();
-        self.poisoned.insert(Fault { what, cause }).clone()
+        self.poisoned.insert(Fault::new(what, error)).clone()
     }
 
     /// Removes up to `limit` obsolete segments, oldest first.
@@ -299,11 +295,6 @@ impl Log {
     pub(crate) fn installed_record(snapshot: &Snapshot) -> Record {
         let (at, members) = snapshot_metadata(snapshot);
         Record::Snapshot(at, members)
-    }
-
-    /// Wraps Raft entries in log records.
-    pub(crate) fn entries(entries: Vec<Entry>) -> impl Iterator<Item = Record> {
-        entries.into_iter().map(Record::Entry)
     }
 
     /// Returns the slot through which a requested snapshot is passed to Raft.

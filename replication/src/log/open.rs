@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
+use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::{
     FIRST_SEQUENCE, Log, MarkerWriter, Position, Record, SYNC_MARKER, Scanned, SnapshotSlot, State,
     format, scan, torn,
 };
 use crate::{
-    Beginning, MemberChange, StartError,
+    Beginning, LogIndex, MemberChange, StartError,
     disk::{Disk, File},
     members,
 };
@@ -122,31 +122,6 @@ impl Log {
         })
     }
 
-    /// Creates a log that continues from an existing state at `index`. See [`crate::begin_at`].
-    pub(crate) fn begin_at(
-        disk: Arc<dyn Disk>,
-        raft_id: u64,
-        index: u64,
-        id: u64,
-    ) -> Result<(), StartError> {
-        let mut log = Self::empty(disk, 1, id)?;
-        let at = Position {
-            index,
-            term: FIRST_TERM,
-        };
-        let members = ConfState {
-            voters: vec![raft_id],
-            ..ConfState::default()
-        };
-        log.state.hard = HardState {
-            term: FIRST_TERM,
-            commit: index,
-            ..HardState::default()
-        };
-        log.append(vec![Record::Snapshot(at, members)])?;
-        Ok(())
-    }
-
     /// Creates a new log with one committed entry for each founding member.
     fn create(
         disk: Arc<dyn Disk>,
@@ -203,6 +178,32 @@ impl Log {
     }
 }
 
+/// Creates the log of a new group in an empty directory. Its only member is `raft_id`, and its state machine is at
+/// `index`. `id` is a random number that becomes the log's ID.
+pub fn begin_at(
+    disk: Arc<dyn Disk>,
+    raft_id: u64,
+    index: LogIndex,
+    id: u64,
+) -> Result<(), StartError> {
+    let mut log = Log::empty(disk, 1, id)?;
+    let at = Position {
+        index,
+        term: FIRST_TERM,
+    };
+    let members = ConfState {
+        voters: vec![raft_id],
+        ..ConfState::default()
+    };
+    log.state.hard = HardState {
+        term: FIRST_TERM,
+        commit: index,
+        ..HardState::default()
+    };
+    log.append(vec![Record::Snapshot(at, members)])?;
+    Ok(())
+}
+
 fn remove_if_present(disk: &dyn Disk, name: &str) -> std::io::Result<()> {
     match disk.remove(name) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -216,10 +217,8 @@ fn add_voter_entry(voter: u64, index: u64) -> Entry {
         ..MemberChange::default()
     };
     Entry {
-        entry_type: EntryType::EntryConfChangeV2,
         term: FIRST_TERM,
         index,
-        data: members::encode(&change),
-        ..Entry::default()
+        ..members::change_entry(&change)
     }
 }

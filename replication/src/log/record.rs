@@ -12,7 +12,7 @@
 //! A membership is four lists of IDs (u32 count, u64 each): voters, learners, outgoing voters and next learners. One
 //! byte follows, which says whether a joint configuration is left automatically.
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
 /// The index and term of an entry.
@@ -34,16 +34,12 @@ pub(crate) enum Record {
     Installing(Position, ConfState),
 }
 
-fn put_u64(out: &mut Vec<u8>, value: u64) {
-    out.extend_from_slice(&value.to_le_bytes());
-}
-
 #[expect(
     clippy::cast_possible_truncation,
     reason = "a frame over 4 GiB is refused when sealed"
 )]
 fn put_len(out: &mut Vec<u8>, len: usize) {
-    out.extend_from_slice(&(len as u32).to_le_bytes());
+    out.put_u32_le(len as u32);
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -52,8 +48,8 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn put_position(out: &mut Vec<u8>, at: Position) {
-    put_u64(out, at.index);
-    put_u64(out, at.term);
+    out.put_u64_le(at.index);
+    out.put_u64_le(at.term);
 }
 
 fn put_membership(out: &mut Vec<u8>, members: &ConfState) {
@@ -66,7 +62,7 @@ fn put_membership(out: &mut Vec<u8>, members: &ConfState) {
     for list in lists {
         put_len(out, list.len());
         for id in list {
-            put_u64(out, *id);
+            out.put_u64_le(*id);
         }
     }
     out.push(u8::from(members.auto_leave));
@@ -83,20 +79,20 @@ impl Record {
                     EntryType::EntryConfChange => 1,
                     EntryType::EntryConfChangeV2 => 2,
                 });
-                put_u64(out, entry.term);
-                put_u64(out, entry.index);
+                out.put_u64_le(entry.term);
+                out.put_u64_le(entry.index);
                 put_bytes(out, &entry.context);
                 put_bytes(out, &entry.data);
             }
             Self::HardState(state) => {
                 out.push(2);
-                put_u64(out, state.term);
-                put_u64(out, state.vote);
-                put_u64(out, state.commit);
+                out.put_u64_le(state.term);
+                out.put_u64_le(state.vote);
+                out.put_u64_le(state.commit);
             }
             Self::Membership(index, members) => {
                 out.push(3);
-                put_u64(out, *index);
+                out.put_u64_le(*index);
                 put_membership(out, members);
             }
             Self::Compacted(at) => {
@@ -115,131 +111,84 @@ impl Record {
             }
         }
     }
-}
 
-/// An iterator over the records in a payload whose checksum is valid. The records share the payload's memory, and a
-/// length field is never trusted for an allocation.
-pub(crate) struct Records {
-    rest: Bytes,
-}
-
-/// The error for a payload that no version 1 writer could have produced.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct BadRecord(pub(crate) &'static str);
-
-impl Records {
-    pub(crate) fn new(payload: Bytes) -> Self {
-        Self { rest: payload }
-    }
-
-    fn take(&mut self, len: usize) -> Result<Bytes, BadRecord> {
-        if len > self.rest.len() {
-            return Err(BadRecord("a record is truncated"));
-        }
-        Ok(self.rest.split_to(len))
-    }
-
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], BadRecord> {
-        // Avoid `take`, which updates a reference count for every slice.
-        let array = self.rest.first_chunk().copied();
-        let array = array.ok_or(BadRecord("a record is truncated"))?;
-        self.rest.advance(N);
-        Ok(array)
-    }
-
-    fn byte(&mut self) -> Result<u8, BadRecord> {
-        self.array().map(u8::from_le_bytes)
-    }
-
-    fn number(&mut self) -> Result<u64, BadRecord> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    fn length(&mut self) -> Result<usize, BadRecord> {
-        let length = u32::from_le_bytes(self.array()?);
-        usize::try_from(length).map_err(|_| BadRecord("a length is too large"))
-    }
-
-    fn bytes(&mut self) -> Result<Bytes, BadRecord> {
-        let length = self.length()?;
-        self.take(length)
-    }
-
-    fn position(&mut self) -> Result<Position, BadRecord> {
-        Ok(Position {
-            index: self.number()?,
-            term: self.number()?,
-        })
-    }
-
-    fn ids(&mut self) -> Result<Vec<u64>, BadRecord> {
-        let count = self.length()?;
-        if count > self.rest.len() / 8 {
-            return Err(BadRecord("a list of members is truncated"));
-        }
-        (0..count).map(|_| self.number()).collect()
-    }
-
-    fn membership(&mut self) -> Result<ConfState, BadRecord> {
-        let mut members = ConfState {
-            voters: self.ids()?,
-            learners: self.ids()?,
-            voters_outgoing: self.ids()?,
-            learners_next: self.ids()?,
-            ..ConfState::default()
-        };
-        members.auto_leave = match self.byte()? {
-            0 => false,
-            1 => true,
-            _ => return Err(BadRecord("a flag is neither 0 nor 1")),
-        };
-        Ok(members)
-    }
-
-    fn record(&mut self) -> Result<Record, BadRecord> {
-        Ok(match self.byte()? {
-            1 => {
-                let entry_type = match self.byte()? {
+    /// Takes the next record from a payload whose checksum is valid. The record shares the payload's memory, and a
+    /// length field is never trusted for an allocation.
+    pub(crate) fn decode(payload: &mut Bytes) -> Result<Self, BadRecord> {
+        Ok(match payload.try_get_u8()? {
+            1 => Self::Entry(Entry {
+                entry_type: match payload.try_get_u8()? {
                     0 => EntryType::EntryNormal,
                     1 => EntryType::EntryConfChange,
                     2 => EntryType::EntryConfChangeV2,
                     _ => return Err(BadRecord("unknown type of entry")),
-                };
-                Record::Entry(Entry {
-                    entry_type,
-                    term: self.number()?,
-                    index: self.number()?,
-                    context: self.bytes()?,
-                    data: self.bytes()?,
-                    ..Entry::default()
-                })
-            }
-            2 => Record::HardState(HardState {
-                term: self.number()?,
-                vote: self.number()?,
-                commit: self.number()?,
+                },
+                term: payload.try_get_u64_le()?,
+                index: payload.try_get_u64_le()?,
+                context: take_bytes(payload)?,
+                data: take_bytes(payload)?,
+                ..Entry::default()
+            }),
+            2 => Self::HardState(HardState {
+                term: payload.try_get_u64_le()?,
+                vote: payload.try_get_u64_le()?,
+                commit: payload.try_get_u64_le()?,
                 ..HardState::default()
             }),
-            3 => Record::Membership(self.number()?, self.membership()?),
-            4 => Record::Compacted(self.position()?),
-            5 => Record::Snapshot(self.position()?, self.membership()?),
-            6 => Record::Installing(self.position()?, self.membership()?),
+            3 => Self::Membership(payload.try_get_u64_le()?, take_membership(payload)?),
+            4 => Self::Compacted(take_position(payload)?),
+            5 => Self::Snapshot(take_position(payload)?, take_membership(payload)?),
+            6 => Self::Installing(take_position(payload)?, take_membership(payload)?),
             _ => return Err(BadRecord("unknown kind of record")),
         })
     }
 }
 
-impl Iterator for Records {
-    type Item = Result<Record, BadRecord>;
+/// The error for a payload that no version 1 writer could have produced.
+pub(crate) struct BadRecord(pub(crate) &'static str);
 
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        let record = self.record();
-        if record.is_err() {
-            self.rest.clear();
-        }
-        Some(record)
+const TRUNCATED: BadRecord = BadRecord("a record is truncated");
+
+impl From<TryGetError> for BadRecord {
+    fn from(_: TryGetError) -> Self {
+        TRUNCATED
     }
+}
+
+fn take_bytes(payload: &mut Bytes) -> Result<Bytes, BadRecord> {
+    let length = payload.try_get_u32_le()? as usize;
+    if length > payload.len() {
+        return Err(TRUNCATED);
+    }
+    Ok(payload.split_to(length))
+}
+
+fn take_position(payload: &mut Bytes) -> Result<Position, BadRecord> {
+    Ok(Position {
+        index: payload.try_get_u64_le()?,
+        term: payload.try_get_u64_le()?,
+    })
+}
+
+fn take_ids(payload: &mut Bytes) -> Result<Vec<u64>, BadRecord> {
+    let count = payload.try_get_u32_le()? as usize;
+    if count > payload.len() / 8 {
+        return Err(BadRecord("a list of members is truncated"));
+    }
+    Ok((0..count).map(|_| payload.get_u64_le()).collect())
+}
+
+fn take_membership(payload: &mut Bytes) -> Result<ConfState, BadRecord> {
+    Ok(ConfState {
+        voters: take_ids(payload)?,
+        learners: take_ids(payload)?,
+        voters_outgoing: take_ids(payload)?,
+        learners_next: take_ids(payload)?,
+        auto_leave: match payload.try_get_u8()? {
+            0 => false,
+            1 => true,
+            _ => return Err(BadRecord("a flag is neither 0 nor 1")),
+        },
+        ..ConfState::default()
+    })
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     format::{HEADER_BYTES, Header, LOG_FORMAT, SECTOR, segment_name, segment_number},
     marker,
-    record::{Record, Records},
+    record::Record,
     state::State,
 };
 use crate::{
@@ -56,17 +56,8 @@ pub(crate) fn segment_numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn damage_error(what: impl Into<String>) -> StartError {
-    StartError::Damaged(what.into())
-}
-
-/// The result of reading at an offset where a frame is expected.
-enum FrameRead {
-    Frame(Header, Bytes),
-    /// A frame with a format version that this build does not support.
-    Unknown(u32),
-    /// No frame, or an incomplete or corrupt one.
-    Bad,
+fn damage_error(what: impl ToString) -> StartError {
+    StartError::Damaged(what.to_string())
 }
 
 /// A buffered sequential reader for a segment. It reads large chunks, because most frames are small.
@@ -114,26 +105,30 @@ impl<'a> SegmentReader<'a> {
     }
 }
 
-fn read_frame(pieces: &mut SegmentReader<'_>, at: u64) -> io::Result<FrameRead> {
+/// Reads the frame at offset `at`. Returns `None` if there is none, or an incomplete or corrupt one.
+fn read_frame(
+    pieces: &mut SegmentReader<'_>,
+    at: u64,
+) -> Result<Option<(Header, Bytes)>, StartError> {
     let Some(header) = Header::decode(pieces.bytes(at, HEADER_BYTES)?) else {
-        return Ok(FrameRead::Bad);
+        return Ok(None);
     };
     if header.version != LOG_FORMAT {
-        return Ok(FrameRead::Unknown(header.version));
+        return Err(StartError::Format {
+            found: header.version,
+            known: LOG_FORMAT,
+        });
     }
     let at = at + HEADER_BYTES as u64;
-    let Ok(length) = usize::try_from(header.length) else {
-        return Ok(FrameRead::Bad);
-    };
-    if length as u64 > pieces.remaining(at) {
-        return Ok(FrameRead::Bad);
+    if u64::from(header.length) > pieces.remaining(at) {
+        return Ok(None);
     }
-    let payload = pieces.bytes(at, length)?;
+    let payload = pieces.bytes(at, header.length as usize)?;
     if crc32fast::hash(payload) != header.payload_crc {
-        return Ok(FrameRead::Bad);
+        return Ok(None);
     }
     // Copy the payload, so that retained entries do not keep a whole chunk in memory.
-    Ok(FrameRead::Frame(header, Bytes::copy_from_slice(payload)))
+    Ok(Some((header, Bytes::copy_from_slice(payload))))
 }
 
 /// Calls `visit` with the offset and contents of each chunk from `from` on that is not all zeros, until it returns
@@ -225,17 +220,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             last_index: 0,
         };
         let mut at = 0;
-        loop {
-            let (header, payload) = match read_frame(&mut pieces, at)? {
-                FrameRead::Frame(header, payload) => (header, payload),
-                FrameRead::Unknown(found) => {
-                    return Err(StartError::Format {
-                        found,
-                        known: LOG_FORMAT,
-                    });
-                }
-                FrameRead::Bad => break,
-            };
+        while let Some((header, mut payload)) = read_frame(&mut pieces, at)? {
             if *log.get_or_insert(header.log) != header.log {
                 return Err(damage_error(format!("{name} belongs to another log")));
             }
@@ -248,8 +233,8 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
                     header.sequence
                 )));
             }
-            for record in Records::new(payload) {
-                let record = record
+            while !payload.is_empty() {
+                let record = Record::decode(&mut payload)
                     .map_err(|bad| damage_error(format!("{name}: frame {sequence}: {}", bad.0)))?;
                 if let Record::Entry(entry) = &record {
                     segment.last_index = segment.last_index.max(entry.index);

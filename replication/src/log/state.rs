@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use anyhow::{Context as _, Result, bail, ensure};
 use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::record::{Position, Record};
@@ -82,7 +83,7 @@ impl State {
     }
 
     /// Applies one record. The error explains why the record is inconsistent with the state.
-    pub(crate) fn apply(&mut self, record: Record) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, record: Record) -> Result<()> {
         match record {
             Record::Entry(entry) => self.append(entry)?,
             Record::HardState(hard) => self.hard = hard,
@@ -103,8 +104,12 @@ impl State {
         Ok(())
     }
 
-    fn append(&mut self, entry: Entry) -> Result<(), String> {
-        let next = self.last().index.checked_add(1).ok_or("the log is full")?;
+    fn append(&mut self, entry: Entry) -> Result<()> {
+        let next = self
+            .last()
+            .index
+            .checked_add(1)
+            .context("the log is full")?;
         // The first entry of the oldest segment may have any index, because earlier entries were in removed segments.
         // So may an entry that replaces one in a removed segment. `check` verifies that a later record has compacted
         // the missing entries.
@@ -118,30 +123,29 @@ impl State {
             };
             self.missing_up_to = self.base.index;
         } else if entry.index > next {
-            return Err(format!("entry {} follows {}", entry.index, next - 1));
+            bail!("entry {} follows {}", entry.index, next - 1);
         } else if entry.index < next {
             let first = self.base.index.checked_add(1);
             let keep = first
                 .and_then(|first| offset(first, entry.index))
-                .ok_or_else(|| format!("entry {} was compacted before", entry.index))?;
+                .with_context(|| format!("entry {} was compacted before", entry.index))?;
             self.entries.truncate(keep);
         }
         self.entries.push_back(entry);
         Ok(())
     }
 
-    fn compact(&mut self, at: Position) -> Result<(), String> {
+    fn compact(&mut self, at: Position) -> Result<()> {
         self.compacted = self.compacted.max(at.index);
         let Some(gone) = offset(self.base.index, at.index) else {
             return Ok(());
         };
-        if gone > self.entries.len() && !self.entries.is_empty() {
-            return Err(format!(
-                "compacted up to {}, beyond the last entry {}",
-                at.index,
-                self.last().index
-            ));
-        }
+        ensure!(
+            gone <= self.entries.len() || self.entries.is_empty(),
+            "compacted up to {}, beyond the last entry {}",
+            at.index,
+            self.last().index
+        );
         self.entries.drain(..gone.min(self.entries.len()));
         self.base = at;
         let in_force = self.members.iter().rposition(|it| it.0 <= at.index);
@@ -153,20 +157,19 @@ impl State {
 
     /// Verifies, at the end of a replay, that all missing entries were compacted and that the commit index is within
     /// the log.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        if self.missing_up_to > self.compacted {
-            return Err(format!(
-                "entries up to {} are missing, but only those up to {} were compacted",
-                self.missing_up_to, self.compacted
-            ));
-        }
-        if self.hard.commit > self.last().index {
-            return Err(format!(
-                "entries up to {} are committed, but the log ends at {}",
-                self.hard.commit,
-                self.last().index
-            ));
-        }
+    pub(crate) fn check(&self) -> Result<()> {
+        ensure!(
+            self.missing_up_to <= self.compacted,
+            "entries up to {} are missing, but only those up to {} were compacted",
+            self.missing_up_to,
+            self.compacted
+        );
+        ensure!(
+            self.hard.commit <= self.last().index,
+            "entries up to {} are committed, but the log ends at {}",
+            self.hard.commit,
+            self.last().index
+        );
         Ok(())
     }
 
