@@ -21,7 +21,8 @@ type Table = ReadOnlyTable<&'static [u8], &'static [u8]>;
 pub(crate) struct Base {
     /// The tables, indexed by table number. While they are open, redb does not overwrite the pages they read.
     tables: Vec<Table>,
-    meta: Meta,
+    /// The last applied log index and the global counters, as of this checkpoint.
+    pub(crate) meta: Meta,
     cache: Arc<ReadCache>,
 }
 
@@ -43,19 +44,14 @@ impl Base {
         Ok(base)
     }
 
-    /// Returns the last applied log index and the global counters, as of this checkpoint.
-    pub(crate) const fn meta(&self) -> Meta {
-        self.meta
-    }
-
     /// Returns the index of the last log entry in this checkpoint.
     pub(crate) const fn applied(&self) -> LogIndex {
         self.meta.applied
     }
 
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
-        let found = self.tables[table.number()].get(key);
-        let found = found.map_err(fault(table.read_context()))?;
+        let found = self.tables[table.number].get(key);
+        let found = found.map_err(fault(table.read_context))?;
         Ok(found.map(Value::Checkpointed))
     }
 
@@ -66,23 +62,23 @@ impl Base {
         span: KeyRange<'_>,
         direction: Direction,
     ) -> Result<Layer<'static, Value>, Fault> {
-        let found = self.tables[table.number()].range::<&[u8]>(span);
-        let found = found.map_err(fault(table.read_context()))?;
+        let found = self.tables[table.number].range::<&[u8]>(span);
+        let found = found.map_err(fault(table.read_context))?;
         let entries: Box<dyn Iterator<Item = _>> = match direction {
             Direction::Ascending => Box::new(found),
             Direction::Descending => Box::new(found.rev()),
         };
         Ok(Box::new(entries.map(move |entry| {
-            let (key, value) = entry.map_err(fault(table.read_context()))?;
+            let (key, value) = entry.map_err(fault(table.read_context))?;
             Ok((Value::Checkpointed(key), Value::Checkpointed(value)))
         })))
     }
 
     /// Returns the number of rows in a table.
     pub(crate) fn count(&self, table: TableSpec) -> Result<u64, Fault> {
-        self.tables[table.number()]
+        self.tables[table.number]
             .len()
-            .map_err(fault(table.read_context()))
+            .map_err(fault(table.read_context))
     }
 
     /// Returns an image's row number, using the read cache.

@@ -54,7 +54,7 @@ impl Changes {
 
     /// Inserts or replaces a row, or deletes it if `value` is `None`.
     pub(crate) fn put(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
-        let rows = &mut self.rows[table.number()];
+        let rows = &mut self.rows[table.number];
         self.bytes += value.as_ref().map_or(0, Vec::len);
         match rows.insert(Key::from_slice(key), value.map(Bytes::from)) {
             Some(before) => self.bytes -= before.map_or(0, |before| before.len()),
@@ -64,7 +64,7 @@ impl Changes {
 
     /// Returns the change to a row: `None` if it is unchanged, `Some(None)` if it was deleted.
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Option<Option<&Bytes>> {
-        self.rows[table.number()].get(key).map(Option::as_ref)
+        self.rows[table.number].get(key).map(Option::as_ref)
     }
 
     /// Iterates over the changed rows in a key range of a table.
@@ -73,7 +73,7 @@ impl Changes {
         table: TableSpec,
         span: KeyRange<'_>,
     ) -> impl DoubleEndedIterator<Item = (&'s Key, &'s Option<Bytes>)> + use<'s> {
-        self.rows[table.number()].range::<_, [u8]>(span)
+        self.rows[table.number].range::<_, [u8]>(span)
     }
 
     /// Adds an image row to the index bitmap of `posting`, or removes it if `is_in` is false. A row that is added must

@@ -5,7 +5,7 @@
 //! double the cost of a small change. Whole groups are evicted, oldest first. The newest group, and a map from each
 //! command to its group, are kept in memory.
 
-use std::{collections::HashMap, ops::Bound};
+use std::{collections::HashMap, ops::Bound, sync::Arc};
 
 use glimpse_replication::{Fault, LogIndex};
 
@@ -60,7 +60,7 @@ pub(crate) struct OpenDedupGroup {
 /// The in-memory index of the deduplication history.
 #[derive(Debug, Clone)]
 pub(crate) struct DedupIndex {
-    limits: Remember,
+    pub(crate) limits: Remember,
     /// The group number of each command in the history.
     groups: HashMap<CommandId, u64>,
     /// All groups before this one have been evicted.
@@ -69,7 +69,7 @@ pub(crate) struct DedupIndex {
 
 impl DedupIndex {
     /// Builds the index from the tables, and loads the newest group into `state`.
-    pub(crate) fn load(state: &mut State, bounds: Remember) -> Result<Self, Fault> {
+    pub(crate) fn load(state: &mut State, limits: Remember) -> Result<Self, Fault> {
         let mut groups = HashMap::new();
         let mut newest = OpenDedupGroup::default();
         for entry in state.rows(DEDUP_HISTORY, ALL, Direction::Ascending)? {
@@ -81,26 +81,12 @@ impl DedupIndex {
             let ids = newest.commands.iter();
             groups.extend(ids.map(|(id, _)| (*id, newest.group_number)));
         }
-        *state.open_dedup_group_mut() = newest;
+        state.open_dedup_group = Arc::new(newest);
         Ok(Self {
-            limits: bounds,
+            limits,
             groups,
             oldest: 0,
         })
-    }
-
-    /// Returns an empty history.
-    pub(crate) fn empty() -> Self {
-        Self {
-            limits: Remember::STANDARD,
-            groups: HashMap::new(),
-            oldest: 0,
-        }
-    }
-
-    /// Returns the limits on the history.
-    pub(crate) const fn limits(&self) -> Remember {
-        self.limits
     }
 
     /// Returns a command's recorded outcome, if it is still in the history.
@@ -112,8 +98,8 @@ impl DedupIndex {
             let mut group = group.iter();
             group.find(|one| one.0 == id).map(|(_, of)| of.clone())
         };
-        if *place == state.open_dedup_group().group_number {
-            return Ok(in_group(&state.open_dedup_group().commands));
+        if *place == state.open_dedup_group.group_number {
+            return Ok(in_group(&state.open_dedup_group.commands));
         }
         let group: Option<DedupGroup> = state.get(DEDUP_HISTORY, &place.to_be_bytes())?;
         Ok(group.as_ref().and_then(in_group))
@@ -127,13 +113,13 @@ impl DedupIndex {
         (id, remembered): (CommandId, Remembered),
     ) -> Result<(), Fault> {
         let place = index / ENTRIES_PER_GROUP;
-        if place != state.open_dedup_group().group_number
-            && !state.open_dedup_group().commands.is_empty()
+        if place != state.open_dedup_group.group_number
+            && !state.open_dedup_group.commands.is_empty()
         {
             self.close_group(state)?;
         }
         self.groups.insert(id, place);
-        let newest = state.open_dedup_group_mut();
+        let newest = Arc::make_mut(&mut state.open_dedup_group);
         newest.group_number = place;
         newest.commands.push((id, remembered));
         Ok(())
@@ -142,15 +128,15 @@ impl DedupIndex {
     /// Stores the newest group of commands, now complete, as a table row. Then evicts the oldest groups until the
     /// deduplication history is within its limits.
     fn close_group(&mut self, state: &mut State) -> Result<(), Fault> {
-        let newest = std::mem::take(state.open_dedup_group_mut());
+        let newest = std::mem::take(&mut state.open_dedup_group);
         let value = encode(&newest.commands)?;
-        let meta = state.meta_mut();
+        let meta = &mut state.meta;
         meta.remembered += newest.commands.len() as u64;
         meta.remembered_bytes += row_bytes(&value);
         let key = newest.group_number.to_be_bytes();
         state.put(DEDUP_HISTORY, &key, Some(value));
-        while state.meta().remembered > self.limits.entries
-            || state.meta().remembered_bytes > self.limits.bytes
+        while state.meta.remembered > self.limits.entries
+            || state.meta.remembered_bytes > self.limits.bytes
         {
             let Some((key, value)) = first_from(state, self.oldest)? else {
                 break;
@@ -164,7 +150,7 @@ impl DedupIndex {
             }
             state.put(DEDUP_HISTORY, &key, None);
             self.oldest = place + 1;
-            let meta = state.meta_mut();
+            let meta = &mut state.meta;
             meta.remembered = meta.remembered.saturating_sub(group.len() as u64);
             meta.remembered_bytes = meta.remembered_bytes.saturating_sub(row_bytes(&value));
         }

@@ -22,10 +22,7 @@ const APPENDED_FIELD_PADDING: [u8; 2] = [0; 2];
 
 /// Returns a closure that converts an error into a fault: `.map_err(fault("what was being done"))`.
 pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
-    move |error| Fault {
-        what,
-        cause: error.to_string(),
-    }
+    move |error| Fault::new(what, error)
 }
 
 /// Encodes a table value, with a version byte and a checksum.
@@ -55,8 +52,8 @@ pub(crate) fn verify_checksum<'a>(what: &'static str, bytes: &'a [u8]) -> Result
     }
 }
 
-/// Encodes a command for the log.
-pub(crate) fn encode_envelope(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
+/// Encodes a command as a log entry.
+pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
     encode_versioned(COMMAND_FORMAT, envelope)
 }
 

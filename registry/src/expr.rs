@@ -3,7 +3,12 @@
 //! An expression is evaluated one chunk of 65,536 rows at a time, so a page of a listing reads only the chunks that it
 //! needs.
 
-use std::{cell::RefCell, collections::HashMap, ops::Range, rc::Rc};
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    ops::{Range, RangeInclusive},
+    rc::Rc,
+};
 
 use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
@@ -28,17 +33,8 @@ pub(crate) enum Expr {
     Rows(Range<u64>),
     /// An explicit set of rows.
     Set(RoaringBitmap),
-    /// The rows whose numeric attribute, such as size, is between `low` and `high`, inclusive.
-    Between {
-        /// The bit-sliced index to search.
-        kind: Kind,
-        /// Whether the number may be null.
-        nullable: bool,
-        /// The inclusive lower bound.
-        low: u64,
-        /// The inclusive upper bound.
-        high: u64,
-    },
+    /// The rows whose numeric attribute, such as size, is in this inclusive range.
+    Between(Kind, RangeInclusive<u64>),
     /// The empty set.
     Nothing,
 }
@@ -85,12 +81,7 @@ impl Expr {
                 Ok(rows)
             }
             Self::Set(set) => Ok(within & set),
-            Self::Between {
-                kind,
-                nullable,
-                low,
-                high,
-            } => between(view, chunk, within, *kind, *nullable, *low, *high),
+            Self::Between(kind, range) => between(view, chunk, within, *kind, range),
             Self::Nothing => Ok(RoaringBitmap::new()),
         }
     }
@@ -100,7 +91,7 @@ fn clamp(row: u64) -> u32 {
     u32::try_from(row).unwrap_or(u32::MAX)
 }
 
-/// Returns the rows of `within` whose number is between `low` and `high`, inclusive.
+/// Returns the rows of `within` whose number is in `range`. Null never matches.
 ///
 /// The checkpointed index has one bitmap per bit position, and these are read from the highest bit down. While a row's
 /// bits equal those of a bound, it is undecided. The first bit that differs puts it above or below that bound.
@@ -109,10 +100,10 @@ fn between(
     chunk: u16,
     within: &RoaringBitmap,
     kind: Kind,
-    nullable: bool,
-    low: u64,
-    high: u64,
+    range: &RangeInclusive<u64>,
 ) -> Result<RoaringBitmap, Fault> {
+    let nullable = matches!(kind, Kind::SizeBits | Kind::VirtualSizeBits);
+    let (low, high) = range.clone().into_inner();
     if low > high {
         return Ok(RoaringBitmap::new());
     }
@@ -157,7 +148,7 @@ fn between(
     // The bit slices reflect only the last checkpoint, so check each value that has changed since then individually.
     for (row, number) in view.state().numbers(kind, chunk) {
         let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;
-        match is_present && (low..=high).contains(&(number as u64)) {
+        match is_present && range.contains(&(number as u64)) {
             true => rows.insert(row),
             false => rows.remove(row),
         };

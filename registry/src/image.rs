@@ -283,24 +283,16 @@ pub struct Image {
 impl Image {
     /// Returns a copy of the image with different attributes.
     pub(crate) fn with_attributes(&self, attributes: Attributes) -> Self {
-        // Fields are copied one by one, to avoid cloning the old attributes, the most expensive field.
+        // Avoid `self.clone()`, which would clone the old attributes, the most expensive field.
         Self {
-            id: self.id,
-            row: self.row,
-            version: self.version,
-            status: self.status,
             attributes,
-            size: self.size,
-            virtual_size: self.virtual_size,
             checksum: self.checksum.clone(),
             os_hash_algo: self.os_hash_algo.clone(),
             os_hash_value: self.os_hash_value.clone(),
-            created_at: self.created_at,
-            updated_at: self.updated_at,
             locations: self.locations.clone(),
-            manifest: self.manifest,
             upload: self.upload.clone(),
             import: self.import.clone(),
+            ..*self
         }
     }
 

@@ -75,7 +75,7 @@ use glimpse_replication::{Fault, Unavailable};
 
 use crate::outcome::Rejection;
 pub use crate::{
-    encoding::RECORD_FORMAT,
+    encoding::{RECORD_FORMAT, encode_command},
     registry::{Confirmed, Registry},
     tables::TABLE_FORMAT,
     view::View,
@@ -156,9 +156,4 @@ impl OpenError {
     fn tables(error: impl std::fmt::Display) -> Self {
         Self::Tables(error.to_string())
     }
-}
-
-/// Encodes a command as a log entry, for callers that drive a [`store::Store`] without a [`Registry`].
-pub fn encode_command(envelope: &command::Envelope) -> Result<Vec<u8>, Fault> {
-    encoding::encode_envelope(envelope)
 }

@@ -187,13 +187,8 @@ impl Page<'_> {
         candidates: &Candidates<'_>,
         marker: Option<&Image>,
     ) -> Result<()> {
-        let marker = marker.map(|marker| Bound::Excluded(marker.id.0.as_slice()));
-        let marker = marker.unwrap_or(Bound::Unbounded);
-        let span = match direction {
-            Direction::Ascending => (marker, Bound::Unbounded),
-            Direction::Descending => (Bound::Unbounded, marker),
-        };
-        for entry in self.view.state().rows(IDS, span, direction)? {
+        let after = marker.map(|marker| marker.id.0.as_slice());
+        for entry in self.view.state().rows_after(IDS, after, direction)? {
             if self.is_full() {
                 break;
             }

@@ -15,8 +15,8 @@ impl MetadefView for State {
         let Some(value) = self.row(NAMES, name.as_bytes())? else {
             return Ok(None);
         };
-        let id = verify_checksum(NAMES.read_context(), &value)?;
-        let id = id.try_into().map_err(fault(NAMES.read_context()))?;
+        let id = verify_checksum(NAMES.read_context, &value)?;
+        let id = id.try_into().map_err(fault(NAMES.read_context))?;
         Ok(Some(NamespaceId(u128::from_be_bytes(id))))
     }
 

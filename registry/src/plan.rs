@@ -101,15 +101,7 @@ fn any_of(postings: impl Iterator<Item = Posting>) -> Expr {
 fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
     Ok(match filter {
         Filter::Text(column, values) => any_of(values.iter().map(|v| Posting::text(*column, v))),
-        Filter::Number(column, low, high) => {
-            let (kind, nullable) = number_kind(*column);
-            Expr::Between {
-                kind,
-                nullable,
-                low: *low,
-                high: *high,
-            }
-        }
+        Filter::Number(column, low, high) => Expr::Between(number_kind(*column), *low..=*high),
         Filter::Time(TimeColumn::CreatedAt, comparison, time) => {
             created_at_expr(view, *comparison, seconds(*time))?
         }
@@ -141,12 +133,7 @@ fn rows_of(view: &View, ids: &[ImageId]) -> Result<RoaringBitmap> {
 }
 
 fn updated_at_expr(comparison: Comparison, second: u64) -> Expr {
-    let between = |low, high| Expr::Between {
-        kind: Kind::UpdatedAtBits,
-        nullable: false,
-        low,
-        high,
-    };
+    let between = |low, high| Expr::Between(Kind::UpdatedAtBits, low..=high);
     match comparison {
         Comparison::Gt => second
             .checked_add(1)

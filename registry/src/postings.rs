@@ -207,13 +207,13 @@ pub(crate) const fn text_kind(column: TextColumn) -> Kind {
     }
 }
 
-/// Returns the kind under which a numeric column is indexed, and whether the column can be null.
-pub(crate) const fn number_kind(column: NumberColumn) -> (Kind, bool) {
+/// Returns the kind under which a numeric column is indexed.
+pub(crate) const fn number_kind(column: NumberColumn) -> Kind {
     match column {
-        NumberColumn::Size => (Kind::SizeBits, true),
-        NumberColumn::VirtualSize => (Kind::VirtualSizeBits, true),
-        NumberColumn::MinDisk => (Kind::MinDiskBits, false),
-        NumberColumn::MinRam => (Kind::MinRamBits, false),
+        NumberColumn::Size => Kind::SizeBits,
+        NumberColumn::VirtualSize => Kind::VirtualSizeBits,
+        NumberColumn::MinDisk => Kind::MinDiskBits,
+        NumberColumn::MinRam => Kind::MinRamBits,
     }
 }
 

@@ -189,10 +189,7 @@ impl State {
         Ok(match key {
             Key::Image(id) => self.image_record(*id)?.into_record(),
             Key::Task(id) => tables::task(self, *id)?.map(Box::new).map(Record::Task),
-            Key::Delete(sequence) => {
-                let pending = self.get(tables::PENDING_DELETES, &sequence.to_be_bytes());
-                pending?.map(Record::Delete)
-            }
+            Key::Delete(sequence) => tables::pending_delete(self, *sequence)?.map(Record::Delete),
             Key::ResourceType(name) => self.resource_type(name)?.map(Record::ResourceType),
             Key::Namespace(id) => {
                 let mut all = Vec::new();
@@ -234,7 +231,7 @@ impl State {
         let span = (Bound::Included(&*first), Bound::Included(&*last));
         let mut rows = RoaringBitmap::new();
         for entry in self.rows(tables::META, span, Direction::Ascending)? {
-            let (row, created_at): (u32, _) = decode(tables::META.read_context(), &entry?.1)?;
+            let (row, created_at): (u32, _) = decode(tables::META.read_context, &entry?.1)?;
             rows.extend(wanted(created_at).then_some(row));
         }
         Ok(rows)

@@ -60,7 +60,7 @@ fn open_tasks(state: &State) -> Result<Vec<u64>, Fault> {
 
 /// Recomputes the global counters from the tables.
 pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
-    let now = state.meta().counters;
+    let now = state.meta.counters;
     let last_row = last_key(state, tables::RECORDS)?.map(u32::from_be_bytes);
     let next_row = last_row.map_or(0, |row| row.saturating_add(1));
     let last_sequence = last_key(state, tables::PENDING_DELETES)?.map_or(0, u64::from_be_bytes);
@@ -76,7 +76,7 @@ pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
 fn last_key<const N: usize>(state: &State, table: TableSpec) -> Result<Option<[u8; N]>, Fault> {
     let last = state.rows(table, ALL, Direction::Descending)?.next();
     let last = last.transpose()?.map(|(key, _)| <[u8; N]>::try_from(&*key));
-    last.transpose().map_err(fault(table.read_context()))
+    last.transpose().map_err(fault(table.read_context))
 }
 
 /// Returns the keys of the index bitmaps that should contain a row, based on its image and members.

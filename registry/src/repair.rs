@@ -43,7 +43,7 @@ pub(crate) fn missing_index_entries(
     key: &[u8],
     value: &[u8],
 ) -> Result<Vec<IndexEntry>, Fault> {
-    let what = table.read_context();
+    let what = table.read_context;
     let wanted = match table {
         RECORDS => Vec::from_iter(missing_id_entry(state, key, &decode(what, value)?)?),
         TASKS => {
@@ -76,7 +76,7 @@ pub(crate) fn is_orphaned(
     key: &[u8],
     value: &[u8],
 ) -> Result<bool, Fault> {
-    let what = table.read_context();
+    let what = table.read_context;
     let is_deleted = |id: &[u8], row| {
         Ok::<_, Fault>(
             state.row(TOMBSTONES, id)?.is_some()
@@ -117,7 +117,7 @@ pub(crate) fn repair_row(state: &mut State, table: usize, key: &[u8]) -> Result<
     if is_orphaned(state, table, key, &value)? {
         state.put(table, key, None);
         if table == MEMBERS {
-            let member: Member = decode(table.read_context(), &value)?;
+            let member: Member = decode(table.read_context, &value)?;
             let row = tables::member_row(key)?;
             let set = Posting::member(&member.member_id, member.status).chunk_key(chunk_of(row));
             recount::reindex(state, row, Some(&set))?;

@@ -11,7 +11,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use crate::{
     Result,
     command::{Command, Envelope},
-    encoding::encode_envelope,
+    encoding::encode_command,
     home::Home,
     outcome::Outcome,
     shares,
@@ -99,7 +99,7 @@ impl RaftBackend {
 #[async_trait]
 impl Home for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
-        let encoded = encode_envelope(&envelope)?;
+        let encoded = encode_command(&envelope)?;
         let rewritten = self.rewritten_bytes(&envelope.command);
         let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
         let _permits = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {

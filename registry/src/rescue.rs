@@ -85,7 +85,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
             let lost = expected.map(|expected| expected.saturating_sub(found));
             left_out
                 .tables
-                .extend((lost != Some(0)).then_some((table.name(), lost)));
+                .extend((lost != Some(0)).then_some((table.name, lost)));
         }
         let (ids, _) = read_intact_rows(&database, IDS);
         let copied = BTreeSet::from_iter(rows_by_id.into_values());
@@ -224,6 +224,6 @@ fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
         let value = usage.map(|usage| encode(&usage)).transpose()?;
         state.put(USAGE, &tables::owner_key(owner.as_deref()), value);
     }
-    state.meta_mut().counters = recount::totals(state)?;
+    state.meta.counters = recount::totals(state)?;
     Ok(())
 }

@@ -81,7 +81,7 @@ impl Export {
                 Some((table, after)) => self.next = self.put_rows(table, after)?,
                 None => match self.tables.next() {
                     Some(table) => {
-                        let name = table.name().as_bytes();
+                        let name = table.name.as_bytes();
                         self.out
                             .push(u8::try_from(name.len()).map_err(fault(EXPORT))?);
                         self.out.extend_from_slice(name);
@@ -212,10 +212,10 @@ impl<'r> PieceReader<'r> {
     /// Reads the next table's header, which must match `definition`, and returns its row count.
     fn table(&mut self, definition: &TableSpec) -> Result<u64, Fault> {
         let [length] = self.array()?;
-        if self.take(usize::from(length))? != definition.name().as_bytes() {
+        if self.take(usize::from(length))? != definition.name.as_bytes() {
             return Err(fault(IMPORT)(format!(
                 "table {} is missing",
-                definition.name()
+                definition.name
             )));
         }
         Ok(u64::from_le_bytes(self.array()?))
@@ -341,11 +341,11 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
         let rows = pieces.table(definition)?;
         for _ in 0..rows {
             let (key, value) = pieces.row()?;
-            if definition.name() == META.name() && key == META_KEY {
+            if definition.name == META.name && key == META_KEY {
                 meta = Some(decode::<Meta>(IMPORT, value)?);
             }
         }
-        tables.push((definition.name(), rows));
+        tables.push((definition.name, rows));
     }
     pieces.expect_end()?;
     if from.read(&mut [0]).map_err(fault(IMPORT))? != 0 {

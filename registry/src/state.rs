@@ -31,8 +31,10 @@ pub(crate) struct State {
     frozen: Arc<Changes>,
     /// The changes made since the last checkpoint began.
     changes: Arc<Changes>,
-    meta: Meta,
-    open_dedup_group: Arc<OpenDedupGroup>,
+    /// The last applied log index and the global counters.
+    pub(crate) meta: Meta,
+    /// The newest group of the deduplication history.
+    pub(crate) open_dedup_group: Arc<OpenDedupGroup>,
     /// The value of the [`crate::moving::CLOSED`] record, cached because every command and read checks it.
     pub(crate) closed: Option<Arc<str>>,
     /// The decoded records that describe the event queue.
@@ -45,7 +47,7 @@ impl State {
     /// Creates a state from a checkpoint, with no changes on top.
     pub(crate) fn new(base: Arc<Base>) -> Self {
         Self {
-            meta: base.meta(),
+            meta: base.meta,
             base,
             frozen: Arc::default(),
             changes: Arc::default(),
@@ -59,26 +61,6 @@ impl State {
     /// Returns the tables as of the last checkpoint.
     pub(crate) const fn base(&self) -> &Arc<Base> {
         &self.base
-    }
-
-    /// Returns the last applied log index and the global counters.
-    pub(crate) const fn meta(&self) -> &Meta {
-        &self.meta
-    }
-
-    /// Returns the last applied log index and the global counters for modification.
-    pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
-        &mut self.meta
-    }
-
-    /// Returns the newest group of the deduplication history.
-    pub(crate) fn open_dedup_group(&self) -> &OpenDedupGroup {
-        &self.open_dedup_group
-    }
-
-    /// Returns the newest group of the deduplication history for modification.
-    pub(crate) fn open_dedup_group_mut(&mut self) -> &mut OpenDedupGroup {
-        Arc::make_mut(&mut self.open_dedup_group)
     }
 
     /// Returns the top layer of changes, which no checkpoint is writing yet, for modification.
@@ -188,8 +170,7 @@ impl State {
         key: &[u8],
     ) -> Result<Option<T>, Fault> {
         let row = self.row(table, key)?;
-        row.map(|row| decode(table.read_context(), &row))
-            .transpose()
+        row.map(|row| decode(table.read_context, &row)).transpose()
     }
 
     /// Iterates over the current rows in a key range, in the given direction.
@@ -216,6 +197,21 @@ impl State {
         }))
     }
 
+    /// Iterates over the rows that follow the key `after` in the given direction, or over all rows if it is `None`.
+    pub(crate) fn rows_after<'s>(
+        &'s self,
+        table: TableSpec,
+        after: Option<&[u8]>,
+        direction: Direction,
+    ) -> Result<impl Iterator<Item = Result<(Value, Value), Fault>> + use<'s>, Fault> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let span = match direction {
+            Direction::Ascending => (start, Bound::Unbounded),
+            Direction::Descending => (Bound::Unbounded, start),
+        };
+        self.rows(table, span, direction)
+    }
+
     /// Returns the decoded rows whose keys start with `prefix`, in key order.
     pub(crate) fn scan_prefix<T: DeserializeOwned>(
         &self,
@@ -229,7 +225,7 @@ impl State {
             if !key.starts_with(prefix) {
                 break;
             }
-            found.push(decode(table.read_context(), &value)?);
+            found.push(decode(table.read_context, &value)?);
         }
         Ok(found)
     }

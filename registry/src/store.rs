@@ -123,12 +123,12 @@ impl Reader {
 
     /// Returns the state machine time.
     pub fn time(&self) -> Timestamp {
-        self.0.current.read().meta().counters.time
+        self.0.current.read().meta.counters.time
     }
 
     /// Returns the index of the last applied log entry.
     pub fn applied_index(&self) -> LogIndex {
-        self.0.current.read().meta().applied
+        self.0.current.read().meta.applied
     }
 
     /// Returns the reason if the registry is closed. See [`crate::Registry::closed`].
@@ -301,8 +301,8 @@ impl Store {
         }
         let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
         let mut state = open_state(&database, &cache).map_err(OpenError::tables)?;
-        if is_planted("an entry is skipped after a restart") && state.meta().applied > 0 {
-            state.meta_mut().applied += 1;
+        if is_planted("an entry is skipped after a restart") && state.meta.applied > 0 {
+            state.meta.applied += 1;
         }
         let event_signals = EventSignals::default();
         event_signals.update(&state.outbox);
@@ -362,7 +362,7 @@ impl Store {
     /// Skips row numbers, to simulate many deleted images.
     #[cfg(test)]
     pub(crate) fn skip_rows(&mut self, rows: u32) {
-        self.shared.current.write().meta_mut().counters.next_row += rows;
+        self.shared.current.write().meta.counters.next_row += rows;
     }
 
     /// Changes the tables directly, bypassing the state machine.
@@ -393,7 +393,7 @@ impl Store {
             budget.record_checkpoint(0);
         }
         let mut state = open_state(database, &self.shared.cache)?;
-        self.dedup = DedupIndex::load(&mut state, self.dedup.limits())?;
+        self.dedup = DedupIndex::load(&mut state, self.dedup.limits)?;
         self.member_counts = MemberCounts::default();
         let mut now = self.shared.current.write();
         if let Some(touched) = &mut *self.shared.changed_keys.lock() {
@@ -456,7 +456,7 @@ impl StateMachine for Store {
             if let Some(envelope) = envelope {
                 let present = MachineState {
                     state: &now,
-                    dedup: &self.dedup,
+                    dedup: Some(&self.dedup),
                     member_counts: &self.member_counts,
                 };
                 (changes, outcome) = decide(&present, index, &envelope)?;
@@ -468,9 +468,13 @@ impl StateMachine for Store {
                 }
                 for change in changes {
                     self.member_counts.update(&change);
-                    writer::apply_change(now, &mut self.dedup, index, change)?;
+                    if let Change::Remember(id, outcome) = change {
+                        self.dedup.put(now, index, (id, outcome))?;
+                    } else {
+                        writer::apply_change(now, change)?;
+                    }
                 }
-                now.meta_mut().applied = index;
+                now.meta.applied = index;
                 Ok(())
             })?;
             outcomes.push(outcome);
@@ -511,7 +515,7 @@ impl StateMachine for Store {
     }
 
     fn applied_index(&self) -> LogIndex {
-        self.shared.current.read().meta().applied
+        self.shared.current.read().meta.applied
     }
 
     fn durable_index(&self) -> LogIndex {
@@ -532,7 +536,7 @@ impl StateMachine for Store {
         }
         let mut now = self.shared.current.write();
         // Check for unwritten rows too, because a database mirror can change without advancing the applied index.
-        if now.meta().applied == now.base().applied() && now.count_unwritten() == 0 {
+        if now.meta.applied == now.base().applied() && now.count_unwritten() == 0 {
             return Ok(());
         }
         let changes = now.freeze()?;

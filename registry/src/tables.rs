@@ -22,31 +22,19 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableSpec {
     /// The table's position in [`ALL`].
-    number: u8,
-    name: &'static str,
-    read_context: &'static str,
+    pub(crate) number: usize,
+    pub(crate) name: &'static str,
+    /// A description of reading this table, for fault messages.
+    pub(crate) read_context: &'static str,
 }
 
 impl TableSpec {
-    const fn new(number: u8, name: &'static str, read_context: &'static str) -> Self {
+    const fn new(number: usize, name: &'static str, read_context: &'static str) -> Self {
         Self {
             number,
             name,
             read_context,
         }
-    }
-
-    pub(crate) const fn name(self) -> &'static str {
-        self.name
-    }
-
-    /// Returns a description of reading this table, for fault messages.
-    pub(crate) const fn read_context(self) -> &'static str {
-        self.read_context
-    }
-
-    pub(crate) const fn number(self) -> usize {
-        self.number as usize
     }
 
     /// Returns the redb definition of the table.
@@ -293,6 +281,11 @@ pub(crate) fn cluster(state: &State) -> Result<Cluster, Fault> {
     Ok(state.get(META, CLUSTER_KEY)?.unwrap_or_default())
 }
 
+/// Returns true if the id is still reserved for a deleted image.
+pub(crate) fn has_tombstone(state: &State, id: ImageId) -> Result<bool, Fault> {
+    Ok(state.row(TOMBSTONES, &id.0)?.is_some())
+}
+
 /// Returns an image's row number.
 pub(crate) fn row_of(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
     match state.changed(IDS, &id.0) {
@@ -303,7 +296,7 @@ pub(crate) fn row_of(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
 
 /// Decodes the row number in a value of [`IDS`].
 pub(crate) fn decode_id_entry(value: &[u8]) -> Result<u32, Fault> {
-    decode_row(verify_checksum(IDS.read_context(), value)?)
+    decode_row(verify_checksum(IDS.read_context, value)?)
 }
 
 /// Decodes a row number as it is stored in keys.
@@ -316,7 +309,7 @@ pub(crate) fn decode_row(bytes: &[u8]) -> Result<u32, Fault> {
 
 /// Decodes a value of [`RECORDS`].
 pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
-    decode(RECORDS.read_context(), record).map(Arc::new)
+    decode(RECORDS.read_context, record).map(Arc::new)
 }
 
 /// Returns the image in a row, without its upload. The row must exist.
@@ -326,7 +319,7 @@ pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
         None => state.base().record(row).transpose(),
     };
     // If an index points to a row that has no record, the tables are damaged.
-    found.ok_or_else(|| fault(RECORDS.read_context())(format!("row {row} has no record")))?
+    found.ok_or_else(|| fault(RECORDS.read_context)(format!("row {row} has no record")))?
 }
 
 /// Returns all members of the image in a row, ordered by member id.
@@ -342,7 +335,7 @@ pub(crate) fn deletes_of(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> 
     rows.map(|entry| {
         let (key, _) = entry?;
         let sequence = key.last_chunk().copied().map(u64::from_be_bytes);
-        sequence.ok_or_else(|| fault(DELETES_BY_IMAGE.read_context())("a key is too short"))
+        sequence.ok_or_else(|| fault(DELETES_BY_IMAGE.read_context)("a key is too short"))
     })
     .collect()
 }
@@ -368,6 +361,6 @@ mod tests {
 
     #[test]
     fn the_number_of_a_table_is_its_place() {
-        assert!(ALL.iter().map(|table| table.number()).eq(0..TABLE_COUNT));
+        assert!(ALL.iter().map(|table| table.number).eq(0..TABLE_COUNT));
     }
 }

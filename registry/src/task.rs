@@ -182,14 +182,10 @@ impl Plan {
 
     /// Returns the signature that the data must match, if the image is signed.
     pub fn signed(&self) -> Option<&Signed> {
-        match &self.source {
-            Source::Signed { signature, .. } => Some(signature),
-            Source::Staged
-            | Source::Store
-            | Source::Web { .. }
-            | Source::Region { .. }
-            | Source::Location { .. } => None,
-        }
+        let Source::Signed { signature, .. } = &self.source else {
+            return None;
+        };
+        Some(signature)
     }
 }
 

@@ -47,8 +47,7 @@ impl View {
 
     /// Returns true if the id belongs to an existing or deleted image.
     pub fn id_taken(&self, id: ImageId) -> Result<bool> {
-        Ok(tables::row_of(&self.0, id)?.is_some()
-            || self.0.row(tables::TOMBSTONES, &id.0)?.is_some())
+        Ok(tables::row_of(&self.0, id)?.is_some() || tables::has_tombstone(&self.0, id)?)
     }
 
     /// Returns true if a caller with this scope may get the image by id.
@@ -169,9 +168,9 @@ impl View {
     pub fn uploads(&self, after: Option<ImageId>, limit: usize) -> Result<Vec<UploadRow>> {
         const WHAT: &str = "reading uploads";
         let after = after.as_ref().map(|id| id.0.as_slice());
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let span = (from, Bound::Unbounded);
-        let rows = self.0.rows(tables::UPLOADS, span, Direction::Ascending)?;
+        let rows = self
+            .0
+            .rows_after(tables::UPLOADS, after, Direction::Ascending)?;
         rows.take(limit)
             .map(|entry| {
                 let (key, value) = entry?;
@@ -224,18 +223,18 @@ impl View {
     ) -> Result<Vec<Task>> {
         let key = from.map(u64::to_be_bytes);
         let key = key.as_ref().map(<[u8; 8]>::as_slice);
-        let bound = key.map_or(Bound::Unbounded, Bound::Excluded);
-        let (span, direction) = match newest_first {
-            true => ((Bound::Unbounded, bound), Direction::Descending),
-            false => ((bound, Bound::Unbounded), Direction::Ascending),
+        let direction = if newest_first {
+            Direction::Descending
+        } else {
+            Direction::Ascending
         };
         let mut found = Vec::new();
-        for entry in self.0.rows(tables::TASKS, span, direction)? {
+        for entry in self.0.rows_after(tables::TASKS, key, direction)? {
             if found.len() >= limit {
                 break;
             }
             let (_, value) = entry?;
-            let task: Task = decode(tables::TASKS.read_context(), &value)?;
+            let task: Task = decode(tables::TASKS.read_context, &value)?;
             if wanted(&task) {
                 found.push(task);
             }
@@ -338,12 +337,11 @@ impl View {
     ) -> Result<Vec<(ImageId, bool)>> {
         let (state, table) = (self.state(), tables::TOMBSTONES);
         let after = after.as_ref().map(|id| id.0.as_slice());
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let rows = state.rows(table, (from, Bound::Unbounded), Direction::Ascending)?;
+        let rows = state.rows_after(table, after, Direction::Ascending)?;
         rows.take(limit)
             .map(|entry| {
                 let (key, _) = entry?;
-                let id = ImageId((*key).try_into().map_err(fault(table.read_context()))?);
+                let id = ImageId((*key).try_into().map_err(fault(table.read_context))?);
                 Ok((id, recount::may_purge(state, id, before)?))
             })
             .collect()
@@ -379,28 +377,28 @@ impl View {
         Ok(rows.map(move |entry| {
             let (key, note) = entry?;
             let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
-            Ok((rest.into_owned(), decode(table.read_context(), &note)?))
+            Ok((rest.into_owned(), decode(table.read_context, &note)?))
         }))
     }
 
     /// Returns the state machine time: the largest time seen in the log.
     pub fn time(&self) -> Timestamp {
-        self.0.meta().counters.time
+        self.0.meta.counters.time
     }
 
     /// Returns the number of images in the registry.
     pub fn image_count(&self) -> u64 {
-        self.0.meta().counters.images
+        self.0.meta.counters.images
     }
 
     /// Returns the index of the last log entry in this view.
     pub fn applied_index(&self) -> LogIndex {
-        self.0.meta().applied
+        self.0.meta.applied
     }
 
     /// Returns the row number for the next new image, which is above all existing rows.
     pub(crate) fn next_row(&self) -> u32 {
-        self.0.meta().counters.next_row
+        self.0.meta.counters.next_row
     }
 
     /// Returns the image in a row that an index points to, including its upload.
@@ -431,7 +429,7 @@ impl View {
         limit: usize,
     ) -> Result<Vec<T>> {
         let rows = self.0.rows(table, span, direction)?.take(limit);
-        let rows = rows.map(|entry| decode(table.read_context(), &entry?.1));
+        let rows = rows.map(|entry| decode(table.read_context, &entry?.1));
         Ok(rows.collect::<Result<_, Fault>>()?)
     }
 }

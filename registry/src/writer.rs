@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use glimpse_replication::{Fault, LogIndex, planted::is_planted};
+use glimpse_replication::{Fault, planted::is_planted};
 
 use crate::{
     cluster::Cluster,
@@ -21,13 +21,8 @@ use crate::{
     task::{Task, TaskId},
 };
 
-/// Applies one change produced by the log entry at `index`.
-pub(crate) fn apply_change(
-    state: &mut State,
-    dedup: &mut DedupIndex,
-    index: LogIndex,
-    change: Change,
-) -> Result<(), Fault> {
+/// Applies one change to the tables.
+pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Fault> {
     match change {
         Change::PutImage { before, after } => {
             let key = tables::row_key(after.row);
@@ -112,8 +107,9 @@ pub(crate) fn apply_change(
         Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
         Change::Mend(table, key) => repair::repair_row(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
-        Change::PutCounters(counters) => state.meta_mut().counters = counters,
-        Change::Remember(id, remembered) => dedup.put(state, index, (id, remembered))?,
+        Change::PutCounters(counters) => state.meta.counters = counters,
+        // Only `Store` has a deduplication history, and it records the outcome there itself.
+        Change::Remember(..) => {}
     }
     Ok(())
 }
@@ -135,13 +131,14 @@ fn remove_task(state: &mut State, task: &Task) {
 /// Everything that the state machine reads: the tables and the deduplication history.
 pub(crate) struct MachineState<'s> {
     pub(crate) state: &'s State,
-    pub(crate) dedup: &'s DedupIndex,
+    /// `None` for a database, which detects a repeated command by checking whether its transaction has committed.
+    pub(crate) dedup: Option<&'s DedupIndex>,
     pub(crate) member_counts: &'s MemberCounts,
 }
 
 impl StateView for MachineState<'_> {
     fn counters(&self) -> Counters {
-        self.state.meta().counters
+        self.state.meta.counters
     }
 
     fn closed(&self) -> Option<&str> {
@@ -149,7 +146,8 @@ impl StateView for MachineState<'_> {
     }
 
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault> {
-        self.dedup.find(self.state, id)
+        self.dedup
+            .map_or(Ok(None), |dedup| dedup.find(self.state, id))
     }
 
     fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, Fault> {
@@ -158,7 +156,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn deleted(&self, id: ImageId) -> Result<bool, Fault> {
-        Ok(self.state.row(tables::TOMBSTONES, &id.0)?.is_some())
+        tables::has_tombstone(self.state, id)
     }
 
     fn member(&self, row: u32, member: &str) -> Result<Option<Member>, Fault> {

@@ -49,8 +49,10 @@ impl Block {
     /// Returns the first `len` bytes, which a read must have overwritten. The block becomes idle when they are dropped.
     pub(crate) fn finish_read(mut self, len: usize) -> Bytes {
         self.len = len.min(self.size);
-        let (block, pool) = (Some(self), None);
-        Bytes::from_owner(BorrowedBlock { block, pool })
+        Bytes::from_owner(BorrowedBlock {
+            block: self,
+            pool: None,
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -150,29 +152,29 @@ impl Buffer {
 
     /// Converts the buffer's contents into `Bytes`. The buffer returns to its pool when the last clone is dropped.
     pub fn freeze(self) -> Bytes {
-        let (block, pool) = (Some(self.block), Some(self.pool));
-        Bytes::from_owner(BorrowedBlock { block, pool })
+        Bytes::from_owner(BorrowedBlock {
+            block: self.block,
+            pool: Some(self.pool),
+        })
     }
 }
 
 /// A block that is on loan and returns to its pool when dropped.
 struct BorrowedBlock {
-    block: Option<Block>,
+    block: Block,
     /// The pool of an upload, or `None` for the block of a direct read.
     pool: Option<mpsc::UnboundedSender<Block>>,
 }
 
 impl AsRef<[u8]> for BorrowedBlock {
     fn as_ref(&self) -> &[u8] {
-        self.block.as_ref().map_or(&[], Block::as_slice)
+        self.block.as_slice()
     }
 }
 
 impl Drop for BorrowedBlock {
     fn drop(&mut self) {
-        let Some(mut block) = self.block.take() else {
-            return;
-        };
+        let mut block = std::mem::replace(&mut self.block, Block::new(0));
         block.clear();
         if let Some(pool) = &self.pool {
             // Ignore a failure, which only means that the upload has ended and dropped its pool.

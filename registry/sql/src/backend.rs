@@ -29,7 +29,7 @@ use tokio::{
 
 use crate::{
     Config,
-    error::{Error, Result, fault},
+    error::{Error, Result},
     reads::{self, PendingRead},
     session::Session,
     writes::{self, PendingWrite, SessionRequest},
@@ -71,7 +71,9 @@ impl Shared {
                 return Ok(result);
             }
             Err(Error::Fault(fault)) => return Err(fault.clone()),
-            Err(error @ Error::Forgotten) => return Err(fault("following the database", error)),
+            Err(error @ Error::Forgotten) => {
+                return Err(Fault::new("following the database", error));
+            }
             Err(error) if error.is_caused_by_values() && !of_reads => return Ok(result),
             Err(error) => error,
         };
@@ -137,17 +139,10 @@ pub fn open(
     let (config, cluster_id, own_clock) =
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
-        let (path, memory) = (settings.dir.join(MIRROR), settings.table_cache_bytes);
-        let mut session = match open_session(
-            &config,
-            &cluster_id,
-            &path,
-            memory,
-            own_clock,
-            Checkpoints::Paced,
-        )
-        .await
-        {
+        let path = settings.dir.join(MIRROR);
+        let mirror = (path.as_path(), settings.table_cache_bytes);
+        let opening = open_session(&config, &cluster_id, mirror, own_clock, Checkpoints::Paced);
+        let mut session = match opening.await {
             Ok(session) => session,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
         };
@@ -163,20 +158,23 @@ pub fn open(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = runtime.map_err(|cause| fault("starting a thread", cause))?;
+    let runtime = runtime.map_err(|cause| Fault::new("starting a thread", cause))?;
     let thread = std::thread::Builder::new()
         .name("database".to_owned())
         .spawn(move || {
             let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work(&thread_shared))));
             let ended = ended.unwrap_or_else(|_| {
-                Err(fault("using the database", "the database thread panicked"))
+                Err(Fault::new(
+                    "using the database",
+                    "the database thread panicked",
+                ))
             });
             thread_shared.ended.send_replace(Some(ended));
         });
-    thread.map_err(|cause| fault("starting a thread", cause))?;
+    thread.map_err(|cause| Fault::new("starting a thread", cause))?;
     let reader = is_open
         .recv()
-        .map_err(|cause| fault("opening the database", cause))??;
+        .map_err(|cause| Fault::new("opening the database", cause))??;
     let home = SqlBackend {
         shared,
         reader: reader.clone(),
@@ -197,8 +195,7 @@ pub(crate) enum Checkpoints {
 pub(crate) async fn open_session(
     config: &Config,
     cluster_id: &str,
-    path: &Path,
-    memory: usize,
+    (path, memory): (&Path, usize),
     clock: Arc<dyn Clock>,
     checkpoints: Checkpoints,
 ) -> Result<Session> {
@@ -227,9 +224,9 @@ pub(crate) fn recreate_mirror(path: &Path, memory: usize) -> Result<Mirror, Faul
     const WHAT: &str = "creating the local mirror of the database";
     if path.exists() {
         fs::remove_file(path)
-            .map_err(|cause| fault(WHAT, format!("{}: {cause}", path.display())))?;
+            .map_err(|cause| Fault::new(WHAT, format!("{}: {cause}", path.display())))?;
     }
-    Mirror::open(path, memory).map_err(|cause| fault(WHAT, cause))
+    Mirror::open(path, memory).map_err(|cause| Fault::new(WHAT, cause))
 }
 
 struct SqlBackend {
@@ -299,12 +296,12 @@ impl glimpse_registry::home::Home for SqlBackend {
         self.send_request(&self.shared.reads, read).await?
     }
 
-    /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
-    /// leader.
     fn last_outage_start(&self) -> Option<Instant> {
         *self.shared.last_outage_start.lock()
     }
 
+    /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
+    /// leader.
     fn status(&self) -> Status {
         let (shared, view) = (&self.shared, self.reader.view());
         let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());

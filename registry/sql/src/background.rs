@@ -1,8 +1,9 @@
 //! Processes fetched rows on a blocking thread while the caller queries the database for the next page.
 
+use glimpse_replication::Fault;
 use tokio::task::JoinHandle;
 
-use crate::error::{Result, fault};
+use crate::error::Result;
 
 /// A handle to work that is running on a blocking thread.
 pub(crate) struct BackgroundWork<T>(JoinHandle<Result<T>>);
@@ -15,6 +16,6 @@ impl<T: Send + 'static> BackgroundWork<T> {
     /// Waits for the work to finish and returns its result.
     pub(crate) async fn join(self) -> Result<T> {
         let joined = self.0.await;
-        joined.map_err(|cause| fault("loading rows from the database", cause))?
+        joined.map_err(|cause| Fault::new("loading rows from the database", cause))?
     }
 }

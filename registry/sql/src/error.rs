@@ -70,12 +70,6 @@ pub(crate) const STALE_TRIGGER_ERROR: &str = "has an error in its body";
 /// A result whose default error is this crate's.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Builds the fault for the failed local operation `what`.
-pub(crate) fn fault(what: &'static str, cause: impl ToString) -> Fault {
-    let cause = cause.to_string();
-    Fault { what, cause }
-}
-
 impl From<sqlx::Error> for Error {
     fn from(error: sqlx::Error) -> Self {
         let Some(reported) = error.as_database_error() else {
@@ -158,7 +152,7 @@ fn classify_sqlite(code: u32) -> fn(String) -> Error {
 
 impl From<glimpse_registry::Error> for Error {
     fn from(error: glimpse_registry::Error) -> Self {
-        Self::Fault(fault("reading the mirror", error))
+        Self::Fault(Fault::new("reading the mirror", error))
     }
 }
 

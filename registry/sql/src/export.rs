@@ -29,7 +29,9 @@ use crate::{
     id_range::IdRange,
     import::IMPORTED_BY,
     ledger,
-    migrate::{connect, key_fingerprint, migrate, retry_on_conflict, verify_glance},
+    migrate::{
+        connect, key_fingerprint, migrate, retry_on_conflict, verify_glance, with_connection,
+    },
     put::{Put, note},
     session::Session,
     soft_deleted,
@@ -144,15 +146,8 @@ impl Export {
                 Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
             }
             false => {
-                open_session(
-                    config,
-                    cluster_id,
-                    scratch,
-                    memory,
-                    clock,
-                    Checkpoints::Paced,
-                )
-                .await?
+                let mirror = (scratch, memory);
+                open_session(config, cluster_id, mirror, clock, Checkpoints::Paced).await?
             }
         };
         let why = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
@@ -181,10 +176,7 @@ impl Export {
     /// Lets Glance write again to a database that is [`Readiness::Open`]. This completes an export that was interrupted
     /// after it had opened the database to the nodes.
     pub async fn conclude(config: &Config) -> Result<()> {
-        let mut db = connect(config).await?;
-        retry_on_conflict(&mut db, config, fence::drop_fence).await?;
-        db.close().await;
-        Ok(())
+        with_connection(config, fence::drop_fence).await
     }
 
     /// Returns the number of records written so far.

@@ -55,12 +55,12 @@ pub struct Import {
 }
 
 impl Import {
-    /// Starts or resumes an import by bringing the mirror at `path` up to date. `name` must identify this import
-    /// uniquely. This function and all methods do blocking I/O on the mirror's file.
+    /// Starts or resumes an import by bringing a mirror, given by its path and memory budget, up to date. `name` must
+    /// identify this import uniquely. This function and all methods do blocking I/O on the mirror's file.
     pub async fn begin(
         config: &Config,
         name: &str,
-        (path, memory): (&Path, usize),
+        mirror: (&Path, usize),
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
         let has_closed = Self::has_closed(config, name).await?;
@@ -71,15 +71,8 @@ impl Import {
         }
         let cluster_id = identify(config).await?;
         // No node serves from this data directory yet, so the import may take all of the disk's time.
-        let session = open_session(
-            config,
-            &cluster_id,
-            path,
-            memory,
-            clock,
-            Checkpoints::Unpaced,
-        )
-        .await?;
+        let session =
+            open_session(config, &cluster_id, mirror, clock, Checkpoints::Unpaced).await?;
         let mut import = Self {
             soft_deleted: SoftDeletedTracker::new(&session.mirror, config)?,
             name: name.to_owned(),
@@ -259,22 +252,11 @@ fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool
     }
 }
 
-/// Reopens a database that an import has closed. `scratch` is a path where a temporary mirror may be created, and
-/// `memory` is that mirror's memory budget.
-pub async fn reopen(
-    config: &Config,
-    (scratch, memory): (&Path, usize),
-    clock: Arc<dyn Clock>,
-) -> Result<()> {
-    let mut session = open_session(
-        config,
-        &identify(config).await?,
-        scratch,
-        memory,
-        clock,
-        Checkpoints::Paced,
-    )
-    .await?;
+/// Reopens a database that an import has closed. `scratch` is a path where a temporary mirror may be created, with
+/// that mirror's memory budget.
+pub async fn reopen(config: &Config, scratch: (&Path, usize), clock: Arc<dyn Clock>) -> Result<()> {
+    let cluster_id = identify(config).await?;
+    let mut session = open_session(config, &cluster_id, scratch, clock, Checkpoints::Paced).await?;
     let guard = |view: &View| match view.note(CLOSED)? {
         Some(why) if why.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
             "{EXPORT_IN_PROGRESS}, so it contains only part of the registry; run the export again"

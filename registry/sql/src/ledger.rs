@@ -45,13 +45,6 @@ pub(crate) struct InboxEntry {
     pub(crate) subject: String,
 }
 
-/// A row of `glimpse_records`.
-struct RecordRow {
-    key: Key,
-    version: u64,
-    record: Option<Record>,
-}
-
 async fn query_head(db: &mut Connection, sql: &str) -> Result<Row> {
     let cause = "glimpse_head is empty: run `glimpse registry migrate`";
     let row = db.query_row(sql, &[]).await?;
@@ -219,9 +212,9 @@ pub(crate) async fn read_page(
     let rows = rows_after(db, "name, version, record", place, limit).await?;
     let is_full = rows.len() == limit;
     for row in rows {
-        let entry = parse_record_row(row, db.cipher())?;
-        *place = (entry.version, entry.key.to_string());
-        draft.put(&entry.key, entry.record, entry.version)?;
+        let (key, version, record) = parse_record_row(row, db.cipher())?;
+        *place = (version, key.to_string());
+        draft.put(&key, record, version)?;
     }
     Ok(is_full)
 }
@@ -259,24 +252,22 @@ pub(crate) async fn read_note(db: &mut Connection, key: &str) -> Result<Option<S
     let name = cells![Key::Note(key.to_owned()).to_string()];
     let row = db.query_row(sql, &name).await?;
     let found = row.map(|row| parse_record_row(row, db.cipher()));
-    let Some(Record::Note(note)) = found.transpose()?.and_then(|entry| entry.record) else {
+    let Some((_, _, Some(Record::Note(note)))) = found.transpose()? else {
         return Ok(None);
     };
     Ok(Some(note))
 }
 
-fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> {
+/// Returns the key, version and record in a row of `glimpse_records`.
+fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<(Key, u64, Option<Record>)> {
     let (name, version) = (row.text_or_empty(), row.number());
     let damaged = |cause| Error::Schema(format!("glimpse_records, name {name:?}: {cause}"));
     let record = row.bytes().map(|bytes| match cipher {
         Some(cipher) => Record::decode(&cipher.decrypt_bytes(&bytes).unwrap_or_default()),
         None => Record::decode(&bytes),
     });
-    Ok(RecordRow {
-        key: name.parse().map_err(damaged)?,
-        version,
-        record: record.transpose().map_err(damaged)?,
-    })
+    let key: Key = name.parse().map_err(damaged)?;
+    Ok((key, version, record.transpose().map_err(damaged)?))
 }
 
 /// Changed records by key, each encoded by [`Record::encode`]. `None` stands for a removed record.

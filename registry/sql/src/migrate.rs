@@ -42,10 +42,8 @@ pub struct Migrated {
 
 /// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
 pub async fn identify(config: &Config) -> Result<String> {
-    let mut db = connect(config).await?;
-    let head = retry_on_conflict(&mut db, config, async |db| verify(db, config).await).await;
-    db.close().await;
-    Ok(head?.cluster_id)
+    let head = with_connection(config, async |db| verify(db, config).await).await?;
+    Ok(head.cluster_id)
 }
 
 /// Verifies that the database has Glance's schema, with or without Glimpse's tables.
@@ -61,10 +59,7 @@ pub async fn require_glance(config: &Config) -> Result<()> {
 /// Verifies that the database user may create and drop triggers, which a migration and a cut-over require. Changes
 /// nothing.
 pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
-    let mut db = connect(config).await?;
-    let probed = retry_on_conflict(&mut db, config, fence::probe).await;
-    db.close().await;
-    probed
+    with_connection(config, fence::probe).await
 }
 
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
@@ -73,6 +68,17 @@ pub async fn closed(config: &Config) -> Result<Option<String>> {
     let why = ledger::read_note(&mut db, CLOSED).await;
     db.close().await;
     why
+}
+
+/// Runs [`retry_on_conflict`] on a new connection, and closes that.
+pub(crate) async fn with_connection<T>(
+    config: &Config,
+    work: impl AsyncFnMut(&mut Connection) -> Result<T>,
+) -> Result<T> {
+    let mut db = connect(config).await?;
+    let result = retry_on_conflict(&mut db, config, work).await;
+    db.close().await;
+    result
 }
 
 /// Runs a schema operation and retries it after a conflict. Each attempt waits only briefly for a table lock, so other
@@ -223,13 +229,7 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
             return Err(Error::Refused(cause.to_string()));
         }
     }
-    let mut db = connect(config).await?;
-    let done = retry_on_conflict(&mut db, config, async |db| {
-        migrate_on(db, config, all).await
-    })
-    .await;
-    db.close().await;
-    done
+    with_connection(config, async |db| migrate_on(db, config, all).await).await
 }
 
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {

@@ -16,7 +16,7 @@ use glimpse_replication::Fault;
 use crate::{
     Config, Finding, Progress,
     connection::Connection,
-    error::{Result, fault},
+    error::Result,
     glance::soft_deleted::{self, MissingRow, START_CURSOR, SoftDeletedRows, TABLES},
     ledger::{self, RecordCursor},
 };
@@ -46,7 +46,7 @@ fn rows_in(remains: &SoftDeletedRows) -> u64 {
 fn decode(note: &str) -> Result<SoftDeletedRows, Fault> {
     // Discard the parser's message, because it may quote stored values.
     serde_json::from_str(note).map_err(|_| {
-        fault(
+        Fault::new(
             "reading deleted rows",
             "their internal record has an unknown format",
         )

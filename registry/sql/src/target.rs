@@ -2,6 +2,7 @@
 
 use std::{fmt, fs::File, io::Read as _, path::PathBuf};
 
+use anyhow::{Result, anyhow, bail};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use url::Url;
@@ -71,7 +72,8 @@ impl Target {
         if let Some(password) = password.map(str::to_owned).or(url.password().map(text)) {
             options = options.password(&password);
         }
-        Ok(Self(Address::Server(Box::new(parameters(options, &url)?))))
+        let options = parameters(options, &url).map_err(|error| error.to_string())?;
+        Ok(Self(Address::Server(Box::new(options))))
     }
 
     /// Percent-encodes `/`, `?`, `#` and `@` in the user and password of a URL. SQLAlchemy accepts the first three
@@ -112,7 +114,7 @@ fn split_login(url: &str) -> Option<(&str, &str, &str)> {
     Some((scheme, login, rest))
 }
 
-fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnectOptions, String> {
+fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnectOptions> {
     let (mut mode, mut names_tls) = (None, false);
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
@@ -132,7 +134,7 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             "ssl_mode" => {
                 let known = "disabled, preferred, required, verify_ca or verify_identity";
                 let parsed = value.parse();
-                mode = Some(parsed.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
+                mode = Some(parsed.map_err(|_| anyhow!("has an ssl_mode that is not {known}"))?);
                 options
             }
             // These PyMySQL options request verification, which any `ssl` parameter already implies here.
@@ -146,13 +148,11 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             "charset" | "plugin" => options,
             // Do not quote the parameter's name in the error, because it may be part of a password.
             _ if url.query().is_some_and(|query| query.contains('@')) => {
-                return Err(format!("has an unknown parameter, or {UNENCODED_AT}"));
+                bail!("has an unknown parameter, or {UNENCODED_AT}");
             }
             _ => {
                 let known = "ssl_ca, ssl_cert, ssl_key, ssl_mode, unix_socket";
-                return Err(format!(
-                    "has the unknown parameter {key:?}; the supported parameters are {known}"
-                ));
+                bail!("has the unknown parameter {key:?}; the supported parameters are {known}");
             }
         };
     }
@@ -164,11 +164,11 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
 
 /// Returns the decoded text of a PEM file that has a byte-order mark, which sqlx cannot read. Returns `None` for any
 /// other file, which sqlx then reads at each connect, so it sees a renewed certificate and reports a missing file.
-fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
+fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>> {
     let text = match glimpse_text::read_pem(path) {
         Ok(text) => text,
         Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
-        Err(cause) => return Err(format!("refers to {path}, which cannot be read: {cause}")),
+        Err(cause) => bail!("refers to {path}, which cannot be read: {cause}"),
     };
     let mut start = [0; 2];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
@@ -231,9 +231,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
         std::fs::write(path, b"M\xfcller\r\npem\r\n").unwrap();
-        assert_eq!(cleaned_pem(path), Ok(None));
+        assert_eq!(cleaned_pem(path).unwrap(), None);
         std::fs::write(path, "\u{feff}pem\r\n").unwrap();
-        assert_eq!(cleaned_pem(path), Ok(Some(b"pem\n".to_vec())));
+        assert_eq!(cleaned_pem(path).unwrap(), Some(b"pem\n".to_vec()));
     }
 
     #[test]

@@ -59,16 +59,11 @@ impl UnsupportedStores {
     /// Counts the images in a registry's records. Blocks.
     pub fn from_records(view: &View) -> Result<Self> {
         let mut found = Self::default();
-        let mut next_row = Some(0);
-        while let Some(row) = next_row {
-            let images = view.images_from(row, PAGE_IMAGES)?;
-            for image in images.iter().filter(|image| !image.is_deleted()) {
-                found.add(
-                    &image.id,
-                    image.locations.iter().map(|location| location.url.as_str()),
-                );
+        for page in view.pages(PAGE_IMAGES) {
+            for image in page?.iter().filter(|image| !image.is_deleted()) {
+                let urls = image.locations.iter().map(|location| location.url.as_str());
+                found.add(&image.id, urls);
             }
-            next_row = images.last().and_then(|last| last.row.checked_add(1));
         }
         Ok(found)
     }

@@ -14,7 +14,7 @@ use crate::{
 const MISSING_ENTRY: &str = "it is not in the index that it is looked up by";
 
 pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
-    let (table, key) = (table.number(), key.to_vec());
+    let (table, key) = (table.number, key.to_vec());
     Remedy::Command(UpkeepCommand::Mend { table, key })
 }
 
@@ -40,7 +40,7 @@ impl Audit {
     }
 
     pub(super) fn check_id_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context()))?);
+        let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context))?);
         let record = recount::record(&self.state, tables::decode_id_entry(value)?)?;
         if record.is_none_or(|image| image.id != id)
             && !self.report_if_orphaned(tables::IDS, key, value)?
@@ -70,7 +70,7 @@ impl Audit {
         let is_dead = repair::is_orphaned(&self.state, index, key, value)?;
         if is_dead {
             let (subject, wrong) = (
-                format!("table {}", index.name()),
+                format!("table {}", index.name),
                 "an entry refers to a record that does not exist",
             );
             self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;

@@ -68,7 +68,7 @@ impl Indexes {
 
 impl Audit {
     pub(super) fn expect_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.read_context(), value)?;
+        let image: Image = decode(tables::RECORDS.read_context, value)?;
         for posting in indexing::all_postings(&image) {
             self.indexes.expect_in(posting, image.row);
         }
@@ -76,7 +76,7 @@ impl Audit {
     }
 
     pub(super) fn expect_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let member: Member = decode(tables::MEMBERS.read_context(), value)?;
+        let member: Member = decode(tables::MEMBERS.read_context, value)?;
         let posting = Posting::member(&member.member_id, member.status);
         self.indexes.expect_in(posting, tables::member_row(key)?);
         Ok(())

@@ -226,7 +226,7 @@ impl Audit {
         for entry in state.rows(table, (from, Bound::Unbounded), Direction::Ascending)? {
             let (key, value) = entry?;
             if let Err(fault) = check(self, &key, &value) {
-                self.report_damage(&format!("table {}", table.name()), fault.to_string());
+                self.report_damage(&format!("table {}", table.name), fault.to_string());
             }
             *left -= 1;
             if *left == 0 {
@@ -239,7 +239,7 @@ impl Audit {
     }
 
     fn check_totals(&mut self) -> Result<(), Fault> {
-        let (has, wanted) = (self.state.meta().counters, recount::totals(&self.state)?);
+        let (has, wanted) = (self.state.meta.counters, recount::totals(&self.state)?);
         if has != wanted {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
             self.report(

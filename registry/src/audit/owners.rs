@@ -43,7 +43,7 @@ impl Audit {
     }
 
     pub(super) fn charge_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.read_context(), value)?;
+        let image: Image = decode(tables::RECORDS.read_context, value)?;
         self.update_sums(&image.attributes.owner, |sums| {
             sums.actual.add_image(&image)
         });
@@ -51,13 +51,13 @@ impl Audit {
     }
 
     pub(super) fn charge_upload(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let state: UploadState = decode(tables::UPLOADS.read_context(), value)?;
+        let state: UploadState = decode(tables::UPLOADS.read_context, value)?;
         self.update_sums(&state.owner, |sums| sums.actual.add_upload(&state.upload));
         Ok(())
     }
 
     pub(super) fn charge_task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let task: Task = decode(tables::TASKS.read_context(), value)?;
+        let task: Task = decode(tables::TASKS.read_context, value)?;
         if task.is_ours_to_do() {
             self.update_sums(&task.run.owner, |sums| sums.actual.add_task(&task));
         }
@@ -65,7 +65,7 @@ impl Audit {
     }
 
     pub(super) fn counted_usage(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let counted = decode(tables::USAGE.read_context(), value)?;
+        let counted = decode(tables::USAGE.read_context, value)?;
         let name = key.get(1..).map(String::from_utf8_lossy);
         self.update_sums(&name.map(String::from), |sums| sums.counted = counted);
         Ok(())

@@ -47,14 +47,14 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
 
 impl Audit {
     pub(super) fn check_image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.read_context(), value)?;
+        let image: Image = decode(tables::RECORDS.read_context, value)?;
         let (id, subject) = (image.id, format!("image {}", image.id));
         if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
             self.lacks_entry(&subject, tables::RECORDS, key)?;
         } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
             self.report_damage(&subject, "the ID index does not point to its record");
         }
-        if self.was_deleted(id)? {
+        if tables::has_tombstone(&self.state, id)? {
             self.report_damage(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
@@ -99,7 +99,7 @@ impl Audit {
     }
 
     pub(super) fn check_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let member: Member = decode(tables::MEMBERS.read_context(), value)?;
+        let member: Member = decode(tables::MEMBERS.read_context, value)?;
         let remedy = if repair::is_orphaned(&self.state, tables::MEMBERS, key, value)? {
             // Removing the member is safe even in a cluster: the state machine never reads the members of a deleted
             // image, so they cannot have made this node diverge.
@@ -115,13 +115,13 @@ impl Audit {
     }
 
     pub(super) fn check_upload(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let what = tables::UPLOADS.read_context();
+        let what = tables::UPLOADS.read_context;
         decode::<UploadState>(what, value)?;
         self.check_record_or_tombstone(ImageId(key.try_into().map_err(fault(what))?), "an upload")
     }
 
     pub(super) fn check_task(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let task: Task = decode(tables::TASKS.read_context(), value)?;
+        let task: Task = decode(tables::TASKS.read_context, value)?;
         let subject = format!("task {}", task.id);
         if !repair::missing_index_entries(&self.state, tables::TASKS, key, value)?.is_empty() {
             self.lacks_entry(&subject, tables::TASKS, key)?;
@@ -141,7 +141,7 @@ impl Audit {
     }
 
     pub(super) fn check_pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let pending: PendingDelete = decode(tables::PENDING_DELETES.read_context(), value)?;
+        let pending: PendingDelete = decode(tables::PENDING_DELETES.read_context, value)?;
         let (id, table) = (pending.image_id, tables::PENDING_DELETES);
         if !repair::missing_index_entries(&self.state, table, key, value)?.is_empty() {
             self.lacks_entry(&format!("pending delete of image {id}"), table, key)?;
@@ -151,9 +151,9 @@ impl Audit {
 
     pub(super) fn check_lease_or_note(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         if key == tables::CLUSTER_KEY {
-            let cluster: Cluster = decode(tables::META.read_context(), value)?;
+            let cluster: Cluster = decode(tables::META.read_context, value)?;
             for duty in cluster.duties {
-                if duty.lease_until < self.state.meta().counters.time {
+                if duty.lease_until < self.state.meta.counters.time {
                     let subject = format!("singleton task {}", duty.name);
                     let wrong = format!("the lease of node {} has expired", duty.node);
                     let remedy = Remedy::Command(UpkeepCommand::DropDuty(duty));
@@ -161,7 +161,7 @@ impl Audit {
                 }
             }
         } else if let Some(rows) = key.strip_prefix(&*tables::note_key(tables::FLAW)) {
-            let wrong: String = decode(tables::META.read_context(), value)?;
+            let wrong: String = decode(tables::META.read_context, value)?;
             let remedy = manual_remedy("correct the row in the database");
             self.report(&String::from_utf8_lossy(rows), wrong, remedy);
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
@@ -186,15 +186,11 @@ impl Audit {
     /// Reports damage if the image has neither a record nor a tombstone. Uploads, tasks and pending deletes may outlive
     /// an image, but never its tombstone.
     fn check_record_or_tombstone(&mut self, id: ImageId, has: &str) -> Result<(), Fault> {
-        if self.row_of(id)?.is_none() && !self.was_deleted(id)? {
+        if self.row_of(id)?.is_none() && !tables::has_tombstone(&self.state, id)? {
             let wrong = format!("it has {has} but neither a record nor a tombstone");
             self.report_damage(&format!("image {id}"), wrong);
         }
         Ok(())
-    }
-
-    fn was_deleted(&self, id: ImageId) -> Result<bool, Fault> {
-        Ok(self.state.row(tables::TOMBSTONES, &id.0)?.is_some())
     }
 
     /// Looks up an image's row directly in the table, because the cache could hide damage there.

@@ -444,7 +444,7 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Adds a location to the image. The first location also sets the size and hashes, and makes an importing image active.
-fn add_data(image: &mut Image, data: &UploadedData) {
+pub(super) fn add_data(image: &mut Image, data: &UploadedData) {
     if image.locations.is_empty() {
         image.size = Some(data.size);
         image.virtual_size = data.virtual_size;

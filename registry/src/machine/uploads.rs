@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use super::{Change, CommandContext, StateView, Step, UploadState, image_outcome};
+use super::{Change, CommandContext, StateView, Step, UploadState, image_outcome, tasks::add_data};
 use crate::{
     command::UploadedData,
     image::{Image, ImageId, Timestamp, Upload, UploadId},
@@ -117,17 +117,10 @@ impl<V: StateView> CommandContext<'_, V> {
             usage.live = usage.live.saturating_add(data.size);
         })?;
         self.changes.push(Change::RemoveUpload(id));
-        let after = Image {
-            status: Status::Active,
-            size: Some(data.size),
-            virtual_size: data.virtual_size,
-            checksum: Some(data.checksum.clone()),
-            os_hash_algo: Some(data.os_hash_algo.clone()),
-            os_hash_value: Some(data.os_hash_value.clone()),
-            manifest: Some(data.manifest),
-            locations: vec![data.location.clone()],
-            ..Image::clone(&before)
-        };
+        let mut after = Image::clone(&before);
+        after.status = Status::Active;
+        after.locations.clear();
+        add_data(&mut after, data);
         self.put_image(before, after).map(Outcome::Image)
     }
 

@@ -8,7 +8,6 @@ use super::{Halfway, Mark};
 use crate::{
     View,
     command::{Command, Envelope},
-    dedup::DedupIndex,
     encoding::{encode, fault},
     image::Timestamp,
     machine::{Change, decide},
@@ -33,9 +32,6 @@ const EVENT_RECORDS_PER_VERSION: u64 = 4;
 #[derive(Clone)]
 pub struct Draft {
     pub(super) state: State,
-    /// The command deduplication history, which the state machine requires. It stays empty, because this backend
-    /// detects a repeated command by asking the database whether its transaction has committed.
-    dedup: DedupIndex,
     /// The creation time of the newest image that is not marked as out of order. See [`Mark::newest`].
     newest: Timestamp,
 }
@@ -45,7 +41,6 @@ impl Draft {
     pub fn over(view: &View) -> Result<Self, Fault> {
         let state = view.state().clone();
         Ok(Self {
-            dedup: DedupIndex::empty(),
             newest: state.mark()?.unwrap_or_default().newest,
             state,
         })
@@ -64,10 +59,10 @@ impl Draft {
     /// Applies a command to the draft, under the next version number. Returns the outcome and the keys of the changed
     /// records.
     pub fn decide(&mut self, envelope: &Envelope) -> Result<(Outcome, Vec<Key>), Fault> {
-        let version = self.state.meta().applied + 1;
+        let version = self.state.meta.applied + 1;
         let present = MachineState {
             state: &self.state,
-            dedup: &self.dedup,
+            dedup: None,
             // A draft may be discarded, so it keeps no counts between commands.
             member_counts: &MemberCounts::default(),
         };
@@ -89,16 +84,13 @@ impl Draft {
                 true => keys.len() as u64 / EVENT_RECORDS_PER_VERSION,
                 false => 0,
             };
-            self.state.meta_mut().applied = version + skipped;
+            self.state.meta.applied = version + skipped;
         }
         Ok((outcome, keys))
     }
 
     pub(super) fn apply_change(&mut self, change: Change) -> Result<(), Fault> {
-        match matches!(change, Change::Remember(..)) {
-            true => Ok(()),
-            false => writer::apply_change(&mut self.state, &mut self.dedup, 0, change),
-        }
+        writer::apply_change(&mut self.state, change)
     }
 
     /// Applies a change that another service, such as Glance, made to a record in the database, and gives it the next
@@ -129,7 +121,7 @@ impl Draft {
         now: Timestamp,
     ) -> Result<Option<Vec<u8>>, Fault> {
         debug_assert!(before == self.record(key)?, "`before` is out of date");
-        let version = self.state.meta().applied + 1;
+        let version = self.state.meta.applied + 1;
         match &mut record {
             Some(Record::Image(after)) => {
                 let before = before.as_ref().and_then(Record::image);
@@ -170,7 +162,7 @@ impl Draft {
             }
             return Ok(());
         }
-        let counters = &mut self.state.meta_mut().counters;
+        let counters = &mut self.state.meta.counters;
         (image.row, image.version) = (counters.next_row, version);
         let next_row = image.row.checked_add(1);
         counters.next_row =
@@ -201,7 +193,7 @@ impl Draft {
 
     /// Records that the draft has all records of the database state `mark`.
     pub fn reach(&mut self, mark: Mark) -> Result<(), Fault> {
-        let meta = self.state.meta_mut();
+        let meta = &mut self.state.meta;
         meta.applied = mark.version;
         meta.counters = Counters {
             time: meta.counters.time.max(mark.time),

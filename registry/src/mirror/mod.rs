@@ -168,7 +168,7 @@ impl Mirror {
 impl View {
     /// Returns this view's version, time and counters.
     pub fn mark(&self) -> Mark {
-        let meta = self.state().meta();
+        let meta = self.state().meta;
         Mark {
             version: meta.applied,
             stamp: 0,

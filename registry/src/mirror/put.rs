@@ -32,7 +32,7 @@ impl Draft {
         record: Option<Record>,
         version: LogIndex,
     ) -> Result<(), Fault> {
-        let applied = &mut self.state.meta_mut().applied;
+        let applied = &mut self.state.meta.applied;
         *applied = version.max(*applied);
         if let Some(before) = before {
             let after = record.as_ref().and_then(|it| it.image()?.image.as_ref());
@@ -142,7 +142,7 @@ impl Draft {
     fn update_counters(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
         let whole = record.image();
         if let Some(image) = whole.and_then(|it| it.image.as_ref()) {
-            let images = &mut self.state.meta_mut().counters.images;
+            let images = &mut self.state.meta.counters.images;
             *images = by(*images, 1);
             self.charge(image.attributes.owner.as_deref(), by, |it| {
                 it.add_image(image)
@@ -154,7 +154,7 @@ impl Draft {
             })?;
         }
         if let Some(task) = record.task().filter(|task| task.is_ours_to_do()) {
-            let open = &mut self.state.meta_mut().counters.open_tasks;
+            let open = &mut self.state.meta.counters.open_tasks;
             *open = by(*open, 1);
             self.charge(task.run.owner.as_deref(), by, |it| it.add_task(task))?;
         }

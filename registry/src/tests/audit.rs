@@ -93,8 +93,8 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
             let key = tables::owner_key(Some("nobody"));
             state.put(tables::USAGE, &key, Some(encode(&usage).unwrap()));
         },
-        |state| state.meta_mut().counters.images += 1,
-        |state| state.meta_mut().counters.open_tasks += 1,
+        |state| state.meta.counters.images += 1,
+        |state| state.meta.counters.open_tasks += 1,
     ];
     for (case, damage) in damages.into_iter().enumerate() {
         let [mut damaged, mut sound, mut untouched] =

@@ -21,7 +21,7 @@ pub(super) use crate::testing::{
 use crate::{
     audit::{Audit, Flaw, Terms},
     command::{Bounds, Command, CommandId, Envelope},
-    encoding::encode_envelope,
+    encoding::encode_command,
     image::{Attributes, Image, Member, MemberStatus, Timestamp},
     outcome::{Outcome, Rejection},
     query::{Direction, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
@@ -150,7 +150,7 @@ impl Node {
         let mut entry = self.entry(self.index + 1, command);
         let mut envelope = crate::encoding::decode_envelope(&entry.command).unwrap();
         change(&mut envelope);
-        entry.command = Bytes::from(encode_envelope(&envelope).unwrap());
+        entry.command = Bytes::from(encode_command(&envelope).unwrap());
         self.store.apply(&[entry]).unwrap().remove(0)
     }
 
@@ -226,7 +226,7 @@ pub(super) fn encoded(id: u64, time: u64, command: Command) -> Bytes {
         bounds: Bounds::default(),
         only_at: None,
     };
-    Bytes::from(encode_envelope(&envelope).unwrap())
+    Bytes::from(encode_command(&envelope).unwrap())
 }
 
 pub(super) fn image(outcome: Outcome) -> Image {

@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
     command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
-    encoding::{decode, decode_envelope, encode, encode_envelope},
+    encoding::{decode, decode_envelope, encode, encode_command},
     events::{EventCommand, EventSettings, Priority, Report},
     image::{
         Attributes, Image, ImageId, Location, ManifestRef, Member, MemberStatus, PendingDelete,
@@ -540,7 +540,7 @@ impl Golden {
             },
             only_at: Some((ID, 38)),
         };
-        let bytes = encode_envelope(&envelope).unwrap();
+        let bytes = encode_command(&envelope).unwrap();
         assert_eq!(decode_envelope(&bytes).unwrap(), envelope);
         self.line(&name, &bytes);
     }

@@ -1,14 +1,7 @@
 //! The upload path of the `file` driver. Each block is written to a temporary file while the next one fills. The file
 //! gets its final name only after all data is synced.
 
-use std::{
-    io,
-    ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{io, ops::Range, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -84,16 +77,6 @@ impl Drop for TempFileGuard {
             Ok(runtime) => drop(runtime.spawn_blocking(remove)),
             Err(_) => remove(),
         }
-    }
-}
-
-/// A guard that, when dropped, tells the blocking part of `finish` that its caller has stopped waiting.
-#[derive(Default)]
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
     }
 }
 
@@ -332,8 +315,9 @@ impl Write for FileWrite {
         let (file, block, space) = (this.file, this.block, this.free_space);
         let (key, size, thin) = (this.key, this.count.written, this.thin);
         let mut object = this.temporary;
-        let waiting = CancelOnDrop::default();
-        let abandoned = Arc::clone(&waiting.0);
+        // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
         let finish = this.limiter.run(move || {
             let publish = |object: &mut TempFileGuard| {
                 space.warn_if_full(plan.write(&*file, &space, block.as_slice()))?;
@@ -344,7 +328,7 @@ impl Write for FileWrite {
                 file.sync()?;
                 // Do not publish if the caller timed out or was cancelled, because another upload may own the key by
                 // now.
-                if abandoned.load(Ordering::Acquire) {
+                if caller.strong_count() == 0 {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 object.publish(&key)?;

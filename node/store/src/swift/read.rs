@@ -6,7 +6,10 @@
 
 use std::{
     ops::Range,
-    sync::{Arc, Once, OnceLock},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -36,18 +39,10 @@ const UNTHROTTLED_SEGMENTS: u64 = 10;
 const MAX_NESTED_SEGMENTS: usize = 10_000;
 
 /// The cache entry for a large object's list of segments. `layout` is empty until the list has been fetched.
+#[derive(Default)]
 pub(super) struct CachedLayout {
-    fetch_once: Once,
+    fetch_started: AtomicBool,
     pub(super) layout: OnceLock<Layout>,
-}
-
-impl Default for CachedLayout {
-    fn default() -> Self {
-        Self {
-            fetch_once: Once::new(),
-            layout: OnceLock::new(),
-        }
-    }
 }
 
 pub(super) struct Layout {
@@ -156,16 +151,15 @@ impl SwiftStore {
         {
             return Ok(self.read_each_segment(layout, &range));
         }
-        cached.fetch_once.call_once(|| {
+        if !cached.fetch_started.swap(true, Ordering::Relaxed) {
             let store = self.clone();
-            let cached = Arc::clone(&cached);
             // Fetch the segment list in the background. If that fails, later reads just keep requesting the large
             // object.
             tokio::spawn(async move {
                 let layout = store.fetch_layout(&object, &manifest, &etag).await?;
                 cached.layout.set(layout).ok()
             });
-        });
+        }
         Ok(pieces)
     }
 

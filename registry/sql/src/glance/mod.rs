@@ -133,12 +133,12 @@ impl LoadedRows {
         changes: &[RecordChange],
         now: Timestamp,
     ) -> Result<()> {
-        let mut writer = images::Writer::new(db.time_cell(now), config);
+        let mut writer = images::Writer::new(db, config, now);
         for change in changes {
-            let stored = self.store_one(db, &mut writer, change, now).await;
+            let stored = self.store_one(&mut writer, change, now).await;
             stored.map_err(|error| error.with_subject(&change.key))?;
         }
-        let flushed = writer.flush(db).await;
+        let flushed = writer.flush().await;
         flushed.map_err(|error| match changes.first() {
             Some(first) => error.with_subject(&first.key),
             None => error,
@@ -147,7 +147,6 @@ impl LoadedRows {
 
     async fn store_one(
         &self,
-        db: &mut Connection,
         writer: &mut images::Writer<'_>,
         change: &RecordChange,
         now: Timestamp,
@@ -161,13 +160,15 @@ impl LoadedRows {
             Key::Image(id) if change.affects_image_rows() => {
                 let rows = self.images.get(&id.to_string());
                 let [before, after] = [before, after].map(|it| it.and_then(Record::image));
-                writer.store(db, *id, rows, before, after).await
+                writer.store(*id, rows, before, after).await
             }
             Key::Task(id) => {
                 let row = self.tasks.get(&id.to_string());
-                tasks::store(db, row, after.and_then(Record::task), now).await
+                tasks::store(writer.db, row, after.and_then(Record::task), now).await
             }
-            Key::Namespace(_) | Key::ResourceType(_) => metadefs::store(db, before, after).await,
+            Key::Namespace(_) | Key::ResourceType(_) => {
+                metadefs::store(writer.db, before, after).await
+            }
             Key::Image(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => Ok(()),
         }
     }

@@ -59,12 +59,9 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
     let unlisted =
         |error| StoreError::unavailable(format!("cannot list its Keystone trusts: {error}"));
     let parsing = parse_trusts(response.map_err(unlisted)?);
-    let Ok(all) = timeout(client.http_client.timeout, parsing).await else {
-        return Err(StoreError::unavailable(
-            "listing its Keystone trusts timed out",
-        ));
-    };
-    let mut all = all?;
+    let mut all = timeout(client.http_client.timeout, parsing)
+        .await
+        .map_err(|_| StoreError::unavailable("listing its Keystone trusts timed out"))??;
     all.retain(|trust| trust.is_usable_by(trustee));
     Ok(all)
 }

@@ -23,6 +23,7 @@ use crate::{
 
 /// Writes the images of one transaction. New rows are buffered, so that a batch needs one statement per table.
 pub(in crate::glance) struct Writer<'c> {
+    pub(in crate::glance) db: &'c mut Connection,
     now: Cell,
     config: &'c Config,
     /// The buffered rows: first those for `images`, then those for each table in [`CHILD_INSERT_COLUMNS`].
@@ -97,9 +98,14 @@ fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
 }
 
 impl<'c> Writer<'c> {
-    pub(in crate::glance) fn new(now: Cell, config: &'c Config) -> Self {
+    pub(in crate::glance) fn new(
+        db: &'c mut Connection,
+        config: &'c Config,
+        now: Timestamp,
+    ) -> Self {
         Self {
-            now,
+            now: db.time_cell(now),
+            db,
             config,
             new: Default::default(),
         }
@@ -108,7 +114,6 @@ impl<'c> Writer<'c> {
     /// Updates `rows`, which currently represent the record `before`, so that they represent `after`.
     pub(in crate::glance) async fn store(
         &mut self,
-        db: &mut Connection,
         id: ImageId,
         rows: Option<&ImageRows>,
         before: Option<&ImageRecord>,
@@ -121,9 +126,9 @@ impl<'c> Writer<'c> {
         let (is_new, rows) = (rows.is_none(), rows.unwrap_or(&fresh));
         let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
             return match after.and_then(|after| after.deleted_at) {
-                Some(at) if is_new => insert_tombstone(db, &rows.id, at).await,
-                Some(at) => self.delete(db, rows, Status::Deleted, at).await,
-                None => purge(db, &rows.id).await,
+                Some(at) if is_new => insert_tombstone(self.db, &rows.id, at).await,
+                Some(at) => self.delete(rows, Status::Deleted, at).await,
+                None => purge(self.db, &rows.id).await,
             };
         };
         let known = before.and_then(|before| before.image.as_ref());
@@ -131,41 +136,41 @@ impl<'c> Writer<'c> {
             // The image is pending deletion, so write only its locations. Workers still repair and move its copies, but
             // nothing else in its record changes.
             if known.locations != image.locations {
-                self.store_locations(db, rows, &image.locations).await?;
-                self.flush(db).await?;
-                (self.delete(db, rows, Status::PendingDelete, image.updated_at)).await?;
+                self.store_locations(rows, &image.locations).await?;
+                self.flush().await?;
+                (self.delete(rows, Status::PendingDelete, image.updated_at)).await?;
             }
             return Ok(());
         }
-        self.store_image(db, rows, known.filter(|_| !is_new), image)
+        self.store_image(rows, known.filter(|_| !is_new), image)
             .await?;
         // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
         let living = known.filter(|known| !known.is_deleted());
         let members = before.filter(|_| living.is_some()).map(|it| &*it.members);
-        self.store_properties(db, rows, living, image).await?;
-        self.store_tags(db, rows, living, image).await?;
-        (self.store_members(db, rows, members.unwrap_or_default(), &after.members)).await?;
+        self.store_properties(rows, living, image).await?;
+        self.store_tags(rows, living, image).await?;
+        (self.store_members(rows, members.unwrap_or_default(), &after.members)).await?;
         if living.is_none_or(|living| living.locations != image.locations) {
-            self.store_locations(db, rows, &image.locations).await?;
+            self.store_locations(rows, &image.locations).await?;
         }
         if image.is_deleted() {
-            self.flush(db).await?;
-            (self.delete(db, rows, Status::PendingDelete, image.updated_at)).await?;
+            self.flush().await?;
+            (self.delete(rows, Status::PendingDelete, image.updated_at)).await?;
         }
         Ok(())
     }
 
     /// Inserts the buffered new rows.
-    pub(in crate::glance) async fn flush(&mut self, db: &mut Connection) -> Result<()> {
+    pub(in crate::glance) async fn flush(&mut self) -> Result<()> {
         let [images, children @ ..] = std::mem::take(&mut self.new);
         let columns = COLUMNS.join(", ");
         let head = format!("INSERT INTO images (id, deleted, created_at, updated_at, {columns})");
-        db.insert(&head, images, "").await?;
+        self.db.insert(&head, images, "").await?;
         for ((table, columns), rows) in CHILD_INSERT_COLUMNS.into_iter().zip(children) {
             let head = format!(
                 "INSERT INTO {table} (image_id, deleted, created_at, updated_at, {columns})"
             );
-            db.insert(&head, rows, "").await?;
+            self.db.insert(&head, rows, "").await?;
         }
         Ok(())
     }
@@ -187,14 +192,13 @@ impl<'c> Writer<'c> {
 
     async fn store_image(
         &mut self,
-        db: &mut Connection,
         rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
-        let updated_at = db.time_cell(after.updated_at);
+        let updated_at = self.db.time_cell(after.updated_at);
         let Some(before) = before else {
-            let times = [db.time_cell(after.created_at), updated_at];
+            let times = [self.db.time_cell(after.created_at), updated_at];
             self.add("images", rows, times, values(after));
             return Ok(());
         };
@@ -211,7 +215,7 @@ impl<'c> Writer<'c> {
         }
         bound.extend(cells![rows.id.as_str(), rows.status.as_str(), rows.deleted]);
         let sql = format!("UPDATE images SET {set} WHERE id = ? AND status = ? AND deleted = ?");
-        match db.execute(&sql, &bound).await? {
+        match self.db.execute(&sql, &bound).await? {
             0 => Err(Error::Conflict(format!("image {} has changed", rows.id))),
             _ => Ok(()),
         }
@@ -219,8 +223,7 @@ impl<'c> Writer<'c> {
 
     /// Soft-deletes the given child rows.
     async fn soft_delete_rows<'r>(
-        &self,
-        db: &mut Connection,
+        &mut self,
         table: &str,
         children: impl Iterator<Item = &'r ChildRow>,
     ) -> Result<()> {
@@ -233,7 +236,7 @@ impl<'c> Writer<'c> {
         );
         for child in children {
             let values = [&self.current_times()[..], &[child.id.into()]].concat();
-            db.execute(&sql, &values).await?;
+            self.db.execute(&sql, &values).await?;
         }
         Ok(())
     }
@@ -242,7 +245,6 @@ impl<'c> Writer<'c> {
     /// Only the row of the import lock (`os_glance_import_task`) is deleted permanently.
     async fn store_properties(
         &mut self,
-        db: &mut Connection,
         rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
@@ -262,11 +264,11 @@ impl<'c> Writer<'c> {
         let (lock, gone): (Vec<&ChildRow>, Vec<_>) =
             gone.partition(|row| row.name == LOCK_PROPERTY);
         for row in lock {
-            (db.execute("DELETE FROM image_properties WHERE id = ?", &cells![row.id])).await?;
+            let sql = "DELETE FROM image_properties WHERE id = ?";
+            self.db.execute(sql, &cells![row.id]).await?;
         }
         let has_deleted = !gone.is_empty() || rows.properties.iter().any(|row| row.deleted);
-        self.soft_delete_rows(db, PROPERTIES, gone.into_iter())
-            .await?;
+        self.soft_delete_rows(PROPERTIES, gone.into_iter()).await?;
         after.retain(|name, value| before.get(name) != Some(&*value));
         for (name, value) in &after {
             let (now, value) = (self.now.clone(), Cell::from(value.clone()));
@@ -276,13 +278,13 @@ impl<'c> Writer<'c> {
             let found = match rows.properties.iter().find(|row| row.name == *name) {
                 Some(row) => {
                     let values = cells![now, *name, value.clone(), row.id];
-                    db.execute(&format!("{set} id = ?"), &values).await?
+                    self.db.execute(&format!("{set} id = ?"), &values).await?
                 }
                 // Reuse a soft-deleted row whose name is equal under the server's collation.
                 None if has_deleted => {
                     let values = cells![now, *name, value.clone(), rows.id.as_str(), *name];
                     let sql = format!("{set} image_id = ? AND name = ? AND deleted = 1");
-                    db.execute(&sql, &values).await?
+                    self.db.execute(&sql, &values).await?
                 }
                 None => 0,
             };
@@ -296,7 +298,6 @@ impl<'c> Writer<'c> {
     /// Updates the tag rows. A tag that is added again gets a new row.
     async fn store_tags(
         &mut self,
-        db: &mut Connection,
         rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
@@ -305,7 +306,7 @@ impl<'c> Writer<'c> {
         let before = before.map_or(&none, |before| &before.attributes.tags);
         let living = || rows.tags.iter().filter(|row| !row.deleted);
         let gone = living().filter(|row| before.contains(&row.name) && !after.contains(&row.name));
-        self.soft_delete_rows(db, TAGS, gone).await?;
+        self.soft_delete_rows(TAGS, gone).await?;
         for tag in after.difference(before) {
             if living().all(|row| row.name != *tag) {
                 self.add(TAGS, rows, self.current_times(), cells![tag.as_str()]);
@@ -317,14 +318,13 @@ impl<'c> Writer<'c> {
     /// Updates the member rows. A member that is added again reuses its old row.
     async fn store_members(
         &mut self,
-        db: &mut Connection,
         rows: &ImageRows,
         before: &[Member],
         after: &[Member],
     ) -> Result<()> {
         let living = rows.members.iter().filter(|row| !row.deleted);
         let gone = living.filter(|row| find_member(after, &row.name).is_none());
-        self.soft_delete_rows(db, MEMBERS, gone).await?;
+        self.soft_delete_rows(MEMBERS, gone).await?;
         for member in after {
             let known = find_member(before, &member.member_id);
             if known == Some(member) {
@@ -332,9 +332,9 @@ impl<'c> Writer<'c> {
             }
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
             let [created_at, updated_at] =
-                [member.created_at, member.updated_at].map(|it| db.time_cell(it));
+                [member.created_at, member.updated_at].map(|it| self.db.time_cell(it));
             if after.len() > 1 && known.is_none() {
-                self.reject_colliding_member(db, rows, name).await?;
+                self.reject_colliding_member(rows, name).await?;
             }
             let own = rows.members.iter().filter(|row| row.name == name);
             match own.min_by_key(|row| row.deleted) {
@@ -342,7 +342,8 @@ impl<'c> Writer<'c> {
                     let sql = format!(
                         "UPDATE {MEMBERS} SET {UNDELETE_ASSIGNMENTS}, created_at = ?, status = ? WHERE id = ?"
                     );
-                    (db.execute(&sql, &cells![updated_at, created_at, status, row.id])).await?;
+                    let values = cells![updated_at, created_at, status, row.id];
+                    self.db.execute(&sql, &values).await?;
                 }
                 None => {
                     let values = cells![name, status, false];
@@ -356,15 +357,10 @@ impl<'c> Writer<'c> {
     /// Fails if the image has another member whose ID equals `name` under the server's collation. MySQL would accept
     /// both and later refuse to delete the image, because both rows would get the same `deleted_at`, which is part of
     /// the unique key.
-    async fn reject_colliding_member(
-        &mut self,
-        db: &mut Connection,
-        rows: &ImageRows,
-        name: &str,
-    ) -> Result<()> {
-        self.flush(db).await?;
+    async fn reject_colliding_member(&mut self, rows: &ImageRows, name: &str) -> Result<()> {
+        self.flush().await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
-        let twins = db.query_texts(sql, &cells![&*rows.id, name]).await?;
+        let twins = self.db.query_texts(sql, &cells![&*rows.id, name]).await?;
         match twins.into_iter().next().filter(|twin| twin != name) {
             Some(twin) => Err(Error::Duplicate(format!("members {name:?} and {twin:?}"))),
             None => Ok(()),
@@ -373,12 +369,7 @@ impl<'c> Writer<'c> {
 
     /// Updates the location rows to match `after`. Row IDs define the order of locations, so the first location that is
     /// out of order, and every later one, gets a new row.
-    async fn store_locations(
-        &mut self,
-        db: &mut Connection,
-        rows: &ImageRows,
-        after: &[Location],
-    ) -> Result<()> {
+    async fn store_locations(&mut self, rows: &ImageRows, after: &[Location]) -> Result<()> {
         let (mut left, mut gone) = (rows.live_locations(), Vec::new());
         for location in after {
             let metadata = public_metadata(location);
@@ -388,7 +379,8 @@ impl<'c> Writer<'c> {
                 row.name == location.url
             });
             let Some(row) = found else {
-                let url = db.cipher().map(|cipher| cipher.encrypt_url(&location.url));
+                let cipher = self.db.cipher();
+                let url = cipher.map(|cipher| cipher.encrypt_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
                 self.add(LOCATIONS, rows, self.current_times(), values);
                 continue;
@@ -399,35 +391,30 @@ impl<'c> Writer<'c> {
                 let sql = format!(
                     "UPDATE {LOCATIONS} SET {UNDELETE_ASSIGNMENTS}, status = 'active', meta_data = COALESCE(?, meta_data) WHERE id = ?"
                 );
-                db.execute(&sql, &cells![self.now.clone(), json, row.id])
+                self.db
+                    .execute(&sql, &cells![self.now.clone(), json, row.id])
                     .await?;
             }
         }
-        self.soft_delete_rows(db, LOCATIONS, gone.into_iter().chain(left))
+        self.soft_delete_rows(LOCATIONS, gone.into_iter().chain(left))
             .await
     }
 
     /// Soft-deletes an image and all its child rows.
-    async fn delete(
-        &self,
-        db: &mut Connection,
-        rows: &ImageRows,
-        status: Status,
-        at: Timestamp,
-    ) -> Result<()> {
+    async fn delete(&mut self, rows: &ImageRows, status: Status, at: Timestamp) -> Result<()> {
         const SET: &str = "deleted = 1, updated_at = ?, deleted_at = ?";
-        let (times, id) = (vec![db.time_cell(at); 2], cells![rows.id.as_str()]);
+        let (times, id) = (vec![self.db.time_cell(at); 2], cells![rows.id.as_str()]);
         let with_status = [&times[..], &cells![status.as_str()], &id].concat();
         let image = format!("UPDATE images SET {SET}, status = ? WHERE id = ?");
-        db.execute(&image, &with_status).await?;
+        self.db.execute(&image, &with_status).await?;
         let locations = format!(
             "UPDATE {LOCATIONS} SET {SET}, status = ? WHERE image_id = ? AND (deleted = 0 OR status = 'pending_delete')"
         );
-        db.execute(&locations, &with_status).await?;
+        self.db.execute(&locations, &with_status).await?;
         let values = [times, id].concat();
         for table in [PROPERTIES, TAGS, MEMBERS] {
             let sql = format!("UPDATE {table} SET {SET} WHERE image_id = ? AND deleted = 0");
-            db.execute(&sql, &values).await?;
+            self.db.execute(&sql, &values).await?;
         }
         Ok(())
     }
