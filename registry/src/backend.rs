@@ -104,15 +104,15 @@ impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.backend.write(offset, data)?;
-        let mut waiting = self.unflushed.lock();
+        let mut unflushed = self.unflushed.lock();
         let end = offset + data.len() as u64;
-        waiting
+        unflushed
             .pieces
             .extend(offset / FLUSH_BYTES..end.div_ceil(FLUSH_BYTES));
-        waiting.bytes += data.len();
-        let is_much = waiting.bytes >= MAX_UNFLUSHED_BYTES;
-        drop(waiting);
-        if is_much {
+        unflushed.bytes += data.len();
+        let should_flush = unflushed.bytes >= MAX_UNFLUSHED_BYTES;
+        drop(unflushed);
+        if should_flush {
             self.flush_paced();
         }
         Ok(())
@@ -134,12 +134,12 @@ impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
 /// Starts writeback of a range of the file and waits for it. Only a later sync guarantees that the range is durable.
 #[expect(unsafe_code, reason = "one system call that rustix does not have")]
 fn write_range(file: &File, offset: u64, bytes: u64) {
-    let whole = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     let (offset, bytes) = (offset.cast_signed(), bytes.cast_signed());
     // SAFETY: the descriptor is open, and the system call accesses none of our memory.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes, whole) };
+    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes, flags) };
 }
 
 /// A backend on a [`glimpse_replication::disk`] file, so that one simulated disk holds both the log and the tables and

@@ -97,8 +97,8 @@ impl Changes {
                 self.deltas.remove(&key);
                 self.bytes -= ENTRY_OVERHEAD_BYTES + key.len();
             }
-            Some(moves) => {
-                moves.push(row, is_in);
+            Some(delta) => {
+                delta.push(row, is_in);
                 self.bytes += size_of::<u32>();
             }
         }
@@ -137,9 +137,9 @@ impl Changes {
     pub(crate) fn with_bit_slices(&self) -> Self {
         let mut all = self.clone();
         let numbers: Vec<_> = self.numbers.iter().collect();
-        let place = |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, chunk_of(*row));
-        for numbers in numbers.chunk_by(|one, other| place(one) == place(other)) {
-            let Some((kind, chunk)) = numbers.first().map(place) else {
+        let chunk_id = |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, chunk_of(*row));
+        for numbers in numbers.chunk_by(|one, other| chunk_id(one) == chunk_id(other)) {
+            let Some((kind, chunk)) = numbers.first().map(chunk_id) else {
                 continue;
             };
             let mut changed = Vec::with_capacity(numbers.len());
@@ -160,8 +160,8 @@ impl Changes {
                 let added = set(rows);
                 let removed = &changed - &added;
                 let key = Posting::bit(kind, bit).chunk_key(chunk);
-                let moves = BitmapDelta::Many(Arc::new(AddedAndRemoved { added, removed }));
-                all.deltas.insert(key, moves);
+                let delta = BitmapDelta::Many(Arc::new(AddedAndRemoved { added, removed }));
+                all.deltas.insert(key, delta);
             }
         }
         all.numbers = OrdMap::new();
@@ -190,12 +190,12 @@ impl BitmapDelta {
         match self {
             Self::One(first, was_in) if *first == row => *was_in = is_in,
             Self::One(first, was_in) => {
-                let mut moved = AddedAndRemoved::default();
-                moved.push(*first, *was_in);
-                moved.push(row, is_in);
-                *self = Self::Many(Arc::new(moved));
+                let mut sets = AddedAndRemoved::default();
+                sets.push(*first, *was_in);
+                sets.push(row, is_in);
+                *self = Self::Many(Arc::new(sets));
             }
-            Self::Many(moved) => Arc::make_mut(moved).push(row, is_in),
+            Self::Many(sets) => Arc::make_mut(sets).push(row, is_in),
         }
     }
 
@@ -204,9 +204,9 @@ impl BitmapDelta {
         match self {
             Self::One(row, true) => drop(rows.insert(*row)),
             Self::One(row, false) => drop(rows.remove(*row)),
-            Self::Many(moved) => {
-                *rows -= &moved.removed;
-                *rows |= &moved.added;
+            Self::Many(sets) => {
+                *rows -= &sets.removed;
+                *rows |= &sets.added;
             }
         }
     }

@@ -30,12 +30,12 @@ pub(crate) fn write(database: &Database, changes: &Changes) -> Result<i64, Fault
         }
     }
     let mut stored = open(&transaction, POSTINGS, OPENING)?;
-    for (key, moves) in changes.with_bit_slices().deltas(ALL) {
+    for (key, delta) in changes.with_bit_slices().deltas(ALL) {
         let before = stored.get(&**key).map_err(fault(WRITING))?;
         let before = before.map(|rows| decode_rows(rows.value())).transpose()?;
         let before = before.unwrap_or_default();
         let mut rows = before.clone();
-        moves.apply(&mut rows);
+        delta.apply(&mut rows);
         if rows != before {
             let rows = (!rows.is_empty()).then(|| encode_rows(rows)).transpose()?;
             growth += put(&mut stored, key, rows.as_deref())?;

@@ -88,9 +88,9 @@ impl Location {
         if self.is_one_copy() {
             return vec![self.clone()];
         }
-        let further = self.metadata.iter();
-        let further =
-            further.filter_map(|(key, url)| Some((key.strip_prefix(COPY_URL_PREFIX)?, url)));
+        let others = self.metadata.iter();
+        let others =
+            others.filter_map(|(key, url)| Some((key.strip_prefix(COPY_URL_PREFIX)?, url)));
         let mut first = self.clone().exact();
         first.metadata.retain(|key, _| {
             !key.starts_with(COPY_URL_PREFIX) && !key.starts_with(COPY_DEFECT_PREFIX)
@@ -102,17 +102,17 @@ impl Location {
             let defect = self.metadata.get(&format!("{COPY_DEFECT_PREFIX}{holder}"));
             copy.with_defect(defect.map(String::as_str))
         };
-        let further: Vec<_> = further.map(copy).collect();
-        std::iter::once(first).chain(further).collect()
+        let others: Vec<_> = others.map(copy).collect();
+        std::iter::once(first).chain(others).collect()
     }
 
     /// Merges copies in one store into a single location: the inverse of [`Location::copies`]. Returns `None` if there
     /// are no copies, or if a copy other than the first does not name the node that holds it.
     pub fn of_copies(copies: &[Self]) -> Option<Self> {
-        let (first, further) = copies.split_first()?;
+        let (first, others) = copies.split_first()?;
         let mut metadata: BTreeMap<_, _> = first.metadata.clone();
         metadata.remove(EXACT_KEY);
-        for copy in further {
+        for copy in others {
             let holder = copy.holder()?;
             metadata.insert(format!("{COPY_URL_PREFIX}{holder}"), copy.url.clone());
             let defect = copy.defect().map(str::to_owned);

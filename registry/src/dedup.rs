@@ -91,17 +91,19 @@ impl DedupIndex {
 
     /// Returns a command's recorded outcome, if it is still in the history.
     pub(crate) fn find(&self, state: &State, id: CommandId) -> Result<Option<Remembered>, Fault> {
-        let Some(place) = self.groups.get(&id) else {
+        let Some(number) = self.groups.get(&id) else {
             return Ok(None);
         };
         let in_group = |group: &DedupGroup| {
             let mut group = group.iter();
-            group.find(|one| one.0 == id).map(|(_, of)| of.clone())
+            group
+                .find(|entry| entry.0 == id)
+                .map(|(_, outcome)| outcome.clone())
         };
-        if *place == state.open_dedup_group.group_number {
+        if *number == state.open_dedup_group.group_number {
             return Ok(in_group(&state.open_dedup_group.commands));
         }
-        let group: Option<DedupGroup> = state.get(DEDUP_HISTORY, &place.to_be_bytes())?;
+        let group: Option<DedupGroup> = state.get(DEDUP_HISTORY, &number.to_be_bytes())?;
         Ok(group.as_ref().and_then(in_group))
     }
 
@@ -112,15 +114,15 @@ impl DedupIndex {
         index: LogIndex,
         (id, remembered): (CommandId, Remembered),
     ) -> Result<(), Fault> {
-        let place = index / ENTRIES_PER_GROUP;
-        if place != state.open_dedup_group.group_number
+        let number = index / ENTRIES_PER_GROUP;
+        if number != state.open_dedup_group.group_number
             && !state.open_dedup_group.commands.is_empty()
         {
             self.close_group(state)?;
         }
-        self.groups.insert(id, place);
+        self.groups.insert(id, number);
         let newest = Arc::make_mut(&mut state.open_dedup_group);
-        newest.group_number = place;
+        newest.group_number = number;
         newest.commands.push((id, remembered));
         Ok(())
     }
@@ -141,15 +143,15 @@ impl DedupIndex {
             let Some((key, value)) = first_from(state, self.oldest)? else {
                 break;
             };
-            let (place, group): (_, DedupGroup) =
+            let (number, group): (_, DedupGroup) =
                 (decode_group_number(&key)?, decode(FAULT_CONTEXT, &value)?);
             for (id, _) in &group {
-                if self.groups.get(id) == Some(&place) {
+                if self.groups.get(id) == Some(&number) {
                     self.groups.remove(id);
                 }
             }
             state.put(DEDUP_HISTORY, &key, None);
-            self.oldest = place + 1;
+            self.oldest = number + 1;
             let meta = &mut state.meta;
             meta.remembered = meta.remembered.saturating_sub(group.len() as u64);
             meta.remembered_bytes = meta.remembered_bytes.saturating_sub(row_bytes(&value));
@@ -158,11 +160,11 @@ impl DedupIndex {
     }
 }
 
-/// Returns the oldest history row whose group number is at least `place`. Starting there avoids a slow scan over the
+/// Returns the oldest history row whose group number is at least `number`. Starting there avoids a slow scan over the
 /// evicted rows.
-fn first_from(state: &State, place: u64) -> Result<Option<(Value, Value)>, Fault> {
-    let place = place.to_be_bytes();
-    let span = (Bound::Included(place.as_slice()), Bound::Unbounded);
+fn first_from(state: &State, number: u64) -> Result<Option<(Value, Value)>, Fault> {
+    let number = number.to_be_bytes();
+    let span = (Bound::Included(number.as_slice()), Bound::Unbounded);
     let mut rows = state.rows(DEDUP_HISTORY, span, Direction::Ascending)?;
     rows.next().transpose()
 }

@@ -301,12 +301,12 @@ impl Image {
         let Attributes {
             owner, visibility, ..
         } = &self.attributes;
-        let to_all =
+        let is_public =
             owner.is_none() || matches!(visibility, Visibility::Public | Visibility::Community);
         match scope {
             Scope::Admin { .. } => true,
-            Scope::Anonymous => to_all,
-            Scope::Project(project) => to_all || owner.as_ref() == Some(project),
+            Scope::Anonymous => is_public,
+            Scope::Project(project) => is_public || owner.as_ref() == Some(project),
         }
     }
 
@@ -328,12 +328,13 @@ impl Image {
     /// Returns the record's approximate size in memory, in bytes. Used to limit the size of a listing page.
     pub fn weight(&self) -> usize {
         /// Allowance in bytes for the fields whose size is already limited.
-        const REST: usize = 512;
+        const FIXED_BYTES: usize = 512;
         let attributes = &self.attributes;
         let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
         let properties = attributes.properties.iter();
         let tags = attributes.tags.iter();
-        REST + length(&attributes.name)
+        FIXED_BYTES
+            + length(&attributes.name)
             + self.locations.iter().map(Location::weight).sum::<usize>()
             + tags.map(String::len).sum::<usize>()
             + properties

@@ -79,15 +79,15 @@ impl<T> Iterator for Layers<'_, T> {
             Direction::Descending => keys.max(),
         };
         // An error from any layer is returned immediately.
-        let takes = |head: &Option<&Result<(Value, T), Fault>>| match head {
+        let is_next = |head: &Option<&Result<(Value, T), Fault>>| match head {
             Some(Ok((key, _))) => Some(&**key) == next,
             Some(Err(_)) => true,
             None => false,
         };
-        let takes: Vec<bool> = heads.iter().map(takes).collect();
+        let is_next: Vec<bool> = heads.iter().map(is_next).collect();
         let mut found: Option<(Value, T)> = None;
-        for (layer, takes) in self.layers.iter_mut().zip(takes) {
-            if !takes {
+        for (layer, is_next) in self.layers.iter_mut().zip(is_next) {
+            if !is_next {
                 continue;
             }
             let (key, newer) = match layer.next()? {
@@ -126,8 +126,8 @@ impl LayeredBitmap<'_> {
     pub(crate) fn rows(&self) -> Result<RoaringBitmap, Fault> {
         let written = self.checkpointed.as_deref().map(decode_rows).transpose()?;
         let mut rows = written.unwrap_or_default();
-        for moves in self.deltas.iter().flatten() {
-            moves.apply(&mut rows);
+        for delta in self.deltas.iter().flatten() {
+            delta.apply(&mut rows);
         }
         Ok(rows)
     }

@@ -114,8 +114,8 @@ impl Page<'_> {
         if *key == SortKey::CreatedAt {
             return self.fill_by_row(*direction, candidates, driver, marker);
         }
-        if let Some(few) = self.load_candidates(candidates, driver)? {
-            self.fill_sorted(keys, few, marker);
+        if let Some(images) = self.load_candidates(candidates, driver)? {
+            self.fill_sorted(keys, images, marker);
             return Ok(());
         }
         let narrowed;
@@ -151,19 +151,19 @@ impl Page<'_> {
             }
         }
         let chunks = chunk_of(from)..=chunk_of(to);
-        let whole = *driver == Posting::from_kind(Kind::All);
+        let is_unfiltered = *driver == Posting::from_kind(Kind::All);
         for chunk in self.view.state().chunks(driver, chunks, direction)? {
             if self.is_full() {
                 break;
             }
             let (key, set) = chunk?;
             let rows = candidates.chunk(chunk_in(&key)?)?;
-            let driven;
-            let rows = if whole {
+            let filtered;
+            let rows = if is_unfiltered {
                 &*rows
             } else {
-                driven = set.rows()? & &*rows;
-                &driven
+                filtered = set.rows()? & &*rows;
+                &filtered
             };
             let mut rows = rows.iter();
             rows.advance_to(from);
@@ -260,23 +260,23 @@ impl Page<'_> {
         candidates: &Candidates<'_>,
         driver: &Posting,
     ) -> Result<Option<Vec<Arc<Image>>>> {
-        let few = self.max_sorted_candidates();
+        let limit = self.max_sorted_candidates();
         let mut found = Vec::new();
         let state = self.view.state();
         for entry in state.chunks(driver, 0..=u16::MAX, Direction::Ascending)? {
             let (key, set) = entry?;
             let rows = set.rows()? & &*candidates.chunk(chunk_in(&key)?)?;
-            if found.len() as u64 + rows.len() > few {
+            if found.len() as u64 + rows.len() > limit {
                 return Ok(None);
             }
             found.extend(rows);
         }
-        let mut room = self.query.weight.saturating_mul(MAX_SORTED_PAGES);
+        let mut budget = self.query.weight.saturating_mul(MAX_SORTED_PAGES);
         let mut images = Vec::with_capacity(found.len());
         for row in found {
             let image = self.view.record(row)?;
-            room = match room.checked_sub(image.weight()) {
-                Some(room) => room,
+            budget = match budget.checked_sub(image.weight()) {
+                Some(budget) => budget,
                 None if images.is_empty() => 0,
                 None => return Ok(None),
             };

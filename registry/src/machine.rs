@@ -178,7 +178,7 @@ pub fn decide(
     counters.time = envelope
         .time
         .max(Timestamp(counters.time.0.saturating_add(1)));
-    let mut draft = CommandContext {
+    let mut context = CommandContext {
         view,
         index,
         now: counters.time,
@@ -186,37 +186,37 @@ pub fn decide(
         changes: Vec::new(),
         usages: BTreeMap::new(),
     };
-    let outcome = match draft.run_checked(envelope) {
+    let outcome = match context.run_checked(envelope) {
         Ok(outcome) => outcome,
         Err(CommandError::Rejected(rejection)) => {
-            draft.changes.clear();
-            draft.usages.clear();
-            draft.counters = Counters {
-                time: draft.now,
+            context.changes.clear();
+            context.usages.clear();
+            context.counters = Counters {
+                time: context.now,
                 ..view.counters()
             };
             Outcome::Rejected(rejection)
         }
         Err(CommandError::Fault(fault)) => return Err(fault),
     };
-    let mut changes = draft.changes;
-    for (owner, (before, usage)) in draft.usages {
+    let mut changes = context.changes;
+    for (owner, (before, usage)) in context.usages {
         if usage != before {
             changes.push(Change::PutUsage(owner, usage));
         }
     }
-    changes.push(Change::PutCounters(draft.counters));
+    changes.push(Change::PutCounters(context.counters));
     changes.push(Change::Remember(envelope.id, Remembered::of(&outcome)));
     Ok((changes, outcome))
 }
 
-/// Returns true if `command` may run while the registry is closed for the reason `why`. Only a command that reopens the
+/// Returns true if `command` may run while the registry is closed for `reason`. Only a command that reopens the
 /// registry, or closes it again for the same reason, may run.
-fn is_allowed_when_closed(command: &Command, why: &str) -> bool {
+fn is_allowed_when_closed(command: &Command, reason: &str) -> bool {
     let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return false;
     };
-    key == CLOSED && note.as_deref().is_none_or(|note| note == why)
+    key == CLOSED && note.as_deref().is_none_or(|note| note == reason)
 }
 
 /// Builds an `Outcome::Image` from an image record and its upload, which is stored separately.
@@ -268,7 +268,8 @@ enum CommandError {
     Fault(#[from] Fault),
 }
 
-type Step<T = Outcome> = Result<T, CommandError>;
+/// The result of applying a command, or a part of it.
+type Decision<T = Outcome> = Result<T, CommandError>;
 
 /// The working state of one command, including the changes it has produced so far.
 struct CommandContext<'v, V> {
@@ -284,9 +285,9 @@ struct CommandContext<'v, V> {
 impl<V: StateView> CommandContext<'_, V> {
     /// Checks the envelope's preconditions, runs its command, checks the resulting usage against its limits, and
     /// records the command's events.
-    fn run_checked(&mut self, envelope: &Envelope) -> Step {
+    fn run_checked(&mut self, envelope: &Envelope) -> Decision {
         let closed = self.view.closed();
-        if closed.is_some_and(|why| !is_allowed_when_closed(&envelope.command, why)) {
+        if closed.is_some_and(|reason| !is_allowed_when_closed(&envelope.command, reason)) {
             return Err(Rejection::Closed.into());
         }
         if let Some((image, version)) = envelope.only_at {
@@ -298,7 +299,7 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(outcome)
     }
 
-    fn run(&mut self, command_id: CommandId, command: &Command) -> Step {
+    fn run(&mut self, command_id: CommandId, command: &Command) -> Decision {
         match command {
             Command::CreateImage { id, attributes } => self.create_image(*id, attributes),
             Command::UpdateImage {
@@ -379,13 +380,13 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image, or rejects the command if it does not exist or is in `pending_delete`.
-    fn image(&self, id: ImageId) -> Step<Arc<Image>> {
+    fn image(&self, id: ImageId) -> Decision<Arc<Image>> {
         let image = self.view.image(id)?.filter(|image| !image.is_deleted());
         Ok(image.ok_or(Rejection::ImageNotFound)?)
     }
 
     /// Records a changed image with a new version and update time, and returns it.
-    fn put_image(&mut self, before: Arc<Image>, mut after: Image) -> Step<Arc<Image>> {
+    fn put_image(&mut self, before: Arc<Image>, mut after: Image) -> Decision<Arc<Image>> {
         after.version = self.index;
         after.updated_at = self.now;
         after.upload = None;
@@ -399,7 +400,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Queues each copy of a location for the reaper.
-    fn queue_delete(&mut self, image_id: ImageId, location: &Location) -> Step<()> {
+    fn queue_delete(&mut self, image_id: ImageId, location: &Location) -> Decision<()> {
         for location in location.copies() {
             let next = self.counters.last_sequence.checked_add(1);
             self.counters.last_sequence =
@@ -415,13 +416,13 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Applies `change` to an owner's usage counters.
-    fn put_usage(&mut self, owner: Option<&str>, change: impl FnOnce(&mut Usage)) -> Step<()> {
+    fn put_usage(&mut self, owner: Option<&str>, change: impl FnOnce(&mut Usage)) -> Decision<()> {
         let owner = owner.map(str::to_owned);
         let (_, usage) = match self.usages.entry(owner) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => {
-                let usage = self.view.usage(place.key().as_deref())?;
-                place.insert((usage, usage))
+            Entry::Vacant(entry) => {
+                let usage = self.view.usage(entry.key().as_deref())?;
+                entry.insert((usage, usage))
             }
         };
         change(usage);
@@ -430,7 +431,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Updates the owners' image, transfer and staging counters when an image is created or deleted, or changes its
     /// owner, status or staged size.
-    fn recount(&mut self, before: Option<&Image>, after: Option<&Image>) -> Step<()> {
+    fn recount(&mut self, before: Option<&Image>, after: Option<&Image>) -> Decision<()> {
         let counted = |image: &Image| {
             let transfers = u64::from(image.status.transfers() || is_being_copied(image));
             let owner = &image.attributes.owner;
@@ -459,7 +460,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Rejects the command if it raises an owner's usage and the result exceeds `bounds`. Existing usage above a limit
     /// is tolerated, and images without an owner are exempt.
-    fn check_limits(&self, bounds: Bounds) -> Step<()> {
+    fn check_limits(&self, bounds: Bounds) -> Decision<()> {
         use CountedThing::{Image, StagedByte, Transfer};
         let check = |what, before: u64, after: u64, limit: Option<u64>| {
             check_limit(what, after, limit.filter(|_| after > before))
@@ -481,7 +482,7 @@ impl<V: StateView> CommandContext<'_, V> {
         released: u64,
         requested: u64,
         quota: Option<u64>,
-    ) -> Step<()> {
+    ) -> Decision<()> {
         let used = self.view.usage(owner)?.used().saturating_sub(released);
         match quota {
             Some(limit) if used.saturating_add(requested) > limit => Err(Rejection::StorageQuota {
@@ -495,7 +496,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Changes one reservation in the owner's storage usage from `from` bytes to `to` bytes.
-    fn change_reserved(&mut self, owner: Option<&str>, from: u64, to: u64) -> Step<()> {
+    fn change_reserved(&mut self, owner: Option<&str>, from: u64, to: u64) -> Decision<()> {
         self.put_usage(owner, |usage| {
             usage.reserved = usage.reserved.saturating_sub(from).saturating_add(to);
         })
@@ -503,7 +504,7 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Rejects the command if a resulting count would exceed its limit.
-fn check_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Step<()> {
+fn check_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Decision<()> {
     match limit {
         Some(limit) if attempted > limit => Err(Rejection::CountQuota {
             what,
@@ -516,7 +517,7 @@ fn check_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Step<(
 }
 
 /// Rejects the command if it expects a version other than `current`.
-fn check_version(expected: Option<Version>, current: Version) -> Step<()> {
+fn check_version(expected: Option<Version>, current: Version) -> Decision<()> {
     match expected {
         Some(expected) if expected != current => Err(Rejection::VersionConflict { current }.into()),
         _ => Ok(()),
@@ -526,9 +527,9 @@ fn check_version(expected: Option<Version>, current: Version) -> Step<()> {
 /// Returns the bytes that an image counts against its owner's staging limit: its size while its data passes through
 /// staging or is copied between stores. A task that only adds a location moves no data, so it counts nothing.
 fn staged_bytes(image: &Image) -> u64 {
-    let comes = matches!(image.status, Status::Uploading | Status::Importing);
-    let passes = comes && image.locations.is_empty();
-    match passes || is_being_copied(image) {
+    let is_receiving = matches!(image.status, Status::Uploading | Status::Importing);
+    let is_staging = is_receiving && image.locations.is_empty();
+    match is_staging || is_being_copied(image) {
         true => image.size.unwrap_or(0),
         false => 0,
     }

@@ -68,14 +68,14 @@ impl Records {
 pub struct Follower(Reader);
 
 impl Follower {
-    /// Returns about `most` of the records that have changed since tracking began or since they were last returned.
+    /// Returns about `limit` of the records that have changed since tracking began or since they were last returned.
     ///
     /// # Errors
     /// Fails, now and on every later call, once more changed records have accumulated than `Registry::follow` allowed.
-    pub fn next(&self, most: usize) -> Result<Records, Fault> {
+    pub fn next(&self, limit: usize) -> Result<Records, Fault> {
         let (view, taken) = self
             .0
-            .with_changed_keys(|touched| touched.as_mut()?.take(most));
+            .with_changed_keys(|changed| changed.as_mut()?.take(limit));
         let (keys, more) =
             taken.ok_or_else(|| fault(FOLLOWING)("too many changes have accumulated"))?;
         Ok(Records {
@@ -92,15 +92,15 @@ impl Drop for Follower {
 }
 
 impl Registry {
-    /// Closes the registry with the given reason, or reopens it if `why` is `None`. Fails if it is already closed for a
+    /// Closes the registry with the given reason, or reopens it if that is `None`. Fails if it is already closed for a
     /// different reason. Fails with `NodeTooOld` while any node runs a release that would ignore the closure.
-    pub async fn set_closed(&self, why: Option<String>) -> Result<()> {
+    pub async fn set_closed(&self, reason: Option<String>) -> Result<()> {
         if !self.all_nodes_support(LEVEL_CLOSING, &self.read_last().await?.cluster()?) {
             return Err(Rejection::NodeTooOld.into());
         }
         let note = ClusterCommand::PutNote {
             key: CLOSED.to_owned(),
-            note: why,
+            note: reason,
         };
         self.propose(Command::Cluster(note)).await.map(drop)
     }
@@ -112,11 +112,11 @@ impl Registry {
     }
 
     /// Starts tracking which records of a replicated registry change. The returned `Follower` fails once more than
-    /// `most` changed records are waiting to be fetched. Returns `None` if another `Follower` exists.
-    pub fn follow(&self, most: usize) -> Option<Follower> {
-        let (_, is_free) = self.reader.with_changed_keys(|touched| {
-            let is_free = touched.is_none();
-            touched.get_or_insert(ChangedKeys::new(most));
+    /// `limit` changed records are waiting to be fetched. Returns `None` if another `Follower` exists.
+    pub fn follow(&self, limit: usize) -> Option<Follower> {
+        let (_, is_free) = self.reader.with_changed_keys(|changed| {
+            let is_free = changed.is_none();
+            changed.get_or_insert(ChangedKeys::new(limit));
             is_free
         });
         is_free.then(|| Follower(self.reader.clone()))
@@ -158,9 +158,9 @@ impl View {
 
     /// Iterates over the keys of all records. The key of an image that has an upload appears twice.
     pub fn keys(&self) -> impl Iterator<Item = Result<Key, Fault>> + '_ {
-        type Naming = fn(&[u8]) -> Option<Key>;
-        let image: Naming = |key| Some(Key::Image(ImageId(key.try_into().ok()?)));
-        let tables: [(TableSpec, Naming); 8] = [
+        type KeyParser = fn(&[u8]) -> Option<Key>;
+        let image: KeyParser = |key| Some(Key::Image(ImageId(key.try_into().ok()?)));
+        let tables: [(TableSpec, KeyParser); 8] = [
             (RESOURCE_TYPES, |key| Some(Key::ResourceType(text(key)))),
             (NAMESPACES, |key| {
                 let id = u128::from_be_bytes(key.try_into().ok()?);
@@ -182,13 +182,13 @@ impl View {
                 note.map(text).map(Key::Note).or(cluster)
             }),
         ];
-        tables.into_iter().flat_map(|(table, naming)| {
+        tables.into_iter().flat_map(|(table, parse_key)| {
             let (rows, failed) = match self.state().rows(table, ALL, Direction::Ascending) {
                 Ok(rows) => (Some(rows), None),
                 Err(fault) => (None, Some(Err(fault))),
             };
             let rows = rows.into_iter().flatten().chain(failed);
-            rows.filter_map(move |row| row.map(|(key, _)| naming(&key)).transpose())
+            rows.filter_map(move |row| row.map(|(key, _)| parse_key(&key)).transpose())
         })
     }
 }

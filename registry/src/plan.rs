@@ -52,23 +52,23 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
         Scope::Anonymous => (None, None),
     };
     // As in Glance, images without an owner are open to everyone who knows their ID, but are not listed.
-    let mut seen = vec![visibility(Visibility::Public)];
-    seen.extend(shared);
+    let mut visible = vec![visibility(Visibility::Public)];
+    visible.extend(shared);
     Some(match wanted {
         VisibilityFilter::Default => {
-            let mut any = vec![Expr::And(vec![Expr::Or(seen), community().not()])];
+            let mut any = vec![Expr::And(vec![Expr::Or(visible), community().not()])];
             any.extend(own);
             Expr::Or(any)
         }
         VisibilityFilter::All => {
-            seen.push(community());
-            seen.extend(own);
-            Expr::Or(seen)
+            visible.push(community());
+            visible.extend(own);
+            Expr::Or(visible)
         }
         VisibilityFilter::Only(v @ (Visibility::Public | Visibility::Community)) => visibility(v),
         VisibilityFilter::Only(v @ (Visibility::Shared | Visibility::Private)) => {
-            seen.extend(own);
-            Expr::And(vec![visibility(v), Expr::Or(seen)])
+            visible.extend(own);
+            Expr::And(vec![visibility(v), Expr::Or(visible)])
         }
     })
 }
@@ -151,10 +151,10 @@ fn updated_at_expr(comparison: Comparison, second: u64) -> Expr {
 /// Returns the rows whose creation time satisfies the comparison. Creation times increase with the row number, so the
 /// result is a row range, corrected for images that another service created out of order.
 fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
-    let odd = view.state().out_of_order(|_| true)?;
-    let this = first_row_from(view, second, &odd)?;
-    let next = first_row_from(view, second.saturating_add(1), &odd)?;
-    let (rows, fits): (_, fn(Ordering) -> bool) = match comparison {
+    let unordered = view.state().out_of_order(|_| true)?;
+    let this = first_row_from(view, second, &unordered)?;
+    let next = first_row_from(view, second.saturating_add(1), &unordered)?;
+    let (rows, is_match): (_, fn(Ordering) -> bool) = match comparison {
         Comparison::Gt => (Expr::Rows(next..u64::MAX), Ordering::is_gt),
         Comparison::Gte => (Expr::Rows(this..u64::MAX), Ordering::is_ge),
         Comparison::Lt => (Expr::Rows(0..this), Ordering::is_lt),
@@ -162,24 +162,24 @@ fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<E
         Comparison::Eq => (Expr::Rows(this..next), Ordering::is_eq),
         Comparison::Neq => (Expr::Rows(this..next).not(), Ordering::is_ne),
     };
-    if odd.is_empty() {
+    if unordered.is_empty() {
         return Ok(rows);
     }
-    let fitting = (view.state()).out_of_order(|time| fits(seconds(time).cmp(&second)))?;
-    let in_order = Expr::And(vec![rows, Expr::Set(odd).not()]);
-    Ok(Expr::Or(vec![in_order, Expr::Set(fitting)]))
+    let matching = (view.state()).out_of_order(|time| is_match(seconds(time).cmp(&second)))?;
+    let in_order = Expr::And(vec![rows, Expr::Set(unordered).not()]);
+    Ok(Expr::Or(vec![in_order, Expr::Set(matching)]))
 }
 
 /// Binary-searches for the row that separates images created before `second` from the rest. The out-of-order rows in
-/// `odd` are ignored.
-fn first_row_from(view: &View, second: u64, odd: &RoaringBitmap) -> Result<u64> {
+/// `unordered` are ignored.
+fn first_row_from(view: &View, second: u64, unordered: &RoaringBitmap) -> Result<u64> {
     const WHAT: &str = "searching by creation time";
     let mut low = 0;
     let mut high = u64::from(view.next_row());
     while low < high {
         let middle = low.midpoint(high);
         let from = u32::try_from(middle).map_err(fault(WHAT))?;
-        let found = first_in_order(view, from, odd)?;
+        let found = first_in_order(view, from, unordered)?;
         match found {
             Some(image) if seconds(image.created_at) < second => low = u64::from(image.row) + 1,
             Some(_) | None => high = middle,
@@ -188,14 +188,18 @@ fn first_row_from(view: &View, second: u64, odd: &RoaringBitmap) -> Result<u64> 
     Ok(low)
 }
 
-/// Returns the first image at or after row `from` that is not in `odd`, the set of out-of-order rows.
-fn first_in_order(view: &View, mut from: u32, odd: &RoaringBitmap) -> Result<Option<Arc<Image>>> {
+/// Returns the first image at or after row `from` that is not in `unordered`, the set of out-of-order rows.
+fn first_in_order(
+    view: &View,
+    mut from: u32,
+    unordered: &RoaringBitmap,
+) -> Result<Option<Arc<Image>>> {
     loop {
-        while odd.contains(from) {
+        while unordered.contains(from) {
             from += 1;
         }
         match view.images_from(from, 1)?.pop() {
-            Some(image) if odd.contains(image.row) => from = image.row,
+            Some(image) if unordered.contains(image.row) => from = image.row,
             found => return Ok(found),
         }
     }

@@ -175,8 +175,8 @@ impl Posting {
     /// Appends a value and a terminator. Zero bytes in the value are escaped, so that no encoded value is a prefix of
     /// another and byte order matches value order.
     fn append_part(mut self, value: &[u8]) -> Self {
-        for (place, part) in value.split(|byte| *byte == 0).enumerate() {
-            if place > 0 {
+        for (index, part) in value.split(|byte| *byte == 0).enumerate() {
+            if index > 0 {
                 self.0.extend_from_slice(&[0, 0xff]);
             }
             self.0.extend_from_slice(part);

@@ -65,8 +65,8 @@ impl ReadCache {
         bytes: &Arc<[u8]>,
         decode: impl FnOnce() -> Result<Arc<Image>, Fault>,
     ) -> Result<Arc<Image>, Fault> {
-        let held = self.changed.get(&row, || true);
-        if let Some((_, image)) = held.filter(|(of, _)| Arc::ptr_eq(of, bytes)) {
+        let cached = self.changed.get(&row, || true);
+        if let Some((_, image)) = cached.filter(|(source, _)| Arc::ptr_eq(source, bytes)) {
             return Ok(image);
         }
         let image = decode()?;
@@ -148,16 +148,16 @@ impl<K: SlotKey, V: Clone> Slots<K, V> {
         Self((0..count.max(1)).map(|_| Mutex::new(None)).collect())
     }
 
-    /// Returns the cached value if `holds` returns true. As in [`Slots::put`], `holds` is called under the slot's lock.
-    fn get(&self, key: &K, holds: impl Fn() -> bool) -> Option<V> {
+    /// Returns the cached value if `is_valid` returns true. As in [`Slots::put`], it is called under the slot's lock.
+    fn get(&self, key: &K, is_valid: impl Fn() -> bool) -> Option<V> {
         let slot = self.slot(key).lock();
-        let (held, value) = slot.as_ref()?;
-        (held == key && holds()).then(|| value.clone())
+        let (cached, value) = slot.as_ref()?;
+        (cached == key && is_valid()).then(|| value.clone())
     }
 
-    fn put(&self, key: K, value: V, holds: impl Fn() -> bool) {
+    fn put(&self, key: K, value: V, is_valid: impl Fn() -> bool) {
         let mut slot = self.slot(&key).lock();
-        if holds() {
+        if is_valid() {
             *slot = Some((key, value));
         }
     }

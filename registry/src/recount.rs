@@ -22,13 +22,17 @@ pub(crate) fn record(state: &State, row: u32) -> Result<Option<Image>, Fault> {
     state.get(tables::RECORDS, &tables::row_key(row))
 }
 
-/// Recomputes an owner's usage. Returns `None` if the owner has more than `most` images.
-pub(crate) fn usage(state: &State, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault> {
+/// Recomputes an owner's usage. Returns `None` if the owner has more than `limit` images.
+pub(crate) fn usage(
+    state: &State,
+    owner: Option<&str>,
+    limit: u64,
+) -> Result<Option<Usage>, Fault> {
     let mut rows = RoaringBitmap::new();
     for chunk in state.chunks(&Posting::owner(owner), 0..=u16::MAX, Direction::Ascending)? {
         rows |= chunk?.1.rows()?;
     }
-    if rows.len() > most {
+    if rows.len() > limit {
         return Ok(None);
     }
     let mut usage = Usage::default();
@@ -60,14 +64,14 @@ fn open_tasks(state: &State) -> Result<Vec<u64>, Fault> {
 
 /// Recomputes the global counters from the tables.
 pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
-    let now = state.meta.counters;
+    let stored = state.meta.counters;
     let last_row = last_key(state, tables::RECORDS)?.map(u32::from_be_bytes);
     let next_row = last_row.map_or(0, |row| row.saturating_add(1));
     let last_sequence = last_key(state, tables::PENDING_DELETES)?.map_or(0, u64::from_be_bytes);
     Ok(Counters {
-        time: now.time,
-        next_row: now.next_row.max(next_row),
-        last_sequence: now.last_sequence.max(last_sequence),
+        time: stored.time,
+        next_row: stored.next_row.max(next_row),
+        last_sequence: stored.last_sequence.max(last_sequence),
         images: state.count(tables::RECORDS)?,
         open_tasks: open_tasks(state)?.len() as u64,
     })

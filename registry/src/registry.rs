@@ -183,9 +183,9 @@ impl Registry {
     }
 
     /// Transfers leadership to another node. See [`Handle::hand_over`].
-    pub async fn hand_over(&self, to: Option<u64>, patience: Duration) -> bool {
+    pub async fn hand_over(&self, to: Option<u64>, timeout: Duration) -> bool {
         match &self.group {
-            Some(group) => group.hand_over(to, patience).await,
+            Some(group) => group.hand_over(to, timeout).await,
             None => false,
         }
     }
@@ -226,8 +226,8 @@ impl Proposer {
 }
 
 /// Returns the error that callers of a closed registry receive.
-fn closed_error(why: Option<Arc<str>>) -> Unavailable {
-    Unavailable::Away(why.unwrap_or_else(|| Rejection::Closed.to_string().into()))
+fn closed_error(reason: Option<Arc<str>>) -> Unavailable {
+    Unavailable::Away(reason.unwrap_or_else(|| Rejection::Closed.to_string().into()))
 }
 
 /// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.

@@ -30,10 +30,10 @@ pub(crate) fn missing_id_entry(
     image: &Image,
 ) -> Result<Option<IndexEntry>, Fault> {
     let id = image.id.0;
-    let is_lacking = key == tables::row_key(image.row)
+    let is_missing = key == tables::row_key(image.row)
         && state.row(IDS, &id)?.is_none()
         && state.row(TOMBSTONES, &id)?.is_none();
-    Ok(is_lacking.then(|| (IDS, id.to_vec(), append_checksum(key.to_vec()))))
+    Ok(is_missing.then(|| (IDS, id.to_vec(), append_checksum(key.to_vec()))))
 }
 
 /// Returns the index entries that should point to a row but are missing or wrong.
@@ -59,13 +59,13 @@ pub(crate) fn missing_index_entries(
         }
         _ => Vec::new(),
     };
-    let mut lacking = Vec::new();
+    let mut missing = Vec::new();
     for (index, key, value) in wanted {
         if state.row(index, &key)?.as_deref() != Some(&*value) {
-            lacking.push((index, key, value));
+            missing.push((index, key, value));
         }
     }
-    Ok(lacking)
+    Ok(missing)
 }
 
 /// Returns true if an index entry or member row refers to a record that no longer exists. An image counts as gone only

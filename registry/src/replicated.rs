@@ -57,40 +57,40 @@ impl RaftBackend {
     async fn propose_with_retries(&self, command: Bytes) -> Result<Outcome, Unavailable> {
         let leader = self.group.leader();
         let begun = Instant::now();
-        // `open`: an unanswered attempt may still be applied. `again`: a retry after a timeout is still worthwhile.
-        let (mut open, mut again) = (false, true);
+        // `may_apply`: an unanswered attempt may still be applied. `may_retry`: a retry after a timeout may help.
+        let (mut may_apply, mut may_retry) = (false, true);
         loop {
             let before = *leader.borrow();
-            let answer = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                answer = self.group.propose(command.clone()) => answer,
+                result = self.group.propose(command.clone()) => result,
                 () = self.group.another_leader(before) => {
-                    (open, again) = (true, true);
+                    (may_apply, may_retry) = (true, true);
                     continue;
                 }
                 // No response yet, so the proposal may have been lost in transit. Retry it, but only once per leader,
                 // because the leader may just be slow.
-                () = tokio::time::sleep(self.election_timeout * 2), if again && before.raft_id != 0 => {
-                    (open, again) = (true, false);
+                () = tokio::time::sleep(self.election_timeout * 2), if may_retry && before.raft_id != 0 => {
+                    (may_apply, may_retry) = (true, false);
                     continue;
                 }
             };
             let in_time = begun.elapsed() < self.timeout;
-            match answer {
-                Err(Unavailable::Timeout) if again => (open, again) = (true, false),
+            match result {
+                Err(Unavailable::Timeout) if may_retry => (may_apply, may_retry) = (true, false),
                 // A leader accepts no proposals during a leadership transfer. Wait briefly for the next one and retry.
                 Err(Unavailable::NoLeader) if in_time => {
                     let next = self.group.another_leader(before);
                     let _ = tokio::time::timeout(RETRY_DELAY, next).await;
                 }
-                Err(Unavailable::Overloaded) if open && in_time => {
+                Err(Unavailable::Overloaded) if may_apply && in_time => {
                     tokio::time::sleep(RETRY_DELAY).await
                 }
                 // Only the last attempt was refused. An earlier one may still be applied, so report a timeout.
-                Err(Unavailable::NoLeader | Unavailable::Overloaded) if open => {
+                Err(Unavailable::NoLeader | Unavailable::Overloaded) if may_apply => {
                     return Err(Unavailable::Timeout);
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }

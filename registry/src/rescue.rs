@@ -60,7 +60,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
     let database = catch_panic(open)
         .ok_or_else(|| fault(FAULT_CONTEXT)("the file cannot be opened"))?
         .map_err(fault(FAULT_CONTEXT))?;
-    let mut left_out = RescueLosses::default();
+    let mut losses = RescueLosses::default();
     let copied = store.replace(|transaction| {
         let mut rows_by_id = BTreeMap::new();
         for table in tables::ALL
@@ -83,7 +83,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
             }
             let found = stored.len().map_err(fault(FAULT_CONTEXT))?;
             let lost = expected.map(|expected| expected.saturating_sub(found));
-            left_out
+            losses
                 .tables
                 .extend((lost != Some(0)).then_some((table.name, lost)));
         }
@@ -92,8 +92,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
         let is_lost =
             |row: &[u8]| tables::decode_id_entry(row).is_ok_and(|row| !copied.contains(&row));
         let lost = ids.into_iter().filter(|(_, row)| is_lost(row));
-        left_out.images =
-            Vec::from_iter(lost.filter_map(|(id, _)| id.try_into().ok().map(ImageId)));
+        losses.images = Vec::from_iter(lost.filter_map(|(id, _)| id.try_into().ok().map(ImageId)));
         Ok(())
     });
     catch_panic(|| drop(database));
@@ -102,18 +101,18 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
     let mut rebuilt = view.state().clone();
     build_derived(view.state(), &mut rebuilt)?;
     drop(view);
-    for id in &left_out.images {
+    for id in &losses.images {
         rebuilt.put(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
     }
     store.adopt_changes(rebuilt);
-    Ok(left_out)
+    Ok(losses)
 }
 
 /// Frees the ids of the lost images, so that the operator can create them again and the reaper leaves their objects
 /// alone.
-pub(crate) fn release_ids(store: &mut Store, left_out: &RescueLosses) {
+pub(crate) fn release_ids(store: &mut Store, losses: &RescueLosses) {
     let mut state = store.reader().view().state().clone();
-    for id in &left_out.images {
+    for id in &losses.images {
         state.put(TOMBSTONES, &id.0, None);
     }
     store.adopt_changes(state);

@@ -283,11 +283,14 @@ pub(crate) fn import(
 }
 
 /// Removes the state that ties a registry to its previous backend: a mirror's database position and reports of invalid
-/// rows, the record that closes the registry, and all singleton task leases. Unless `stay` is true, also marks all
+/// rows, the record that closes the registry, and all singleton task leases. Without `keep_nodes`, also marks all
 /// nodes as removed.
-pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
+pub(crate) fn detach_from_backend(
+    transaction: &WriteTransaction,
+    keep_nodes: bool,
+) -> Result<(), Fault> {
     let mut table = checkpoint::open(transaction, META, IMPORT)?;
-    let mut known: Cluster = match table.get(CLUSTER_KEY).map_err(fault(IMPORT))? {
+    let mut cluster: Cluster = match table.get(CLUSTER_KEY).map_err(fault(IMPORT))? {
         Some(value) => decode(IMPORT, value.value())?,
         None => Cluster::default(),
     };
@@ -297,12 +300,12 @@ pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) ->
     // UTF-8 never contains 0xff, so this range covers every key with the prefix.
     let (first, last) = (note_key(FLAW), [note_key(FLAW), vec![0xff]].concat());
     (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
-    known.duties.clear();
-    for node in &mut known.nodes {
-        node.removed |= !stay;
+    cluster.duties.clear();
+    for node in &mut cluster.nodes {
+        node.removed |= !keep_nodes;
     }
     table
-        .insert(CLUSTER_KEY, encode(&known)?.as_slice())
+        .insert(CLUSTER_KEY, encode(&cluster)?.as_slice())
         .map_err(fault(IMPORT))?;
     Ok(())
 }
@@ -367,7 +370,7 @@ const OFFLINE_CACHE_BYTES: usize = 64 << 20;
 
 /// Restores a snapshot into `dir` as the registry of a new cluster whose only node is `raft_id`. Blocks.
 ///
-/// `id` is the log's id and may be any random number. `seen` is called for every image location. Returns the pending
+/// `id` is the log's id and may be any random number. `visit` is called for every image location. Returns the pending
 /// deletes, which are dropped from the queue.
 ///
 /// # Errors
@@ -378,7 +381,7 @@ pub fn restore(
     raft_id: u64,
     id: u64,
     from: &mut dyn io::Read,
-    seen: &mut dyn FnMut(&Location),
+    visit: &mut dyn FnMut(&Location),
 ) -> Result<Vec<PendingDelete>, OpenError> {
     let failed = OpenError::io(dir);
     let path = dir.join(crate::TABLES);
@@ -397,7 +400,7 @@ pub fn restore(
     let index = store.durable_index();
     for page in store.reader().view().pages(IMAGES_PER_BATCH) {
         for image in page.map_err(OpenError::tables)? {
-            image.locations.iter().for_each(&mut *seen);
+            image.locations.iter().for_each(&mut *visit);
         }
     }
     drop(store);
@@ -425,10 +428,10 @@ pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLo
     copy_tables(dir, &damaged)?;
     let path = scratch.join(crate::TABLES);
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
-    let left_out = rescue::rescue(&damaged, &mut store).map_err(OpenError::tables)?;
+    let losses = rescue::rescue(&damaged, &mut store).map_err(OpenError::tables)?;
     replay(dir, &mut store)?;
-    rescue::release_ids(&mut store, &left_out);
-    Ok((Salvaged::new(store)?, left_out))
+    rescue::release_ids(&mut store, &losses);
+    Ok((Salvaged::new(store)?, losses))
 }
 
 fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
@@ -436,8 +439,8 @@ fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
     let mut tables = std::fs::File::open(&path).map_err(OpenError::io(&path))?;
     let mut options = std::fs::OpenOptions::new();
     // Restrict the file to its owner, because locations may contain secrets.
-    let made = options.write(true).create_new(true).mode(0o600).open(copy);
-    let copied = made.and_then(|mut made| io::copy(&mut tables, &mut made));
+    let file = options.write(true).create_new(true).mode(0o600).open(copy);
+    let copied = file.and_then(|mut file| io::copy(&mut tables, &mut file));
     copied.map(drop).map_err(OpenError::io(copy))
 }
 

@@ -238,8 +238,8 @@ impl State {
             layer(rows, Direction::Ascending, Option::is_some)
         });
         for entry in Layers::new(changed, Direction::Ascending, |_, newer| newer) {
-            let (key, is) = entry?;
-            match (is, self.base.row(table, &key)?.is_some()) {
+            let (key, exists) = entry?;
+            match (exists, self.base.row(table, &key)?.is_some()) {
                 (true, false) => count += 1,
                 (false, true) => count -= 1,
                 (true, true) | (false, false) => {}
@@ -304,17 +304,17 @@ fn delta_layers<'s>(
     span: KeyRange<'_>,
     direction: Direction,
 ) -> [Layer<'s, LayeredBitmap<'s>>; 2] {
-    let of = |changes: &'s Changes, set: fn(&'s _) -> [Option<&'s _>; 2]| {
-        layer(changes.deltas(span), direction, move |moves| {
+    let to_layer = |changes: &'s Changes, set: fn(&'s _) -> [Option<&'s _>; 2]| {
+        layer(changes.deltas(span), direction, move |delta| {
             LayeredBitmap {
                 checkpointed: None,
-                deltas: set(moves),
+                deltas: set(delta),
             }
         })
     };
     [
-        of(older, |moves| [Some(moves), None]),
-        of(newer, |moves| [None, Some(moves)]),
+        to_layer(older, |delta| [Some(delta), None]),
+        to_layer(newer, |delta| [None, Some(delta)]),
     ]
 }
 
@@ -324,7 +324,7 @@ fn layer<'s, V: 's, T>(
     direction: Direction,
     value: impl Fn(&'s V) -> T + 's,
 ) -> Layer<'s, T> {
-    let entry = move |(key, of): (&'s Key, &'s V)| Ok((Value::Key(key.clone()), value(of)));
+    let entry = move |(key, change): (&'s Key, &'s V)| Ok((Value::Key(key.clone()), value(change)));
     match direction {
         Direction::Ascending => Box::new(entries.map(entry)),
         Direction::Descending => Box::new(entries.rev().map(entry)),

@@ -101,17 +101,17 @@ impl Shared {
         let ids = changes.rows(IDS, ALL);
         let ids = ids.filter_map(|(key, _)| key.as_slice().try_into().ok().map(ImageId));
         self.cache.advance(base.applied(), rows, ids);
-        let gone = self.current.write().finish_checkpoint(base);
+        let previous = self.current.write().finish_checkpoint(base);
         // The old state may be large, so drop it outside the lock.
-        drop(gone);
+        drop(previous);
         Ok(())
     }
 
     /// Returns the in-memory change to a row, and the checkpoint to read if there is none. The caller reads the
     /// checkpoint after the lock is released, because holding the lock would block the thread that applies commands.
     fn changed(&self, table: tables::TableSpec, key: &[u8]) -> (Option<Option<Value>>, Arc<Base>) {
-        let now = self.current.read();
-        (now.changed(table, key), Arc::clone(now.base()))
+        let current = self.current.read();
+        (current.changed(table, key), Arc::clone(current.base()))
     }
 }
 
@@ -150,15 +150,15 @@ impl Reader {
         self.0.damage.get().cloned()
     }
 
-    /// Takes a view and calls `look` on the keys of the records that changed during a migration. No command is applied
+    /// Takes a view and calls `visit` on the keys of the records that changed during a migration. No command is applied
     /// in between, so the view includes every change that those keys stand for.
     pub(crate) fn with_changed_keys<T>(
         &self,
-        look: impl FnOnce(&mut Option<ChangedKeys>) -> T,
+        visit: impl FnOnce(&mut Option<ChangedKeys>) -> T,
     ) -> (View, T) {
-        let now = self.0.current.read();
-        let view = View::new(now.clone());
-        (view, look(&mut self.0.changed_keys.lock()))
+        let current = self.0.current.read();
+        let view = View::new(current.clone());
+        (view, visit(&mut self.0.changed_keys.lock()))
     }
 
     /// Returns true if an internal key-value record exists under `key`. As cheap as [`Reader::image`].
@@ -223,10 +223,10 @@ impl Store {
             let mut options = fs::OpenOptions::new();
             let file = options.read(true).write(true).open(path).map_err(failed)?;
             let backend = FileBackend::new(file).map_err(OpenError::tables)?;
-            let again = options.open(path).map_err(failed)?;
+            let second_handle = options.open(path).map_err(failed)?;
             let pacing = Arc::new(Pacing::default());
             pacing.is_urgent.store(true, Ordering::Relaxed);
-            let backend = PacedBackend::new(backend, again, Arc::clone(&pacing));
+            let backend = PacedBackend::new(backend, second_handle, Arc::clone(&pacing));
             let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
             store.path = Some(path.to_owned());
             store.pacing = pacing;
@@ -348,8 +348,8 @@ impl Store {
     /// made.
     pub(crate) fn adopt_changes(&mut self, draft: State) {
         self.member_counts = MemberCounts::default();
-        let gone = self.shared.current.write().adopt_changes(draft);
-        drop(gone);
+        let previous = self.shared.current.write().adopt_changes(draft);
+        drop(previous);
         self.signal_events();
     }
 
@@ -395,13 +395,13 @@ impl Store {
         let mut state = open_state(database, &self.shared.cache)?;
         self.dedup = DedupIndex::load(&mut state, self.dedup.limits)?;
         self.member_counts = MemberCounts::default();
-        let mut now = self.shared.current.write();
-        if let Some(touched) = &mut *self.shared.changed_keys.lock() {
-            touched.keys = None;
+        let mut current = self.shared.current.write();
+        if let Some(tracked) = &mut *self.shared.changed_keys.lock() {
+            tracked.keys = None;
         }
-        let gone = std::mem::replace(&mut *now, state);
-        drop(now);
-        drop(gone);
+        let previous = std::mem::replace(&mut *current, state);
+        drop(current);
+        drop(previous);
         self.signal_events();
         Ok(())
     }
@@ -450,51 +450,53 @@ impl StateMachine for Store {
         let mut outcomes = Vec::with_capacity(entries.len());
         // Readers are blocked only while a command's changes are applied, not between commands or during a command's
         // disk reads.
-        let mut now = self.shared.current.upgradable_read();
+        let mut current = self.shared.current.upgradable_read();
         for (index, envelope) in commands {
             let (mut changes, mut outcome) = (Vec::new(), Outcome::Done);
             if let Some(envelope) = envelope {
-                let present = MachineState {
-                    state: &now,
+                let state = MachineState {
+                    state: &current,
                     dedup: Some(&self.dedup),
                     member_counts: &self.member_counts,
                 };
-                (changes, outcome) = decide(&present, index, &envelope)?;
-                now.remember_deletions(&changes);
+                (changes, outcome) = decide(&state, index, &envelope)?;
+                current.remember_deletions(&changes);
             }
-            now.with_upgraded(|now| {
-                if let Some(touched) = &mut *self.shared.changed_keys.lock() {
-                    touched.record(changes.iter().filter_map(Change::key));
+            current.with_upgraded(|current| {
+                if let Some(tracked) = &mut *self.shared.changed_keys.lock() {
+                    tracked.record(changes.iter().filter_map(Change::key));
                 }
                 for change in changes {
                     self.member_counts.update(&change);
                     if let Change::Remember(id, outcome) = change {
-                        self.dedup.put(now, index, (id, outcome))?;
+                        self.dedup.put(current, index, (id, outcome))?;
                     } else {
-                        writer::apply_change(now, change)?;
+                        writer::apply_change(current, change)?;
                     }
                 }
-                now.meta.applied = index;
+                current.meta.applied = index;
                 Ok(())
             })?;
             outcomes.push(outcome);
         }
-        self.shared.event_signals.update(&now.outbox);
+        self.shared.event_signals.update(&current.outbox);
         Ok(outcomes)
     }
 
     fn settle(&mut self) -> Result<(), Fault> {
         let (frozen, changed) = self.shared.current.read().unwritten_bytes();
-        let Some(over) = changed.checked_sub(self.checkpoint_threshold) else {
+        let Some(excess) = changed.checked_sub(self.checkpoint_threshold) else {
             return Ok(());
         };
         if frozen > 0 {
             self.pacing.is_urgent.store(true, Ordering::Relaxed);
             // Throttle in proportion to the backlog, and wait for the checkpoint once the backlog is 50% over the
             // threshold.
-            let most = self.checkpoint_threshold / 2;
-            match over < most {
-                true => std::thread::sleep(MAX_THROTTLE_DELAY.mul_f64(over as f64 / most as f64)),
+            let max_excess = self.checkpoint_threshold / 2;
+            match excess < max_excess {
+                true => std::thread::sleep(
+                    MAX_THROTTLE_DELAY.mul_f64(excess as f64 / max_excess as f64),
+                ),
                 false => self.wait_for_checkpoint()?,
             }
         }
@@ -534,13 +536,13 @@ impl StateMachine for Store {
         if budget.is_some_and(|budget| !budget.has_room(self.room())) {
             return Ok(());
         }
-        let mut now = self.shared.current.write();
+        let mut current = self.shared.current.write();
         // Check for unwritten rows too, because a database mirror can change without advancing the applied index.
-        if now.meta.applied == now.base().applied() && now.count_unwritten() == 0 {
+        if current.meta.applied == current.base().applied() && current.count_unwritten() == 0 {
             return Ok(());
         }
-        let changes = now.freeze()?;
-        drop(now);
+        let changes = current.freeze()?;
+        drop(current);
         let shared = Arc::clone(&self.shared);
         let write = move || shared.write_checkpoint(&changes);
         self.checkpoint_thread = if self.is_synchronous {

@@ -110,8 +110,8 @@ impl View {
 
     /// Returns an owner's stored bytes and reserved bytes.
     pub fn usage(&self, owner: &str) -> Result<(u64, u64)> {
-        let has = self.owned(owner)?;
-        Ok((has.live, has.reserved))
+        let usage = self.owned(owner)?;
+        Ok((usage.live, usage.reserved))
     }
 
     /// Returns all of an owner's usage counters.
@@ -257,12 +257,12 @@ impl View {
         Ok(tasks.collect::<Result<_, Fault>>()?)
     }
 
-    /// Iterates over all images of any status in creation order, in batches of at most `most`.
-    pub fn pages(&self, most: usize) -> impl Iterator<Item = Result<Vec<Arc<Image>>>> {
+    /// Iterates over all images of any status in creation order, in batches of at most `limit`.
+    pub fn pages(&self, limit: usize) -> impl Iterator<Item = Result<Vec<Arc<Image>>>> {
         let mut row = Some(0);
         std::iter::from_fn(move || {
-            let page = self.images_from(row?, most);
-            let images = page.as_ref().ok().filter(|images| images.len() == most);
+            let page = self.images_from(row?, limit);
+            let images = page.as_ref().ok().filter(|images| images.len() == limit);
             row = images.and_then(|images| images.last()?.row.checked_add(1));
             Some(page)
         })

@@ -75,9 +75,9 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
         }
         Change::RemoveTask(task) => remove_task(state, &task),
         Change::PutUsage(owner, usage) => {
-            let some = (usage != Usage::default()).then(|| encode(&usage));
+            let value = (usage != Usage::default()).then(|| encode(&usage));
             let key = tables::owner_key(owner.as_deref());
-            state.put(tables::USAGE, &key, some.transpose()?);
+            state.put(tables::USAGE, &key, value.transpose()?);
         }
         Change::PutPendingDelete(pending) => {
             let key = tables::delete_key(pending.image_id, pending.sequence);
@@ -197,8 +197,8 @@ impl StateView for MachineState<'_> {
         tables::cluster(self.state)
     }
 
-    fn recounted_usage(&self, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault> {
-        recount::usage(self.state, owner, most)
+    fn recounted_usage(&self, owner: Option<&str>, limit: u64) -> Result<Option<Usage>, Fault> {
+        recount::usage(self.state, owner, limit)
     }
 
     fn recounted_totals(&self) -> Result<Counters, Fault> {

@@ -133,18 +133,18 @@ impl<M: StateMachine> Core<M> {
     ///
     /// After [`Unavailable::NoLeader`] the command will never be applied. After [`Unavailable::Timeout`] it may have
     /// been applied, or may be applied later.
-    pub fn propose(&mut self, command: Bytes, answer: Responder<M::Outcome>) {
-        self.enqueue_proposal(command_entry(command), answer);
+    pub fn propose(&mut self, command: Bytes, responder: Responder<M::Outcome>) {
+        self.enqueue_proposal(command_entry(command), responder);
     }
 
     /// Queues a membership change, and responds as [`Core::propose`] does. Raft refuses the change while another one is
     /// in progress, which the caller may see only as a timeout.
-    pub fn change_members(&mut self, change: &MemberChange, answer: Responder<M::Outcome>) {
-        self.enqueue_proposal(members::change_entry(change), answer);
+    pub fn change_members(&mut self, change: &MemberChange, responder: Responder<M::Outcome>) {
+        self.enqueue_proposal(members::change_entry(change), responder);
     }
 
-    pub(crate) fn enqueue_proposal(&mut self, proposal: Entry, answer: Responder<M::Outcome>) {
-        let waiter = self.with_deadline(answer);
+    pub(crate) fn enqueue_proposal(&mut self, proposal: Entry, responder: Responder<M::Outcome>) {
+        let waiter = self.with_deadline(responder);
         self.proposals.enqueue(proposal, waiter);
     }
 
@@ -165,8 +165,8 @@ impl<M: StateMachine> Core<M> {
 
     /// Queues a linearizable read. The response is an index that is applied on this node and covers every write
     /// acknowledged before this call.
-    pub fn read(&mut self, answer: Responder<LogIndex>) {
-        let waiter = self.with_deadline(answer);
+    pub fn read(&mut self, responder: Responder<LogIndex>) {
+        let waiter = self.with_deadline(responder);
         self.reads.enqueue(waiter);
     }
 
@@ -197,15 +197,15 @@ impl<M: StateMachine> Core<M> {
         }
         // Messages that an exited leader sent earlier may still arrive, and would restart the election timeout. Ignore
         // them for one election timeout. If they keep coming after that, the leader is alive.
-        let leads = matches!(
+        let is_from_leader = matches!(
             parsed.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
-        let patience = self.config.election_ticks as u64;
+        let timeout_ticks = self.config.election_ticks as u64;
         let is_late = |(peer, term, since): (u64, u64, u64)| {
-            (peer, term) == (parsed.from, parsed.term) && self.now - since <= patience
+            (peer, term) == (parsed.from, parsed.term) && self.now - since <= timeout_ticks
         };
-        if leads && self.exited_leader.is_some_and(is_late) {
+        if is_from_leader && self.exited_leader.is_some_and(is_late) {
             return;
         }
         self.last_heard.insert(message.from, self.now);
@@ -243,13 +243,13 @@ impl<M: StateMachine> Core<M> {
         self.timeouts.set(&mut self.raw.raft);
         self.raw.tick();
         self.proposals.expire(self.now);
-        let why = if self.leader() == 0 {
+        let reason = if self.leader() == 0 {
             Unavailable::NoLeader
         } else {
             Unavailable::Timeout
         };
-        let patience = self.config.heartbeat_ticks.saturating_mul(2) as u64;
-        self.reads.tick(self.now, patience, &why);
+        let timeout_ticks = self.config.heartbeat_ticks.saturating_mul(2) as u64;
+        self.reads.tick(self.now, timeout_ticks, &reason);
         self.tick_snapshots();
         self.refresh_members();
     }
@@ -278,10 +278,10 @@ impl<M: StateMachine> Core<M> {
         self.check_disk_space()
     }
 
-    /// Fails all pending proposals and reads with `why`.
-    pub fn fail(&mut self, why: &Unavailable) {
-        self.proposals.fail_all(why);
-        self.reads.fail_all(why);
+    /// Fails all pending proposals and reads with `reason`.
+    pub fn fail(&mut self, reason: &Unavailable) {
+        self.proposals.fail_all(reason);
+        self.reads.fail_all(reason);
     }
 
     /// Returns the group's status as this member sees it.

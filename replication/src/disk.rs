@@ -161,9 +161,9 @@ const ZEROS: &[u8] = &[0; 256 << 10];
 /// advance: other file systems would allocate new space for the data anyway.
 const IN_PLACE_FS_MAGICS: [u64; 2] = [0xef53, 0x5846_5342];
 
-fn write_zeros(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
+fn write_zeros(file: &fs::File, len: u64, should_stop: &AtomicBool) -> io::Result<()> {
     let mut at = 0;
-    while at < len && !is_over.load(Relaxed) {
+    while at < len && !should_stop.load(Relaxed) {
         let piece = usize::try_from(len - at).unwrap_or(usize::MAX);
         let piece = ZEROS.get(..piece).unwrap_or(ZEROS);
         file.write_all_at(piece, at)?;
@@ -176,11 +176,11 @@ fn write_zeros(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()
 impl RealFile {
     /// Stops the thread that writes zeros. The space that it did not reach is still usable, only slower to sync.
     fn stop_zero_filler(&self) -> io::Result<()> {
-        let Some(filling) = self.zero_filler.lock().take() else {
+        let Some(filler) = self.zero_filler.lock().take() else {
             return Ok(());
         };
-        filling.should_stop.store(true, Relaxed);
-        let filled = filling.thread.join();
+        filler.should_stop.store(true, Relaxed);
+        let filled = filler.thread.join();
         filled.map_err(|_| io::Error::other("the preallocation thread panicked"))?
     }
 }
@@ -220,14 +220,14 @@ impl File for RealFile {
         if !kind.is_ok_and(|kind| IN_PLACE_FS_MAGICS.contains(&kind)) {
             return;
         }
-        let (file, is_over) = (Arc::clone(&self.file), Arc::new(AtomicBool::new(false)));
-        let until = Arc::clone(&is_over);
+        let (file, should_stop) = (Arc::clone(&self.file), Arc::new(AtomicBool::new(false)));
+        let stop_flag = Arc::clone(&should_stop);
         let thread = std::thread::Builder::new().name("prefill".to_owned());
-        let thread = thread.spawn(move || write_zeros(&file, len, &until));
+        let thread = thread.spawn(move || write_zeros(&file, len, &stop_flag));
         // Ignore a failure to start the thread. Without the zeros, syncs are merely slower.
         *self.zero_filler.lock() = thread.ok().map(|thread| ZeroFiller {
             thread,
-            should_stop: is_over,
+            should_stop,
         });
     }
 

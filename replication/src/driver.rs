@@ -46,8 +46,8 @@ impl<M: StateMachine> Driver<M> {
         for message in &input.messages {
             core.receive(message);
         }
-        for (proposal, answer) in input.proposals {
-            core.enqueue_proposal(proposal, answer);
+        for (proposal, responder) in input.proposals {
+            core.enqueue_proposal(proposal, responder);
         }
         if let Some(successor) = input.transfer_target {
             core.hand_over(successor);
@@ -55,8 +55,8 @@ impl<M: StateMachine> Driver<M> {
         if let Some(peer) = input.exited_peer {
             core.gone(peer);
         }
-        for answer in input.reads {
-            core.read(answer);
+        for responder in input.reads {
+            core.read(responder);
         }
         self.advance_ticks();
         self.core.step()?;
@@ -97,26 +97,26 @@ pub(crate) fn run<M: StateMachine>(
         }
     };
     let core = &mut driver.core;
-    let why: Arc<str> = match &result {
+    let reason: Arc<str> = match &result {
         Ok(()) => STOPPED.into(),
         Err(fault) => fault.to_string().into(),
     };
-    let left = shared.inbox.close(why.clone());
-    let why = Unavailable::Stopped(why);
-    core.fail(&why);
-    reject_input(left, &why);
+    let unprocessed = shared.inbox.close(reason.clone());
+    let reason = Unavailable::Stopped(reason);
+    core.fail(&reason);
+    reject_input(unprocessed, &reason);
     // Skip the checkpoint after a fault, because it might make a corrupt state durable.
     let result = result.and_then(|()| core.checkpoint());
     shared.publish(core.status());
     result
 }
 
-fn reject_input<O>(input: Input<O>, why: &Unavailable) {
-    for (_, answer) in input.proposals {
+fn reject_input<O>(input: Input<O>, reason: &Unavailable) {
+    for (_, responder) in input.proposals {
         // The send fails only if the caller has stopped waiting, which is harmless.
-        let _ = answer.send(Err(why.clone()));
+        let _ = responder.send(Err(reason.clone()));
     }
-    for answer in input.reads {
-        let _ = answer.send(Err(why.clone()));
+    for responder in input.reads {
+        let _ = responder.send(Err(reason.clone()));
     }
 }

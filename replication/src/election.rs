@@ -21,13 +21,13 @@ impl ElectionTimeouts {
         }
     }
 
-    /// Makes this node campaign soon. `turn` is its position in the order of candidates, starting at 0.
-    pub(crate) fn campaign_soon(&mut self, raft: &mut Raft<Log>, turn: usize) {
+    /// Makes this node campaign soon. `rank` is its position in the order of candidates, starting at 0.
+    pub(crate) fn campaign_soon(&mut self, raft: &mut Raft<Log>, rank: usize) {
         /// Ticks allowed for each candidate's campaign.
-        const TURN: usize = 2;
+        const CAMPAIGN_TICKS: usize = 2;
         let base = raft.election_timeout();
         self.drawn_for = Some((raft.term, raft.state, raft.leader_id));
-        self.ticks = base.saturating_add(turn.saturating_mul(TURN));
+        self.ticks = base.saturating_add(rank.saturating_mul(CAMPAIGN_TICKS));
         raft.election_elapsed = raft.election_elapsed.max(base);
     }
 

@@ -53,7 +53,7 @@ impl<O> Shared<O> {
     }
 
     pub(crate) fn end(&self, result: Result<(), Fault>) {
-        let why = match &result {
+        let reason = match &result {
             Ok(()) => STOPPED.to_owned(),
             Err(fault) => {
                 tracing::error!(%fault, "the registry has stopped after a fault");
@@ -62,8 +62,8 @@ impl<O> Shared<O> {
         };
         self.standalone_applied.store(0, Ordering::Release);
         // Close the inbox here too, because after a panic the Raft loop has not done so.
-        self.inbox.close(why.as_str().into());
-        self.status.lock().stopped = Some(why);
+        self.inbox.close(reason.as_str().into());
+        self.status.lock().stopped = Some(reason);
         self.ended.send_replace(Some(result));
     }
 }
@@ -178,21 +178,21 @@ impl<O: Send + 'static> Handle<O> {
     }
 
     async fn submit(&self, proposal: Entry) -> Result<O, Unavailable> {
-        let (answer, answered) = oneshot::channel();
-        if self.0.shared.inbox.propose(proposal, answer)? {
+        let (sender, receiver) = oneshot::channel();
+        if self.0.shared.inbox.propose(proposal, sender)? {
             self.wake_soon();
         }
-        self.wait(answered).await
+        self.wait(receiver).await
     }
 
     /// Transfers leadership to `to`, or to the best candidate if that is `None`. This node must be the leader or be
-    /// `to`. Returns true if the leader changes within `patience`.
-    pub async fn hand_over(&self, to: Option<u64>, patience: Duration) -> bool {
+    /// `to`. Returns true if the leader changes within `timeout`.
+    pub async fn hand_over(&self, to: Option<u64>, timeout: Duration) -> bool {
         let mut leader = self.leader();
         let before = leader.borrow_and_update().raft_id;
         self.0.shared.inbox.transfer_leadership(to);
-        let other = |now: &Leader| now.raft_id != 0 && now.raft_id != before;
-        let changed = tokio::time::timeout(patience, leader.wait_for(other)).await;
+        let is_new = |now: &Leader| now.raft_id != 0 && now.raft_id != before;
+        let changed = tokio::time::timeout(timeout, leader.wait_for(is_new)).await;
         matches!(changed, Ok(Ok(_)))
     }
 
@@ -230,11 +230,11 @@ impl<O: Send + 'static> Handle<O> {
             tokio::task::consume_budget().await;
             return Ok(applied);
         }
-        let (answer, answered) = oneshot::channel();
-        if self.0.shared.inbox.read(answer)? {
+        let (sender, receiver) = oneshot::channel();
+        if self.0.shared.inbox.read(sender)? {
             self.wake_soon();
         }
-        self.wait(answered).await
+        self.wait(receiver).await
     }
 
     /// Wakes the Raft thread after the tasks that are currently runnable have queued their requests, so that it handles
@@ -252,10 +252,10 @@ impl<O: Send + 'static> Handle<O> {
     /// works while the disk stalls that thread.
     async fn wait<T>(
         &self,
-        answered: oneshot::Receiver<Result<T, Unavailable>>,
+        receiver: oneshot::Receiver<Result<T, Unavailable>>,
     ) -> Result<T, Unavailable> {
-        match tokio::time::timeout(self.0.timeout, answered).await {
-            Ok(Ok(answer)) => answer,
+        match tokio::time::timeout(self.0.timeout, receiver).await {
+            Ok(Ok(response)) => response,
             // The sender is dropped without a response only if the thread has panicked.
             Ok(Err(_)) => Err(Unavailable::Stopped("the Raft thread has ended".into())),
             Err(_) => Err(Unavailable::Timeout),

@@ -87,8 +87,8 @@ impl<O> Inbox<O> {
     /// Adds a request without waking the thread. Fails if the inbox is closed or full.
     fn put<T>(&self, put: impl FnOnce(&mut Input<O>) -> T) -> Result<T, Unavailable> {
         let mut state = self.state.lock();
-        if let Some(why) = &state.closed {
-            return Err(Unavailable::Stopped(why.clone()));
+        if let Some(reason) = &state.closed {
+            return Err(Unavailable::Stopped(reason.clone()));
         }
         if state.input.request_count().saturating_add(state.in_flight) >= self.capacity {
             return Err(Unavailable::Overloaded);
@@ -101,19 +101,19 @@ impl<O> Inbox<O> {
     pub(crate) fn propose(
         &self,
         proposal: Entry,
-        answer: Responder<O>,
+        responder: Responder<O>,
     ) -> Result<bool, Unavailable> {
         self.put(|input| {
-            input.proposals.push((proposal, answer));
+            input.proposals.push((proposal, responder));
             input.proposals.len() == 1
         })
     }
 
     /// Queues a read without waking the thread. Returns true if it is the only queued read, in which case the caller
     /// must wake the thread.
-    pub(crate) fn read(&self, answer: Responder<LogIndex>) -> Result<bool, Unavailable> {
+    pub(crate) fn read(&self, responder: Responder<LogIndex>) -> Result<bool, Unavailable> {
         self.put(|input| {
-            input.reads.push(answer);
+            input.reads.push(responder);
             input.reads.len() == 1
         })
     }
@@ -178,10 +178,10 @@ impl<O> Inbox<O> {
         self.state.lock().input.is_empty()
     }
 
-    /// Rejects all further requests with `why`, and returns the input that was still queued.
-    pub(crate) fn close(&self, why: Arc<str>) -> Input<O> {
+    /// Rejects all further requests with `reason`, and returns the input that was still queued.
+    pub(crate) fn close(&self, reason: Arc<str>) -> Input<O> {
         let mut state = self.state.lock();
-        state.closed = Some(why);
+        state.closed = Some(reason);
         mem::take(&mut state.input)
     }
 }

@@ -156,12 +156,12 @@ impl<O> Proposals<O> {
     /// Fails the proposals that are still pending although the log is applied up to `index`, which includes their
     /// position. Either another leader's entries replaced them, or a snapshot was installed, which may or may not
     /// include them.
-    pub(crate) fn fail_up_to(&mut self, index: u64, why: &Unavailable) {
+    pub(crate) fn fail_up_to(&mut self, index: u64, reason: &Unavailable) {
         while let Some(first) = self.tickets_by_index.first_entry()
             && *first.key() <= index
         {
             if let Some(waiting) = self.waiting.remove(&first.remove()) {
-                waiting.respond(Err(why.clone()));
+                waiting.respond(Err(reason.clone()));
             }
         }
     }
@@ -169,16 +169,16 @@ impl<O> Proposals<O> {
     /// Fails the proposals whose deadline has passed: with `NoLeader` if they were never passed to Raft, and otherwise
     /// with `Timeout`.
     pub(crate) fn expire(&mut self, now: u64) {
-        let first_held = self.queued.front().map_or(u64::MAX, |(ticket, _)| *ticket);
+        let first_queued = self.queued.front().map_or(u64::MAX, |(ticket, _)| *ticket);
         while let Some(first) = self.waiting.first_entry()
             && first.get().deadline <= now
         {
-            let why = if *first.key() < first_held {
+            let reason = if *first.key() < first_queued {
                 Unavailable::Timeout
             } else {
                 Unavailable::NoLeader
             };
-            first.remove().respond(Err(why));
+            first.remove().respond(Err(reason));
         }
         while let Some((ticket, _)) = self.queued.front()
             && !self.waiting.contains_key(ticket)
@@ -188,20 +188,20 @@ impl<O> Proposals<O> {
     }
 
     /// Fails the proposals not yet passed to Raft.
-    pub(crate) fn fail_queued(&mut self, why: &Unavailable) {
+    pub(crate) fn fail_queued(&mut self, reason: &Unavailable) {
         for (ticket, _) in self.queued.drain(..) {
             if let Some(waiting) = self.waiting.remove(&ticket) {
-                waiting.respond(Err(why.clone()));
+                waiting.respond(Err(reason.clone()));
             }
         }
     }
 
     /// Fails all pending proposals.
-    pub(crate) fn fail_all(&mut self, why: &Unavailable) {
+    pub(crate) fn fail_all(&mut self, reason: &Unavailable) {
         self.queued.clear();
         self.tickets_by_index.clear();
         while let Some((_, waiting)) = self.waiting.pop_first() {
-            waiting.respond(Err(why.clone()));
+            waiting.respond(Err(reason.clone()));
         }
     }
 }

@@ -44,9 +44,9 @@ impl Reads {
 
     pub(crate) fn len(&self) -> usize {
         let finished = self.awaiting_apply.iter();
-        let behind: usize = finished.map(|(_, readers)| readers.len()).sum();
+        let unapplied: usize = finished.map(|(_, readers)| readers.len()).sum();
         let round = self.round.as_ref().map_or(0, |round| round.readers.len());
-        self.waiting.len() + round + behind
+        self.waiting.len() + round + unapplied
     }
 
     /// Queues a read for the next round.
@@ -95,27 +95,27 @@ impl Reads {
         }
     }
 
-    /// Restarts a ReadIndex round that is at least `patience` ticks old, and fails the reads whose deadline has passed.
-    pub(crate) fn tick(&mut self, now: u64, patience: u64, why: &Unavailable) {
-        let is_stale = |round: &Round| now.saturating_sub(round.started_at) >= patience;
+    /// Restarts a ReadIndex round that is at least `max_age` ticks old, and fails the reads whose deadline has passed.
+    pub(crate) fn tick(&mut self, now: u64, max_age: u64, reason: &Unavailable) {
+        let is_stale = |round: &Round| now.saturating_sub(round.started_at) >= max_age;
         if self.round.as_ref().is_some_and(is_stale) {
             self.restart();
         }
         let is_late = |reader: &mut PendingRead| reader.deadline <= now;
         let finished = self.awaiting_apply.iter_mut();
-        let behind = finished.flat_map(|(_, readers)| readers.extract_if(.., is_late));
-        for reader in self.waiting.extract_if(.., is_late).chain(behind) {
-            reader.respond(Err(why.clone()));
+        let unapplied = finished.flat_map(|(_, readers)| readers.extract_if(.., is_late));
+        for reader in self.waiting.extract_if(.., is_late).chain(unapplied) {
+            reader.respond(Err(reason.clone()));
         }
     }
 
     /// Fails all pending reads.
-    pub(crate) fn fail_all(&mut self, why: &Unavailable) {
+    pub(crate) fn fail_all(&mut self, reason: &Unavailable) {
         self.restart();
         let finished = self.awaiting_apply.drain(..);
-        let behind = finished.flat_map(|(_, readers)| readers);
-        for reader in self.waiting.drain(..).chain(behind) {
-            reader.respond(Err(why.clone()));
+        let unapplied = finished.flat_map(|(_, readers)| readers);
+        for reader in self.waiting.drain(..).chain(unapplied) {
+            reader.respond(Err(reason.clone()));
         }
     }
 }

@@ -93,7 +93,7 @@ impl<M: StateMachine> Core<M> {
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         let index = snapshot.get_metadata().index;
         tracing::info!(raft.index = index, "installing a snapshot");
-        let received = self.received_snapshot.take().filter(|(of, _)| *of == index);
+        let received = self.received_snapshot.take().filter(|(at, _)| *at == index);
         let (_, data) =
             received.ok_or_else(|| Fault::new("installing a snapshot", "it has no data"))?;
         if !is_planted("the log does not know that a snapshot is being installed") {

@@ -67,7 +67,7 @@ async fn a_proposal_is_applied_and_read_back_after_a_restart() {
 struct GatedMachine {
     list: ListMachine,
     gate: Arc<Mutex<()>>,
-    breaks: Option<fn() -> Fault>,
+    make_fault: Option<fn() -> Fault>,
 }
 
 impl StateMachine for GatedMachine {
@@ -76,7 +76,7 @@ impl StateMachine for GatedMachine {
     fn apply(&mut self, entries: &[Committed]) -> Result<Vec<LogIndex>, Fault> {
         if entries.iter().any(|entry| !entry.command.is_empty()) {
             let _open = self.gate.blocking_lock();
-            if let Some(fault) = self.breaks {
+            if let Some(fault) = self.make_fault {
                 return Err(fault());
             }
         }
@@ -111,14 +111,14 @@ struct Gate {
     _directory: tempfile::TempDir,
 }
 
-fn gated(config: Config, breaks: Option<fn() -> Fault>) -> Gate {
+fn gated(config: Config, make_fault: Option<fn() -> Fault>) -> Gate {
     let directory = tempfile::tempdir().unwrap();
     let durable = Durable::default();
     let gate = Arc::new(Mutex::new(()));
     let machine = GatedMachine {
         list: ListMachine::open(&durable),
         gate: gate.clone(),
-        breaks,
+        make_fault,
     };
     Gate {
         group: start(config, test_dependencies(&directory), machine).unwrap(),
@@ -189,8 +189,8 @@ async fn a_call_gives_up_in_time_and_the_abandoned_command_is_still_applied() {
         _directory,
     } = gated(short, None);
     let closed = gate.try_lock_owned().unwrap();
-    let given_up = group.propose(Bytes::from_static(b"slow")).await;
-    assert!(matches!(given_up, Err(Unavailable::Timeout)));
+    let timed_out = group.propose(Bytes::from_static(b"slow")).await;
+    assert!(matches!(timed_out, Err(Unavailable::Timeout)));
     // The read does not wait for the stalled command, because that was never acknowledged.
     group.read_index().await.unwrap();
     drop(closed);

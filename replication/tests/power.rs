@@ -143,23 +143,23 @@ const ROUNDS: u64 = 30;
 
 /// Runs the script with a power failure at operation `cut`. Returns false if the script ends before that operation.
 fn scripted(seed: u64, cut: u64) -> bool {
-    let mut bench = Fixture::new(seed);
-    bench.disk.cut_at(cut);
-    let survived = match bench.open() {
-        Ok(mut core) => bench.rounds(&mut core, ROUNDS),
+    let mut fixture = Fixture::new(seed);
+    fixture.disk.cut_at(cut);
+    let survived = match fixture.open() {
+        Ok(mut core) => fixture.rounds(&mut core, ROUNDS),
         Err(error) => {
-            assert!(bench.disk.is_off(), "{error}");
+            assert!(fixture.disk.is_off(), "{error}");
             false
         }
     };
     if survived {
         return false;
     }
-    let mut core = bench.recover();
-    while !bench.rounds(&mut core, 3) {
-        core = bench.recover();
+    let mut core = fixture.recover();
+    while !fixture.rounds(&mut core, 3) {
+        core = fixture.recover();
     }
-    bench.check(core.machine().commands());
+    fixture.check(core.machine().commands());
     true
 }
 
@@ -183,20 +183,20 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
     for _ in 0..crash_points(300) / 10 {
         let seed = seeds.next_u64() >> 16;
         println!("GLIMPSE_SEED={seed}");
-        let mut bench = Fixture::new(seed);
-        let mut core = bench.open().unwrap();
+        let mut fixture = Fixture::new(seed);
+        let mut core = fixture.open().unwrap();
         for _ in 0..10 {
-            let soon = bench.disk.operations() + bench.random.below(60);
-            bench.disk.cut_at(soon);
-            while bench.rounds(&mut core, 1) {}
-            core = bench.recover();
+            let soon = fixture.disk.operations() + fixture.random.below(60);
+            fixture.disk.cut_at(soon);
+            while fixture.rounds(&mut core, 1) {}
+            core = fixture.recover();
         }
-        assert!(bench.acknowledged.len() > 10);
+        assert!(fixture.acknowledged.len() > 10);
         // The log stays short, because checkpointed entries are removed.
-        while !bench.rounds(&mut core, 60) {
-            core = bench.recover();
+        while !fixture.rounds(&mut core, 60) {
+            core = fixture.recover();
         }
-        let left: usize = bench.disk.image().values().map(Vec::len).sum();
+        let left: usize = fixture.disk.image().values().map(Vec::len).sum();
         assert!(left < 60_000, "{left} bytes of log are left");
     }
 }
@@ -205,24 +205,26 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
 fn after_a_failed_write_or_fsync_nothing_more_is_acknowledged() {
     let mut failed = 0;
     for at in 0..150 {
-        let mut bench = Fixture::new(5);
-        bench.disk.fail_at(at);
-        let Ok(mut core) = bench.open() else { continue };
+        let mut fixture = Fixture::new(5);
+        fixture.disk.fail_at(at);
+        let Ok(mut core) = fixture.open() else {
+            continue;
+        };
         for _ in 0..ROUNDS {
-            if bench.round(&mut core).is_ok() {
+            if fixture.round(&mut core).is_ok() {
                 continue;
             }
             failed += 1;
-            let acknowledged = bench.acknowledged.len();
+            let acknowledged = fixture.acknowledged.len();
             // Later proposals are rejected too, although the disk works again.
-            assert!(bench.round(&mut core).is_err());
-            assert_eq!(bench.acknowledged.len(), acknowledged);
+            assert!(fixture.round(&mut core).is_err());
+            assert_eq!(fixture.acknowledged.len(), acknowledged);
             break;
         }
         drop(core);
-        bench.disk.power_cut(&mut bench.random);
-        let core = bench.open().unwrap();
-        bench.check(core.machine().commands());
+        fixture.disk.power_cut(&mut fixture.random);
+        let core = fixture.open().unwrap();
+        fixture.check(core.machine().commands());
     }
     assert!(failed > 50);
 }

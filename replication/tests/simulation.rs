@@ -26,7 +26,7 @@ enum CommandStatus {
 
 struct Client {
     cluster: Cluster<ListMachine>,
-    fates: Vec<CommandStatus>,
+    statuses: Vec<CommandStatus>,
     proposals: Vec<(usize, ResponseReceiver<LogIndex>)>,
     /// Pending reads, each with the highest index acknowledged before it began.
     reads: Vec<(LogIndex, ResponseReceiver<LogIndex>)>,
@@ -55,7 +55,7 @@ impl Client {
         let open = move |id| ListMachine::open(durables.borrow_mut().entry(id).or_default());
         Self {
             cluster: Cluster::new(seed, size, small_config, open).unwrap(),
-            fates: Vec::new(),
+            statuses: Vec::new(),
             proposals: Vec::new(),
             reads: Vec::new(),
             acknowledged: 0,
@@ -126,10 +126,10 @@ impl Client {
     }
 
     fn propose(&mut self, id: u64) {
-        let number = self.fates.len();
+        let number = self.statuses.len();
         let command = format!("{number}:").repeat(1 + number % 50);
         if let Some(answered) = self.cluster.propose(id, Bytes::from(command)) {
-            self.fates.push(CommandStatus::Waiting);
+            self.statuses.push(CommandStatus::Waiting);
             self.proposals.push((number, answered));
         }
     }
@@ -150,10 +150,10 @@ impl Client {
                 assert!(member.fault.is_none(), "node {id}: {:?}", member.fault);
             }
         }
-        let fates = &mut self.fates;
+        let statuses = &mut self.statuses;
         let acknowledged = &mut self.acknowledged;
         self.proposals.retain_mut(|(number, answered)| {
-            fates[*number] = match answered.try_recv() {
+            statuses[*number] = match answered.try_recv() {
                 Ok(Ok(index)) => {
                     *acknowledged = (*acknowledged).max(index);
                     CommandStatus::Acknowledged(index)
@@ -247,19 +247,20 @@ impl Client {
             self.promote_all();
         }
         let size = self.cluster.members.len() as u64;
-        let mut patience = 3000;
+        let mut steps_left = 3000;
         while !self.nodes_agree() || !self.proposals.is_empty() || !self.reads.is_empty() {
             self.step();
-            patience -= 1;
-            assert!(patience > 0, "the cluster does not heal");
+            steps_left -= 1;
+            assert!(steps_left > 0, "the cluster does not heal");
         }
         let id = 1 + self.cluster.random.below(size);
         self.propose(id);
-        let last = self.fates.len() - 1;
-        while !matches!(self.fates[last], CommandStatus::Acknowledged(_)) || !self.nodes_agree() {
+        let last = self.statuses.len() - 1;
+        while !matches!(self.statuses[last], CommandStatus::Acknowledged(_)) || !self.nodes_agree()
+        {
             self.step();
-            patience -= 1;
-            assert!(patience > 0, "the cluster takes no proposals");
+            steps_left -= 1;
+            assert!(steps_left > 0, "the cluster takes no proposals");
         }
         let commands = self.cluster.core(1).unwrap().machine().commands().to_vec();
         for id in 1..=size {
@@ -293,8 +294,8 @@ impl Client {
             );
             assert_eq!(found.insert(number, *index), None, "command {number} twice");
         }
-        for (number, fate) in self.fates.iter().enumerate() {
-            match fate {
+        for (number, status) in self.statuses.iter().enumerate() {
+            match status {
                 CommandStatus::Acknowledged(index) => {
                     assert_eq!(found.get(&number), Some(index), "command {number} was lost");
                 }
@@ -320,9 +321,9 @@ fn keeps_what_it_acknowledged(size: u64) {
     let (mut acknowledged, mut reads) = (0, 0);
     for _ in 0..crash_points(300) / 30 {
         let client = run(seeds.next_u64() >> 16, size, 500);
-        let fates = client.fates.iter();
-        acknowledged += fates
-            .filter(|fate| matches!(fate, CommandStatus::Acknowledged(_)))
+        let statuses = client.statuses.iter();
+        acknowledged += statuses
+            .filter(|status| matches!(status, CommandStatus::Acknowledged(_)))
             .count();
         reads += client.reads_answered;
     }
@@ -353,9 +354,9 @@ fn members_that_come_and_go_lose_nothing_that_was_acknowledged() {
         client.cluster.add(5).unwrap();
         client.run(700);
         client.settle();
-        let fates = client.fates.iter();
-        acknowledged += fates
-            .filter(|fate| matches!(fate, CommandStatus::Acknowledged(_)))
+        let statuses = client.statuses.iter();
+        acknowledged += statuses
+            .filter(|status| matches!(status, CommandStatus::Acknowledged(_)))
             .count();
     }
     assert!(acknowledged > 200, "{acknowledged} commands");
@@ -406,7 +407,7 @@ fn a_leader_whose_process_has_ended_is_followed_at_once() {
 fn the_same_seed_gives_the_same_run() {
     let seed = seed();
     let (first, second) = (run(seed, 3, 300), run(seed, 3, 300));
-    assert_eq!(first.fates, second.fates);
+    assert_eq!(first.statuses, second.statuses);
 }
 
 #[test]
@@ -416,10 +417,10 @@ fn a_follower_that_is_too_far_behind_is_given_a_snapshot() {
         client.step();
     }
     let leader = client.cluster.leader().unwrap();
-    let behind = 1 + leader % 3;
-    client.cluster.isolate(behind);
+    let lagging = 1 + leader % 3;
+    client.cluster.isolate(lagging);
     let first = client.cluster.core(leader).unwrap().status().first;
-    let held = client.cluster.core(behind).unwrap().status().committed;
+    let held = client.cluster.core(lagging).unwrap().status().committed;
     for _ in 0..300 {
         client.propose(leader);
         client.step();
@@ -429,7 +430,7 @@ fn a_follower_that_is_too_far_behind_is_given_a_snapshot() {
     client.settle();
     assert!(
         client
-            .fates
+            .statuses
             .iter()
             .all(|fate| matches!(fate, CommandStatus::Acknowledged(_)))
     );
@@ -453,8 +454,11 @@ fn a_leader_cut_off_acknowledges_nothing_and_the_others_go_on() {
     for _ in 0..50 {
         client.step();
     }
-    assert!(!matches!(client.fates[0], CommandStatus::Acknowledged(_)));
+    assert!(!matches!(
+        client.statuses[0],
+        CommandStatus::Acknowledged(_)
+    ));
     assert_eq!(client.reads_answered, 0);
-    assert!(matches!(client.fates[1], CommandStatus::Acknowledged(_)));
+    assert!(matches!(client.statuses[1], CommandStatus::Acknowledged(_)));
     client.settle();
 }

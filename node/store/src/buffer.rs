@@ -86,10 +86,10 @@ impl Block {
 
     /// Moves as many bytes as fit from the front of `data` into the block.
     pub(crate) fn fill(&mut self, data: &mut Bytes) {
-        let room = self.room();
-        let taken = room.len().min(data.len());
-        let (room, _) = room.split_at_mut(taken);
-        data.copy_to_slice(room);
+        let unfilled = self.room();
+        let taken = unfilled.len().min(data.len());
+        let (unfilled, _) = unfilled.split_at_mut(taken);
+        data.copy_to_slice(unfilled);
         self.len += taken;
     }
 }

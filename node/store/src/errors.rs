@@ -70,8 +70,8 @@ impl<T> NotFoundExt<T> for Result<T> {
 
 impl StoreError {
     /// Creates a [`StoreError::Unavailable`] with the given reason.
-    pub fn unavailable(why: impl ToString) -> Self {
-        Self::Unavailable(why.to_string())
+    pub fn unavailable(reason: impl ToString) -> Self {
+        Self::Unavailable(reason.to_string())
     }
 
     /// Creates the error for a store that did not respond within `time`.

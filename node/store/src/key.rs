@@ -28,8 +28,8 @@ pub(crate) fn validate_key(key: &str) -> Result<&str> {
 /// Returns true if `name` identifies a single item on a server and cannot be interpreted as a path or a command
 /// (OSSA-2014-012).
 pub(crate) fn is_name(name: &str) -> bool {
-    let odd = |c: char| c.is_control() || "/\\@;`?#".contains(c);
-    !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(odd)
+    let is_forbidden = |c: char| c.is_control() || "/\\@;`?#".contains(c);
+    !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(is_forbidden)
 }
 
 /// Percent-decodes a URL segment. Returns `None` if the result is not a valid name.

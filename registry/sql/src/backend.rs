@@ -55,17 +55,17 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Updates the database's health from the result of a read (`of_reads`) or a write, and passes the result through.
+    /// Updates the database's health from the result of a read (`is_read`) or a write, and passes the result through.
     /// The outer error is fatal for the node.
     pub(crate) fn record_health<T>(
         &self,
         result: Result<T>,
-        of_reads: bool,
+        is_read: bool,
     ) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
                 self.mark_healthy();
-                if !of_reads {
+                if !is_read {
                     self.last_logged.lock().clear();
                 }
                 return Ok(result);
@@ -74,18 +74,18 @@ impl Shared {
             Err(error @ Error::Forgotten) => {
                 return Err(Fault::new("following the database", error));
             }
-            Err(error) if error.is_caused_by_values() && !of_reads => return Ok(result),
+            Err(error) if error.is_caused_by_values() && !is_read => return Ok(result),
             Err(error) => error,
         };
         let cause = error.to_string();
         // If only writes fail, the node stays ready, because it can still serve reads.
-        let is_wrong = matches!(error, Error::WentBack { .. } | Error::Schema(_));
-        if of_reads || is_wrong {
+        let is_invalid = matches!(error, Error::WentBack { .. } | Error::Schema(_));
+        if is_read || is_invalid {
             let mut reason = self.unavailable_reason.lock();
             if reason.replace(cause.as_str().into()).is_none() {
                 *self.last_outage_start.lock() = Some(Instant::now());
             }
-            self.is_invalid.fetch_or(is_wrong, Ordering::Relaxed);
+            self.is_invalid.fetch_or(is_invalid, Ordering::Relaxed);
         }
         if std::mem::replace(&mut *self.last_logged.lock(), cause.clone()) != cause {
             tracing::error!(cause, "the database is unavailable");
@@ -175,11 +175,16 @@ pub fn open(
     let reader = is_open
         .recv()
         .map_err(|cause| Fault::new("opening the database", cause))??;
-    let home = SqlBackend {
+    let backend = SqlBackend {
         shared,
         reader: reader.clone(),
     };
-    Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
+    Ok(Registry::at_home(
+        Arc::new(backend),
+        reader,
+        registry,
+        clock,
+    ))
 }
 
 /// How fast a mirror writes its checkpoints.
@@ -235,23 +240,23 @@ struct SqlBackend {
 }
 
 impl SqlBackend {
-    /// Queues a request and waits for its response. `question` builds the request from its deadline and the response
+    /// Queues a request and waits for its response. `build` builds the request from its deadline and the response
     /// channel.
     async fn send_request<Q, A>(
         &self,
         queue: &mpsc::Sender<Q>,
-        question: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
+        build: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
     ) -> Result<A, Unavailable> {
-        let (timeout, (answer, answered)) = (self.shared.limits.timeout, oneshot::channel());
+        let (timeout, (sender, response)) = (self.shared.limits.timeout, oneshot::channel());
         let stopped = || Unavailable::Stopped("the database is closed".into());
         // Give the request three quarters of the timeout, so that the caller gets the database's error, not a timeout.
-        match queue.try_send(question(Instant::now() + timeout * 3 / 4, answer)) {
+        match queue.try_send(build(Instant::now() + timeout * 3 / 4, sender)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return Err(Unavailable::Overloaded),
             Err(TrySendError::Closed(_)) => return Err(stopped()),
         }
-        let answered = tokio::time::timeout(timeout, answered).await;
-        answered
+        let response = tokio::time::timeout(timeout, response).await;
+        response
             .map_err(|_| Unavailable::Timeout)?
             .map_err(|_| stopped())
     }
@@ -304,10 +309,10 @@ impl glimpse_registry::home::Home for SqlBackend {
     /// leader.
     fn status(&self) -> Status {
         let (shared, view) = (&self.shared, self.reader.view());
-        let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
-        let mut members: Vec<u64> = known.live().map(|node| node.raft_id).collect();
-        if known.nodes.iter().all(|node| node.raft_id != own) {
-            members.push(own);
+        let (own_id, cluster) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
+        let mut members: Vec<u64> = cluster.live().map(|node| node.raft_id).collect();
+        if cluster.nodes.iter().all(|node| node.raft_id != own_id) {
+            members.push(own_id);
         }
         let peer = |raft_id| Peer {
             raft_id,
@@ -318,7 +323,7 @@ impl glimpse_registry::home::Home for SqlBackend {
         let waiting = |free| shared.limits.queue - free;
         let ended = shared.ended.borrow().clone();
         Status {
-            leader: own,
+            leader: own_id,
             leads: true,
             members: members.into_iter().map(peer).collect(),
             committed: view.applied_index(),
@@ -326,8 +331,8 @@ impl glimpse_registry::home::Home for SqlBackend {
             durable: shared.durable.load(Ordering::Relaxed),
             waiting: waiting(shared.requests.capacity()) + waiting(shared.reads.capacity()),
             away: shared.unavailable_reason.lock().clone(),
-            stopped: ended.map(|it| {
-                it.map_or_else(
+            stopped: ended.map(|result| {
+                result.map_or_else(
                     |fault| fault.to_string(),
                     |()| "a shutdown was requested".to_owned(),
                 )

@@ -84,17 +84,19 @@ impl Session {
     }
 
     async fn check_once(&mut self) -> Result<CheckReport> {
-        let (one, other) = (self.start_snapshot().await?, self.start_snapshot().await?);
-        let recorded = other.view.notes_under(FLAW, MAX_FINDINGS)?;
+        let (first, second) = (self.start_snapshot().await?, self.start_snapshot().await?);
+        let recorded = second.view.notes_under(FLAW, MAX_FINDINGS)?;
         let flaws = Mutex::new(BTreeMap::from_iter(recorded));
         let [lower, upper] = IdRange::HALVES;
         let scan = RowScan::new(&self.config, self.page_size, self.now());
-        let (mut checked, more) = tokio::try_join!(
-            one.check(&scan, &lower, &flaws),
-            other.check(&scan, &upper, &flaws),
+        let (mut checked, second_report) = tokio::try_join!(
+            first.check(&scan, &lower, &flaws),
+            second.check(&scan, &upper, &flaws),
         )?;
-        checked.stale_records.extend(more.stale_records);
-        checked.inconsistencies.extend(more.inconsistencies);
+        checked.stale_records.extend(second_report.stale_records);
+        checked
+            .inconsistencies
+            .extend(second_report.inconsistencies);
         let flaws = flaws.into_inner().into_iter();
         (checked.inconsistencies)
             .extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
@@ -122,11 +124,11 @@ impl CheckSnapshot {
     async fn check(
         mut self,
         scan: &RowScan<'_>,
-        share: &IdRange,
+        range: &IdRange,
         flaws: &InconsistenciesByName,
     ) -> Result<CheckReport> {
-        let mut behind = Vec::new();
-        let found = |change: RecordChange| {
+        let mut stale = Vec::new();
+        let on_change = |change: RecordChange| {
             let (kind, subject) = match &change.key {
                 Key::Image(id) => (IMAGE, id.to_string()),
                 Key::Task(id) => (TASK, id.to_string()),
@@ -135,17 +137,17 @@ impl CheckSnapshot {
                     return change.track_inconsistency(&mut flaws.lock());
                 }
             };
-            if !self.pending.contains(&(kind.to_owned(), subject)) && behind.len() < MAX_FINDINGS {
+            if !self.pending.contains(&(kind.to_owned(), subject)) && stale.len() < MAX_FINDINGS {
                 let wrong = "its rows were changed without firing the triggers: run `glimpse registry migrate --again`";
-                behind.push(Finding::new(change.subject(), wrong));
+                stale.push(Finding::new(change.subject(), wrong));
             }
         };
-        scan.scan_range(share, &mut self.db, &self.view, found)
+        scan.scan_range(range, &mut self.db, &self.view, on_change)
             .await?;
-        let flaws = orphans(&mut self.db, share).await?;
+        let flaws = orphans(&mut self.db, range).await?;
         self.db.close().await;
         Ok(CheckReport {
-            stale_records: behind,
+            stale_records: stale,
             inconsistencies: flaws,
         })
     }

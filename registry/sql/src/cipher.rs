@@ -25,15 +25,15 @@ pub struct Cipher {
 /// Encrypts or decrypts whole blocks in place. The arguments are the key, the IV and the blocks.
 type CipherFn = fn(&[u8], &[u8], &mut [u8]) -> Option<()>;
 
-fn encrypt<C: BlockCipherEncrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]) -> Option<()> {
-    let (mode, length) = (cbc::Encryptor::<C>::new_from_slices(key, iv), it.len());
-    let done = mode.ok()?.encrypt_padded::<NoPadding>(it, length);
-    done.ok().map(drop)
+fn encrypt<C: BlockCipherEncrypt + KeyInit>(key: &[u8], iv: &[u8], data: &mut [u8]) -> Option<()> {
+    let (mode, length) = (cbc::Encryptor::<C>::new_from_slices(key, iv), data.len());
+    let result = mode.ok()?.encrypt_padded::<NoPadding>(data, length);
+    result.ok().map(drop)
 }
 
-fn decrypt<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]) -> Option<()> {
+fn decrypt<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], data: &mut [u8]) -> Option<()> {
     let mode = cbc::Decryptor::<C>::new_from_slices(key, iv);
-    mode.ok()?.decrypt_padded::<NoPadding>(it).ok().map(drop)
+    mode.ok()?.decrypt_padded::<NoPadding>(data).ok().map(drop)
 }
 
 impl Cipher {
@@ -62,8 +62,8 @@ impl Cipher {
     pub(crate) fn encrypt_bytes(&self, plain: &[u8]) -> Vec<u8> {
         let iv: [u8; BLOCK] = rand::random();
         let mut blocks = [plain, &[0]].concat();
-        let whole = blocks.len().next_multiple_of(BLOCK);
-        blocks.resize_with(whole, || rand::random_range(1..=u8::MAX));
+        let padded_len = blocks.len().next_multiple_of(BLOCK);
+        blocks.resize_with(padded_len, || rand::random_range(1..=u8::MAX));
         if (self.encrypt)(&self.key, &iv, &mut blocks).is_none() {
             // This cannot happen, because key and blocks have valid lengths. If it does, no plaintext must leak.
             blocks.clear();
@@ -71,9 +71,9 @@ impl Cipher {
         [&iv, blocks.as_slice()].concat()
     }
 
-    /// Decrypts `sealed`. With the wrong key, returns `None` or garbage.
-    pub(crate) fn decrypt_bytes(&self, sealed: &[u8]) -> Option<Vec<u8>> {
-        let (iv, blocks) = sealed.split_at_checked(BLOCK)?;
+    /// Decrypts `encrypted`. With the wrong key, returns `None` or garbage.
+    pub(crate) fn decrypt_bytes(&self, encrypted: &[u8]) -> Option<Vec<u8>> {
+        let (iv, blocks) = encrypted.split_at_checked(BLOCK)?;
         let mut blocks = blocks.to_vec();
         (self.decrypt)(&self.key, iv, &mut blocks)?;
         blocks.truncate(blocks.iter().rposition(|byte| *byte == 0)?);

@@ -78,34 +78,34 @@ impl<'c> RowScan<'c> {
         }
     }
 
-    /// Calls `found` for each record of `view` in the ID range `share` that differs from Glance's rows. `db` must
+    /// Calls `on_change` for each record of `view` in `range` that differs from Glance's rows. `db` must
     /// already be in a snapshot transaction.
     pub(crate) async fn scan_range(
         &self,
-        share: &IdRange,
+        range: &IdRange,
         db: &mut Connection,
         view: &View,
-        mut found: impl FnMut(RecordChange),
+        mut on_change: impl FnMut(RecordChange),
     ) -> Result<()> {
         let (config, now, seen) = (self.config, self.now, &self.seen);
-        let mut trial = BackgroundWork::spawn(|| Ok(Vec::new()));
-        let mut look = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
+        let mut dry_run = BackgroundWork::spawn(|| Ok(Vec::new()));
+        let mut compare_rows = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
             let (rows, view) = (LoadedRows::load(db, subjects, false).await?, view.clone());
             let next = BackgroundWork::spawn(move || dry_run_changes(&rows, &view, now));
-            let changes = std::mem::replace(&mut trial, next).join().await?;
-            changes.into_iter().for_each(&mut found);
+            let changes = std::mem::replace(&mut dry_run, next).join().await?;
+            changes.into_iter().for_each(&mut on_change);
             Ok(())
         };
-        if share.is_first() {
-            look(db, Subjects::from_ids(METADEFS, &[String::new()])).await?;
+        if range.is_first() {
+            compare_rows(db, Subjects::from_ids(METADEFS, &[String::new()])).await?;
         }
-        let mut walk = IdScan::new(ScanOrder::ById(share.clone()), self.page_size);
+        let mut scan = IdScan::new(ScanOrder::ById(range.clone()), self.page_size);
         let (mut keys, mut is_last) = (view.keys().peekable(), false);
         while !is_last {
-            let (page, mut compared) = (walk.next(db).await?, BTreeSet::new());
+            let (page, mut compared) = (scan.next(db).await?, BTreeSet::new());
             is_last = page.is_none();
             if let Some((kind, ids)) = page {
-                look(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
+                compare_rows(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
                 compared.extend(ids.iter().filter_map(|id| lowercase_key(kind, id)));
                 let more = ids.len() as u64;
                 let total = seen.fetch_add(more, Relaxed) + more;
@@ -123,10 +123,10 @@ impl<'c> RowScan<'c> {
                     match key? {
                         key if compared.contains(&key) => {}
                         Key::Image(id) => {
-                            images.extend(share.contains(&id.0).then(|| id.to_string()))
+                            images.extend(range.contains(&id.0).then(|| id.to_string()))
                         }
                         Key::Task(id) => {
-                            tasks.extend(share.contains(&id.0).then(|| id.to_string()))
+                            tasks.extend(range.contains(&id.0).then(|| id.to_string()))
                         }
                         Key::Delete(_)
                         | Key::ResourceType(_)
@@ -138,14 +138,14 @@ impl<'c> RowScan<'c> {
                 for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
                     let ids = without_rows(db, table, ids).await?;
                     if !ids.is_empty() {
-                        look(db, Subjects::from_ids(kind, &ids)).await?;
+                        compare_rows(db, Subjects::from_ids(kind, &ids)).await?;
                     }
                 }
-                // Keys outside `share` need no query, and the scan of another range may be running on this thread.
+                // Keys outside `range` need no query, and the scan of another range may be running on this thread.
                 tokio::task::yield_now().await;
             }
         }
-        trial.join().await?.into_iter().for_each(found);
+        dry_run.join().await?.into_iter().for_each(on_change);
         Ok(())
     }
 }
@@ -195,11 +195,11 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     let (mut db, is_migrated) = snapshot(config).await?;
     let mut order = ScanOrder::OldestFirst;
     if is_migrated {
-        let (mut place, mut more) = ((0, String::new()), true);
-        while more {
+        let (mut cursor, mut has_more) = ((0, String::new()), true);
+        while has_more {
             let mut draft = mirror.draft()?;
-            more = ledger::read_page(&mut db, &mut draft, &mut place, config.page).await?;
-            if !more {
+            has_more = ledger::read_page(&mut db, &mut draft, &mut cursor, config.page).await?;
+            if !has_more {
                 draft.reach(ledger::head(&mut db, false).await?.mark)?;
             }
             mirror.publish(draft)?;
@@ -207,7 +207,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         }
         order = ScanOrder::WithRecords;
     }
-    let mut walk = IdScan::new(order, config.page);
+    let mut scan = IdScan::new(order, config.page);
     let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
@@ -216,7 +216,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         mirror.publish(draft)?;
         seen += ids.len() as u64;
         (config.progress)("images and tasks checked", seen);
-        page = walk.next(&mut db).await?;
+        page = scan.next(&mut db).await?;
     }
     let mut draft = mirror.draft()?;
     for (key, note) in cache_changes(&mirror.view(), &cache::load(&mut db).await?)? {
@@ -236,13 +236,13 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
 
 /// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
 /// enforced.
-pub(crate) async fn orphans(db: &mut Connection, share: &IdRange) -> Result<Vec<Finding>> {
+pub(crate) async fn orphans(db: &mut Connection, range: &IdRange) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let children = GLANCE_TABLES
         .iter()
         .filter(|it| it.inbox_subject == Some((IMAGE, Some("image_id"))));
     for table in children.map(|table| table.name) {
-        for part in share.split() {
+        for part in range.split() {
             let sql = format!(
                 "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL AND {} LIMIT {}",
                 part.sql_condition("image_id"),
@@ -292,12 +292,12 @@ pub async fn compare(
     let (mut db, _) = snapshot(config).await?;
     let mut findings = Vec::new();
     let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?);
-    let found = |change: RecordChange| {
+    let on_change = |change: RecordChange| {
         change.report_difference(names, &mut findings);
         change.track_inconsistency(&mut flaws);
     };
     RowScan::new(config, config.page, now)
-        .scan_range(&IdRange::ALL, &mut db, view, found)
+        .scan_range(&IdRange::ALL, &mut db, view, on_change)
         .await?;
     // An inconsistent row is always a difference, because no registry can represent it exactly.
     for (row, wrong) in flaws {
@@ -311,9 +311,14 @@ pub async fn compare(
     // for things of which a registry keeps nothing after a delete.
     let mut page = soft_deleted::page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
-        let room = MAX_FINDINGS.saturating_sub(findings.len());
-        let lacks = missing_rows(&mut db, &page).await?;
-        findings.extend(lacks.iter().take(room).map(|it| it.finding(names[1])));
+        let remaining = MAX_FINDINGS.saturating_sub(findings.len());
+        let missing = missing_rows(&mut db, &page).await?;
+        findings.extend(
+            missing
+                .iter()
+                .take(remaining)
+                .map(|it| it.finding(names[1])),
+        );
         page = soft_deleted::page(view, Some(last), config.page)?;
     }
     db.close().await;
@@ -324,10 +329,10 @@ pub async fn compare(
 pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Finding>, Fault> {
     let mut findings = Vec::new();
     let all = one.keys().map(|key| (key, true));
-    for (key, is_of_one) in all.chain(other.keys().map(|key| (key, false))) {
+    for (key, is_from_first) in all.chain(other.keys().map(|key| (key, false))) {
         let key = key?;
         let (before, after) = (one.record_of(&key)?, other.record_of(&key)?);
-        if before != after && (is_of_one || before.is_none()) {
+        if before != after && (is_from_first || before.is_none()) {
             RecordChange { key, before, after }.report_difference(names, &mut findings);
         }
     }
@@ -382,15 +387,15 @@ impl RecordChange {
 /// Returns the names of the fields in which two image records differ.
 fn differing_fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
     let mut fields = Vec::new();
-    macro_rules! look {
+    macro_rules! compare_fields {
         ($a:expr, $b:expr; $($field:ident)*) => {
             $(fields.extend(($a.$field != $b.$field).then_some(stringify!($field)));)*
         };
     }
-    look!(a, b; deleted_at upload members);
+    compare_fields!(a, b; deleted_at upload members);
     if let Some((a, b)) = Option::<&Image>::zip(a.image.as_ref(), b.image.as_ref()) {
-        look!(a, b; status size virtual_size checksum os_hash_algo os_hash_value created_at updated_at locations import);
-        look!(a.attributes, b.attributes;
+        compare_fields!(a, b; status size virtual_size checksum os_hash_algo os_hash_value created_at updated_at locations import);
+        compare_fields!(a.attributes, b.attributes;
             name visibility protected os_hidden owner disk_format container_format min_disk min_ram tags properties);
     }
     fields.extend(fields.is_empty().then_some("version or manifest"));

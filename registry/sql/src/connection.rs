@@ -40,7 +40,7 @@ enum RawConnection {
 }
 
 /// Runs the same code on either kind of connection. This is a macro because the two have no common type.
-macro_rules! on {
+macro_rules! with_raw {
     ($open:expr, $it:ident => $work:expr) => {
         match $open {
             RawConnection::Sqlite($it) => $work,
@@ -270,10 +270,10 @@ impl Connection {
             return self.execute_script("COMMIT").await;
         }
         let sql = format!("RELEASE {ROLLBACK_GUARD_SAVEPOINT}; COMMIT");
-        let done = self.execute_script(&sql).await;
+        let result = self.execute_script(&sql).await;
         // Reset the session in a separate statement, so that a failure here does not look like a failed commit.
         self.roll_back().await;
-        done
+        result
     }
 
     /// Rolls the transaction back. If that fails, drops the connection, which has the same effect.
@@ -296,12 +296,12 @@ impl Connection {
         }
     }
 
-    /// Makes the server close and reopen the table of the trigger named in its error message `said`, or every table
+    /// Makes the server close and reopen the table of the trigger named in `message`, or every table
     /// with a trigger if the message names none. Returns the names of those tables.
-    async fn reread_triggers(&mut self, said: &str) -> Result<Vec<String>> {
+    async fn reread_triggers(&mut self, message: &str) -> Result<Vec<String>> {
         let sql = "SELECT DISTINCT event_object_table FROM information_schema.triggers \
                    WHERE trigger_schema = DATABASE() AND ? IN ('', trigger_name)";
-        let name = (said.strip_prefix("Trigger '")).and_then(|rest| rest.split('\'').next());
+        let name = (message.strip_prefix("Trigger '")).and_then(|rest| rest.split('\'').next());
         let values = cells![name.unwrap_or_default()];
         let tables = self.query_texts(sql, &values).await?;
         for table in &tables {
@@ -316,7 +316,7 @@ impl Connection {
     /// Closes the connection cleanly, so that SQLite leaves a single self-contained file.
     pub(crate) async fn close(&mut self) {
         if let Some(open) = self.open.take() {
-            let closing = async { on!(open, it => sqlx::Connection::close(it).await) };
+            let closing = async { with_raw!(open, it => sqlx::Connection::close(it).await) };
             drop(with_timeout(self.timeout, closing).await);
         }
     }
@@ -325,32 +325,33 @@ impl Connection {
     pub(crate) async fn execute_script(&mut self, sql: &str) -> Result<()> {
         let (timeout, open) = (self.timeout, self.checked_connection(sql, &[])?);
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
-        let done = async { on!(open, it => script.execute(it).await.map(drop)) };
-        let done = with_timeout(timeout, done).await;
-        self.handle_result(done)
+        let result = async { with_raw!(open, it => script.execute(it).await.map(drop)) };
+        let result = with_timeout(timeout, result).await;
+        self.handle_result(result)
     }
 
     /// Runs a statement and returns the number of rows it matched.
     pub(crate) async fn execute(&mut self, sql: &str, values: &[Cell]) -> Result<u64> {
         let (timeout, open) = (self.timeout, self.checked_connection(sql, values)?);
-        let done =
-            async { on!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected())) };
-        let done = with_timeout(timeout, done).await;
+        let result = async {
+            with_raw!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected()))
+        };
+        let result = with_timeout(timeout, result).await;
         let is_final =
             |error: &Error| error.is_caused_by_values() || matches!(error, Error::Refused(_));
-        if done.as_ref().is_err_and(is_final) {
+        if result.as_ref().is_err_and(is_final) {
             // Report a conflict instead if Galera silently rolled the transaction back, so that the caller retries. A
             // duplicate key may then come from the winning transaction, and a parent row may have been rolled back.
             self.check_not_rolled_back().await?;
         }
-        self.handle_result(done)
+        self.handle_result(result)
     }
 
     /// Runs a query and returns all rows. Time columns must be cast to text in the query.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
         let (timeout, open) = (self.timeout, self.checked_connection(sql, values)?);
         let rows = async {
-            on!(open, it => {
+            with_raw!(open, it => {
                 // Decode each row as it arrives, while the server produces the next.
                 let rows = bound!(sql, values).try_map(|row| cells_of(&row));
                 rows.fetch_all(it).await
@@ -432,10 +433,10 @@ impl Connection {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
             self.disconnect();
         }
-        if let Err(Error::Conflict(said)) = &result
-            && said.contains(STALE_TRIGGER_ERROR)
+        if let Err(Error::Conflict(message)) = &result
+            && message.contains(STALE_TRIGGER_ERROR)
         {
-            self.stale_trigger_error = Some(said.clone());
+            self.stale_trigger_error = Some(message.clone());
         }
         result
     }
@@ -476,7 +477,7 @@ async fn with_timeout<T>(
     work: impl Future<Output = sqlx::Result<T>>,
 ) -> Result<T> {
     match tokio::time::timeout(timeout, work).await {
-        Ok(done) => Ok(done?),
+        Ok(result) => Ok(result?),
         Err(_) => Err(Error::Lost(format!("no response within {timeout:?}"))),
     }
 }

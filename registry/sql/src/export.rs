@@ -86,8 +86,8 @@ impl Export {
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {
                 let is_closed = ledger::read_note(&mut db, CLOSED).await?.is_some();
-                let by = ledger::read_note(&mut db, IMPORTED_BY).await?;
-                match (is_closed, by == source.note(IMPORTED_BY)?) {
+                let importer = ledger::read_note(&mut db, IMPORTED_BY).await?;
+                match (is_closed, importer == source.note(IMPORTED_BY)?) {
                     (false, _) => Ok(Readiness::Open),
                     (true, true) => Ok(Readiness::Closed),
                     (true, false) => {
@@ -96,7 +96,7 @@ impl Export {
                 }
             }
             Some(_) => match ledger::read_note(&mut db, CLOSED).await {
-                Ok(Some(why)) if why.starts_with(EXPORT_IN_PROGRESS) => Err(
+                Ok(Some(reason)) if reason.starts_with(EXPORT_IN_PROGRESS) => Err(
                     "the database contains part of another registry from an unfinished export or restore",
                 ),
                 _ => Err("the database is in use by the nodes of another cluster"),
@@ -150,22 +150,25 @@ impl Export {
                 open_session(config, cluster_id, mirror, clock, Checkpoints::Paced).await?
             }
         };
-        let why = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
-        let by = source.note(IMPORTED_BY)?;
+        let reason = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
+        let importer = source.note(IMPORTED_BY)?;
         let guard = |view: &View| {
-            let is_as_seen = match is_empty {
+            let is_unchanged = match is_empty {
                 true => view.applied_index() == 0,
-                false => view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == by,
+                false => view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == importer,
             };
-            is_as_seen.then_some(()).ok_or_else(already_claimed_error)
+            is_unchanged.then_some(()).ok_or_else(already_claimed_error)
         };
-        let notes = [note(CLOSED, Some(&why)), note(IMPORTED_BY, by.as_deref())];
+        let notes = [
+            note(CLOSED, Some(&reason)),
+            note(IMPORTED_BY, importer.as_deref()),
+        ];
         session.put(&notes, source.mark(), &guard).await?;
         session.fence().await?;
         session.catch_up().await?;
         Ok(Self {
             session,
-            close_reason: why,
+            close_reason: reason,
             source: source.mark(),
             refused: BTreeMap::new(),
             left_out: Vec::new(),
@@ -187,7 +190,7 @@ impl Export {
     /// Returns the records whose current version the database has rejected.
     pub fn refused(&self) -> Vec<Finding> {
         let refused = self.refused.iter().take(MAX_FINDINGS);
-        Vec::from_iter(refused.map(|(key, why)| Finding::new(key.to_string(), why)))
+        Vec::from_iter(refused.map(|(key, reason)| Finding::new(key.to_string(), reason)))
     }
 
     /// Returns the soft-deleted rows that the database has rejected. These do not block the export.
@@ -198,34 +201,40 @@ impl Export {
     /// Makes the database's records equal to those of `source`. Also restores the soft-deleted rows and the rows of
     /// Glance's cache tables that the source registry saved when it was imported.
     pub async fn copy(&mut self, source: &View) -> Result<()> {
-        let (own, page) = (self.session.mirror.view(), self.session.config.page);
+        let (target, page) = (self.session.mirror.view(), self.session.config.page);
         let is_metadef = |key: &Key| matches!(key, Key::Namespace(_) | Key::ResourceType(_));
-        let first = |view: &View| {
+        let metadef_keys = |view: &View| {
             let keys = view.keys();
             Vec::from_iter(keys.take_while(|key| key.as_ref().is_ok_and(is_metadef)))
         };
         // Store all metadata definitions in one batch, because a name can move from one record to another.
-        let metadefs = [first(&own), first(source)].into_iter().flatten();
+        let metadefs = [metadef_keys(&target), metadef_keys(source)]
+            .into_iter()
+            .flatten();
         self.carry(source.records(metadefs.collect::<Result<_, _>>()?)?)
             .await?;
         let is_gone = |key: &Result<Key, _>| {
             key.as_ref()
                 .map_or(true, |key| !matches!(source.record_of(key), Ok(Some(_))))
         };
-        let mut keys = own.keys().filter(is_gone).chain(source.keys()).peekable();
+        let mut keys = target
+            .keys()
+            .filter(is_gone)
+            .chain(source.keys())
+            .peekable();
         let mut seen = 0;
         while keys.peek().is_some() {
-            let some: BTreeSet<Key> = keys.by_ref().take(page).collect::<Result<_, _>>()?;
-            seen += some.len() as u64;
-            self.carry(source.records(some)?).await?;
+            let batch: BTreeSet<Key> = keys.by_ref().take(page).collect::<Result<_, _>>()?;
+            seen += batch.len() as u64;
+            self.carry(source.records(batch)?).await?;
             (self.session.config.progress)("records copied", seen);
         }
         self.copy_soft_deleted(source).await?;
         let notes = cache_notes(source)?;
-        let store = async |it: &mut Session| {
-            it.db.begin(Isolation::ReadCommitted).await?;
-            cache::store(&mut it.db, &notes).await?;
-            it.db.commit().await
+        let store = async |session: &mut Session| {
+            session.db.begin(Isolation::ReadCommitted).await?;
+            cache::store(&mut session.db, &notes).await?;
+            session.db.commit().await
         };
         retry_transaction(&mut self.session, None, store).await
     }
@@ -235,8 +244,8 @@ impl Export {
             (&mut self.session, closed_by_guard(&self.close_reason), 0);
         let mut page = soft_deleted::page(source, None, session.page_size)?;
         while let Some((last, _)) = page.last() {
-            let left = session.put_soft_deleted(&page, &guard).await?;
-            (self.left_out).extend(left.iter().map(|it| it.finding("the database")));
+            let rejected = session.put_soft_deleted(&page, &guard).await?;
+            (self.left_out).extend(rejected.iter().map(|it| it.finding("the database")));
             self.left_out.truncate(MAX_FINDINGS);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks with soft-deleted rows copied", seen);
@@ -247,16 +256,16 @@ impl Export {
 
     /// Returns the differences between the database's rows and `source`. Call it after [`Export::copy`].
     pub async fn compare(&mut self, source: &View) -> Result<Vec<Finding>> {
-        let compare = async |it: &mut Session| {
-            let (mut findings, now) = (Vec::new(), it.now());
-            it.db.begin_snapshot().await?;
-            let tell = |change: RecordChange| {
+        let compare = async |session: &mut Session| {
+            let (mut findings, now) = (Vec::new(), session.now());
+            session.db.begin_snapshot().await?;
+            let on_change = |change: RecordChange| {
                 change.report_difference(["the registry", "the database"], &mut findings)
             };
-            RowScan::new(&it.config, it.page_size, now)
-                .scan_range(&IdRange::ALL, &mut it.db, source, tell)
+            RowScan::new(&session.config, session.page_size, now)
+                .scan_range(&IdRange::ALL, &mut session.db, source, on_change)
                 .await?;
-            it.db.commit().await.map(|()| findings)
+            session.db.commit().await.map(|()| findings)
         };
         retry_transaction(&mut self.session, None, compare).await
     }
@@ -265,38 +274,39 @@ impl Export {
     pub async fn carry(&mut self, batch: Records) -> Result<()> {
         self.source = batch.mark;
         let mut records = batch.records;
-        let stays = |key: &str| key == CLOSED || key.starts_with(FLAW) || key.starts_with(REMAINS);
-        records.retain(|(key, _)| !matches!(key, Key::Note(key) if stays(key)));
-        let (own, mut first) = (self.session.mirror.view(), Vec::new());
+        let is_local =
+            |key: &str| key == CLOSED || key.starts_with(FLAW) || key.starts_with(REMAINS);
+        records.retain(|(key, _)| !matches!(key, Key::Note(key) if is_local(key)));
+        let (target, mut deletions) = (self.session.mirror.view(), Vec::new());
         for (key, record) in &mut records {
             if let Some(Record::Cluster(cluster)) = record {
                 // Drop the leases of singleton tasks: their holders stop when the source is closed.
                 cluster.duties.clear();
             }
             self.refused.remove(key);
-            let before = own.record_of(key)?;
+            let before = target.record_of(key)?;
             if before.is_some_and(|before| needs_delete_first(&before, record.as_ref())) {
-                first.push((key.clone(), None));
+                deletions.push((key.clone(), None));
             }
         }
         // Delete namespaces before the resource types that they refer to.
-        first.reverse();
-        self.put(&first).await?;
+        deletions.reverse();
+        self.put(&deletions).await?;
         self.put(&records).await
     }
 
     async fn put(&mut self, records: &[Put]) -> Result<()> {
-        let mut tries = vec![records];
-        while let Some(some) = tries.pop().filter(|some| !some.is_empty()) {
+        let mut batches = vec![records];
+        while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
             let guard = closed_by_guard(&self.close_reason);
-            match (self.session.put(some, self.source, &guard).await, some) {
+            match (self.session.put(batch, self.source, &guard).await, batch) {
                 (Ok(written), _) => self.written += written as u64,
                 (Err(error), _) if !error.is_caused_by_values() => return Err(error),
                 (Err(error), [(key, _)]) => {
                     drop(self.refused.insert(key.clone(), error.to_string()))
                 }
                 // Split the batch, so that one rejected record does not fail the others.
-                (Err(_), _) => tries.extend(some.chunks(some.len().div_ceil(2)).rev()),
+                (Err(_), _) => batches.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
             }
         }
         Ok(())
@@ -334,9 +344,9 @@ async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Res
     Ok(())
 }
 
-fn closed_by_guard(why: &str) -> impl Fn(&View) -> Result<()> {
+fn closed_by_guard(reason: &str) -> impl Fn(&View) -> Result<()> {
     move |view| {
-        (view.note(CLOSED)?.as_deref() == Some(why))
+        (view.note(CLOSED)?.as_deref() == Some(reason))
             .then_some(())
             .ok_or_else(already_claimed_error)
     }
@@ -346,8 +356,8 @@ fn already_claimed_error() -> Error {
     Error::InTheWay("another command has claimed the database in the meantime".to_owned())
 }
 
-fn unusable_target_error(why: &str) -> Error {
-    Error::InTheWay(format!("{why}; use an empty database"))
+fn unusable_target_error(reason: &str) -> Error {
+    Error::InTheWay(format!("{reason}; use an empty database"))
 }
 
 /// Returns true if a record's rows must be deleted before `after` is stored, because no single command leads from

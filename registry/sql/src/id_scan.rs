@@ -57,8 +57,8 @@ impl IdScan {
         &mut self,
         db: &mut Connection,
     ) -> Result<Option<(&'static str, Vec<String>)>> {
-        while let Some((kind, table, of_records)) = PHASES.get(self.phase) {
-            let ids = match of_records {
+        while let Some((kind, table, reads_records)) = PHASES.get(self.phase) {
+            let ids = match reads_records {
                 false => self.rows(db, table).await?,
                 true if self.order == ScanOrder::WithRecords => {
                     self.records(db, kind, table).await?
@@ -78,16 +78,16 @@ impl IdScan {
         let ((time, id), limit) = (self.after.clone(), self.page_size as u64);
         let is_text = db.non_blob_id_condition();
         let (sql, values) = match &self.order {
-            ScanOrder::ById(share) => {
+            ScanOrder::ById(range) => {
                 // The first page has no lower bound: an ID may be empty, and MySQL sorts some strings before the empty
                 // one.
-                let (behind, values) = match time == MIN_TIME_CURSOR {
+                let (lower_bound, values) = match time == MIN_TIME_CURSOR {
                     true => ("", cells![limit]),
                     false => ("AND id > ?", cells![&*id, limit]),
                 };
-                let within = share.sql_condition("id");
+                let within = range.sql_condition("id");
                 let sql = format!(
-                    "SELECT NULL, id FROM {table} WHERE {within} AND {is_text} {behind} ORDER BY id LIMIT ?"
+                    "SELECT NULL, id FROM {table} WHERE {within} AND {is_text} {lower_bound} ORDER BY id LIMIT ?"
                 );
                 (sql, values)
             }

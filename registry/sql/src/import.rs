@@ -94,10 +94,10 @@ impl Import {
     /// [`Error::InTheWay`] if something else has closed it.
     pub async fn has_closed(config: &Config, name: &str) -> Result<bool> {
         let mut db = connect(config).await?;
-        let why = ledger::read_note(&mut db, CLOSED).await?;
-        let by = ledger::read_note(&mut db, IMPORTED_BY).await?;
+        let reason = ledger::read_note(&mut db, CLOSED).await?;
+        let importer = ledger::read_note(&mut db, IMPORTED_BY).await?;
         db.close().await;
-        is_own(why, by, name)
+        is_own(reason, importer, name)
     }
 
     /// Returns a view of the records imported so far.
@@ -150,10 +150,10 @@ impl Import {
     async fn follow(&mut self) -> Result<()> {
         self.session.catch_up().await?;
         let tracker = &mut self.soft_deleted;
-        let follow = async |it: &mut Session| {
-            it.db.connect().await?;
+        let follow = async |session: &mut Session| {
+            session.db.connect().await?;
             tracker
-                .follow(&mut it.db, &mut it.mirror, it.page_size)
+                .follow(&mut session.db, &mut session.mirror, session.page_size)
                 .await
         };
         retry_transaction(&mut self.session, None, follow).await
@@ -165,10 +165,10 @@ impl Import {
         while let Some(at) = next {
             self.follow().await?;
             let tracker = &mut self.soft_deleted;
-            let page = async |it: &mut Session| {
-                it.db.connect().await?;
+            let page = async |session: &mut Session| {
+                session.db.connect().await?;
                 tracker
-                    .scan_page(&mut it.db, &mut it.mirror, &at, it.page_size)
+                    .scan_page(&mut session.db, &mut session.mirror, &at, session.page_size)
                     .await
             };
             next = retry_transaction(&mut self.session, None, page).await?;
@@ -199,25 +199,25 @@ impl Import {
             only_at: None,
         }];
         let mut batch = Batch::new(&command, false);
-        let outcomes = retry_transaction(&mut self.session, None, async |it| {
-            it.write(&mut batch, None).await
+        let outcomes = retry_transaction(&mut self.session, None, async |session| {
+            session.write(&mut batch, None).await
         })
         .await?;
-        let why = match outcomes.first() {
+        let reason = match outcomes.first() {
             // Use a different message here, because the rejection's own is worded for a node that joins a cluster.
             Some(Outcome::Rejected(Rejection::NodeNameTaken)) => {
                 "another node has the same name; choose a different node.name".to_owned()
             }
-            Some(Outcome::Rejected(why)) => why.to_string(),
+            Some(Outcome::Rejected(reason)) => reason.to_string(),
             _ => return Ok(()),
         };
         Err(Error::InTheWay(format!(
-            "this node cannot register in the database: {why}"
+            "this node cannot register in the database: {reason}"
         )))
     }
 
-    /// Closes the database to writes and fetches its last commits. `why` is the reason that its nodes will report.
-    pub async fn close(&mut self, why: &str) -> Result<()> {
+    /// Closes the database to writes and fetches its last commits. `reason` is the reason that its nodes will report.
+    pub async fn close(&mut self, reason: &str) -> Result<()> {
         let session = &mut self.session;
         let guard = |view: &View| check_can_close(view, &self.name);
         if session.db.dialect() == Dialect::MySql {
@@ -226,7 +226,10 @@ impl Import {
             session.fence().await?;
             session.catch_up().await?;
         }
-        let notes = [note(CLOSED, Some(why)), note(IMPORTED_BY, Some(&self.name))];
+        let notes = [
+            note(CLOSED, Some(reason)),
+            note(IMPORTED_BY, Some(&self.name)),
+        ];
         session.put(&notes, Mark::default(), &guard).await?;
         self.follow().await?;
         self.session.db.close().await;
@@ -243,10 +246,10 @@ fn check_can_close(view: &View, name: &str) -> Result<()> {
     is_own(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
 }
 
-fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool> {
+fn is_own(closed: Option<String>, importer: Option<String>, name: &str) -> Result<bool> {
     match closed {
-        Some(why) if by.as_deref() != Some(name) => Err(Error::InTheWay(format!(
-            "the database was closed by a different operation: {why}"
+        Some(reason) if importer.as_deref() != Some(name) => Err(Error::InTheWay(format!(
+            "the database was closed by a different operation: {reason}"
         ))),
         closed => Ok(closed.is_some()),
     }
@@ -258,7 +261,7 @@ pub async fn reopen(config: &Config, scratch: (&Path, usize), clock: Arc<dyn Clo
     let cluster_id = identify(config).await?;
     let mut session = open_session(config, &cluster_id, scratch, clock, Checkpoints::Paced).await?;
     let guard = |view: &View| match view.note(CLOSED)? {
-        Some(why) if why.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
+        Some(reason) if reason.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
             "{EXPORT_IN_PROGRESS}, so it contains only part of the registry; run the export again"
         ))),
         _ => Ok(()),

@@ -167,13 +167,13 @@ pub(crate) async fn delete_inbox_entries(
 ) -> Result<()> {
     if !entries.is_empty() {
         let ids: Vec<Cell> = entries.iter().map(|entry| entry.id.into()).collect();
-        let (by_key, marks) = (db.primary_key_hint(), sql_placeholders(ids.len()));
+        let (hint, placeholders) = (db.primary_key_hint(), sql_placeholders(ids.len()));
         // MySQL accepts an index hint only in the multi-table form of DELETE.
-        let which = match by_key {
+        let table = match hint {
             "" => "",
             _ => "glimpse_inbox",
         };
-        let sql = format!("DELETE {which} FROM glimpse_inbox{by_key} WHERE id IN ({marks})");
+        let sql = format!("DELETE {table} FROM glimpse_inbox{hint} WHERE id IN ({placeholders})");
         db.execute(&sql, &ids).await?;
     }
     Ok(())
@@ -201,34 +201,34 @@ pub(crate) async fn delete_own_inbox_entries(db: &mut Connection, last: Option<i
 /// A cursor into `glimpse_records`: a record's version and name, which is the order in which records are read.
 pub(crate) type RecordCursor = (u64, String);
 
-/// Puts up to `limit` records after the cursor `place` into `draft`, and advances the cursor. Returns true if there may
+/// Puts up to `limit` records after `cursor` into `draft`, and advances the cursor. Returns true if there may
 /// be more.
 pub(crate) async fn read_page(
     db: &mut Connection,
     draft: &mut Draft,
-    place: &mut RecordCursor,
+    cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<bool> {
-    let rows = rows_after(db, "name, version, record", place, limit).await?;
+    let rows = rows_after(db, "name, version, record", cursor, limit).await?;
     let is_full = rows.len() == limit;
     for row in rows {
         let (key, version, record) = parse_record_row(row, db.cipher())?;
-        *place = (version, key.to_string());
+        *cursor = (version, key.to_string());
         draft.put(&key, record, version)?;
     }
     Ok(is_full)
 }
 
-/// Returns the keys of up to `limit` records after the cursor `place`, and advances the cursor.
+/// Returns the keys of up to `limit` records after `cursor`, and advances the cursor.
 pub(crate) async fn changed_keys(
     db: &mut Connection,
-    place: &mut RecordCursor,
+    cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<Vec<Key>> {
     let mut keys = Vec::new();
-    for mut row in rows_after(db, "version, name", place, limit).await? {
-        *place = (row.number(), row.text_or_empty());
-        keys.push(place.1.parse()?);
+    for mut row in rows_after(db, "version, name", cursor, limit).await? {
+        *cursor = (row.number(), row.text_or_empty());
+        keys.push(cursor.1.parse()?);
     }
     Ok(keys)
 }

@@ -65,9 +65,9 @@ pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
 pub async fn closed(config: &Config) -> Result<Option<String>> {
     let mut db = connect(config).await?;
-    let why = ledger::read_note(&mut db, CLOSED).await;
+    let reason = ledger::read_note(&mut db, CLOSED).await;
     db.close().await;
-    why
+    reason
 }
 
 /// Runs [`retry_on_conflict`] on a new connection, and closes that.
@@ -160,8 +160,8 @@ fn check_compatible(head: &Head, config: &Config) -> Result<()> {
 }
 
 pub(crate) fn key_fingerprint(config: &Config, cluster_id: &str) -> String {
-    let print = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
-    print.unwrap_or_default()
+    let fingerprint = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
+    fingerprint.unwrap_or_default()
 }
 
 pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
@@ -220,12 +220,12 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
     if let Address::File(path) = &config.target.0 {
         // Restrict the file's mode, because locations may contain secrets. Never open an existing file here: closing
         // it would release this process's locks on it.
-        let made = OpenOptions::new()
+        let created = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o640)
             .open(path);
-        if let Some(cause) = made.err().filter(|_| !path.exists()) {
+        if let Some(cause) = created.err().filter(|_| !path.exists()) {
             return Err(Error::Refused(cause.to_string()));
         }
     }
@@ -321,8 +321,8 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     let last = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
     let mut id = last.unwrap_or(INITIAL_INBOX_ID) + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
-    let (mut walk, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
-    while let Some((kind, subjects)) = walk.next(db).await? {
+    let (mut scan, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
+    while let Some((kind, subjects)) = scan.next(db).await? {
         count += subjects.len() as u64;
         let entry = |subject: String| {
             id += 1;

@@ -39,18 +39,21 @@ pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
 impl Session {
     /// Stores `records` and updates their rows in one transaction. Returns the number of records that changed.
     ///
-    /// `of` holds the version and counters of the registry that the records come from. This registry's version, row
+    /// `source` holds the version and counters of the registry that the records come from. This registry's version, row
     /// numbers and sequence numbers continue from there.
     pub(crate) async fn put(
         &mut self,
         records: &[Put],
-        of: Mark,
+        source: Mark,
         guard: Guard<'_>,
     ) -> Result<usize> {
-        retry_transaction(self, None, async |it| it.try_put(records, of, guard).await).await
+        retry_transaction(self, None, async |it| {
+            it.try_put(records, source, guard).await
+        })
+        .await
     }
 
-    async fn try_put(&mut self, records: &[Put], of: Mark, guard: Guard<'_>) -> Result<usize> {
+    async fn try_put(&mut self, records: &[Put], source: Mark, guard: Guard<'_>) -> Result<usize> {
         let head = self.lock().await?;
         let (mut draft, mut changes) = (self.mirror.draft()?, Vec::new());
         for (key, after) in records {
@@ -64,12 +67,12 @@ impl Session {
         guard(&draft.view())?;
         let own = head.mark;
         let mark = Mark {
-            version: of.version.max(own.version + 1),
+            version: source.version.max(own.version + 1),
             stamp: rand::random(),
-            time: of.time.max(own.time),
-            newest: of.newest.max(own.newest),
-            next_row: of.next_row.max(own.next_row),
-            last_sequence: of.last_sequence.max(own.last_sequence),
+            time: source.time.max(own.time),
+            newest: source.newest.max(own.newest),
+            next_row: source.next_row.max(own.next_row),
+            last_sequence: source.last_sequence.max(own.last_sequence),
         };
         let last_inbox_id = self.bypass_fence().await?;
         let subjects = Subjects::from_changes(&changes, false);
@@ -94,17 +97,17 @@ impl Session {
     /// Stores soft-deleted rows in one transaction. Returns the rows that the database has rejected.
     pub(crate) async fn put_soft_deleted<'r>(
         &mut self,
-        kept: &'r [(Key, SoftDeletedRows)],
+        saved: &'r [(Key, SoftDeletedRows)],
         guard: Guard<'_>,
     ) -> Result<Vec<MissingRow<'r>>> {
-        let put = async |it: &mut Self| {
-            it.lock().await?;
-            let view = it.mirror.view();
+        let put = async |session: &mut Self| {
+            session.lock().await?;
+            let view = session.mirror.view();
             guard(&view)?;
-            let last_inbox_id = it.bypass_fence().await?;
-            let left = soft_deleted::restore(&mut it.db, kept).await?;
-            it.restore_fence(last_inbox_id, &view).await?;
-            it.db.commit().await.map(|()| left)
+            let last_inbox_id = session.bypass_fence().await?;
+            let rejected = soft_deleted::restore(&mut session.db, saved).await?;
+            session.restore_fence(last_inbox_id, &view).await?;
+            session.db.commit().await.map(|()| rejected)
         };
         retry_transaction(self, None, put).await
     }
@@ -136,8 +139,8 @@ impl Session {
     }
 
     /// Reopens the database, first to the nodes and then to Glance.
-    pub(crate) async fn reopen(&mut self, of: Mark, guard: Guard<'_>) -> Result<()> {
-        self.put(&[note(CLOSED, None)], of, guard).await?;
+    pub(crate) async fn reopen(&mut self, source: Mark, guard: Guard<'_>) -> Result<()> {
+        self.put(&[note(CLOSED, None)], source, guard).await?;
         retry_on_conflict(&mut self.db, &self.config, fence::drop_fence).await
     }
 

@@ -40,8 +40,8 @@ pub(crate) async fn run(
     let mut db = Connection::new(config.replica.as_ref().unwrap_or(&config.target), &config);
     loop {
         let mut waiting = Vec::new();
-        let some = reads.recv_many(&mut waiting, shared.limits.queue);
-        let received = tokio::time::timeout(config.poll_interval, some).await;
+        let receive = reads.recv_many(&mut waiting, shared.limits.queue);
+        let received = tokio::time::timeout(config.poll_interval, receive).await;
         if received.is_err() {
             waiting.push(PendingRead {
                 deadline: Instant::now() + config.poll_interval,
@@ -52,11 +52,15 @@ pub(crate) async fn run(
         let found = ledger::poll_head(&mut db, config.replica.is_some()).await;
         // Read the mirror's position again, because a write by this node may have finished during the query.
         let now = *mark.lock();
-        let has = |at: &(u64, i64)| {
+        let is_mirrored = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
         };
-        if !shared.is_invalid() && found.as_ref().is_ok_and(|at| at.as_ref().is_some_and(has)) {
+        if !shared.is_invalid()
+            && found
+                .as_ref()
+                .is_ok_and(|at| at.as_ref().is_some_and(is_mirrored))
+        {
             shared.mark_healthy();
             respond_to_all(waiting, &Ok(now.version));
             continue;

@@ -297,7 +297,7 @@ impl Table {
         let Some((kind, column)) = self.inbox_subject else {
             return Vec::new();
         };
-        let note = |row: &str| {
+        let log_change = |row: &str| {
             let subject = column.map_or("''".to_owned(), |column| format!("{row}.{column}"));
             format!("INSERT INTO glimpse_inbox (kind, subject) VALUES ('{kind}', {subject});")
         };
@@ -305,7 +305,7 @@ impl Table {
             let (table, lower) = (self.name, event.to_lowercase());
             // If an operator moves a row to another image, both images change, so log the old image too.
             if let ("UPDATE", Some(column)) = (event, column) {
-                let (moved, old) = (format!("OLD.{column} <> NEW.{column}"), note("OLD"));
+                let (moved, old) = (format!("OLD.{column} <> NEW.{column}"), log_change("OLD"));
                 body += &match dialect {
                     Dialect::Sqlite => format!(
                         " INSERT INTO glimpse_inbox (kind, subject) SELECT '{kind}', OLD.{column} WHERE {moved};"
@@ -318,12 +318,11 @@ impl Table {
                 Dialect::MySql => format!("IF @glimpse IS NULL THEN {body} END IF"),
             };
             let name = format!("glimpse_{table}_{lower}");
-            let made =
-                format!("CREATE TRIGGER {name} AFTER {event} ON {table} FOR EACH ROW {body}");
-            (name, made)
+            let sql = format!("CREATE TRIGGER {name} AFTER {event} ON {table} FOR EACH ROW {body}");
+            (name, sql)
         };
         let events = [("INSERT", "NEW"), ("UPDATE", "NEW"), ("DELETE", "OLD")];
-        let events = events.map(|(event, row)| (event, note(row)));
+        let events = events.map(|(event, row)| (event, log_change(row)));
         events.map(trigger).into()
     }
 }

@@ -109,10 +109,10 @@ impl Session {
         ledger::poll_head(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
-        let is_touched = !ledger::inbox(&mut self.db, 1).await?.is_empty();
+        let has_inbox = !ledger::inbox(&mut self.db, 1).await?.is_empty();
         self.sync_mirror(&head).await?;
         self.db.commit().await?;
-        if is_touched {
+        if has_inbox {
             self.apply_inbox(until).await?;
         }
         Ok(())
@@ -253,9 +253,9 @@ impl Session {
         changed: &mut BTreeSet<Key>,
     ) -> Result<Vec<Outcome>> {
         for _ in 0..MAX_EVALUATION_ROUNDS {
-            let (mut tried, mut outcomes, mut keys) = (draft.clone(), Vec::new(), BTreeSet::new());
+            let (mut trial, mut outcomes, mut keys) = (draft.clone(), Vec::new(), BTreeSet::new());
             for command in batch.commands {
-                let (outcome, touched) = tried.decide(command)?;
+                let (outcome, touched) = trial.decide(command)?;
                 outcomes.push(outcome);
                 keys.extend(touched);
             }
@@ -263,7 +263,7 @@ impl Session {
                 Ok(RecordChange {
                     key: key.clone(),
                     before: draft.record(key)?,
-                    after: tried.record(key)?,
+                    after: trial.record(key)?,
                 })
             };
             let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
@@ -277,11 +277,11 @@ impl Session {
                 continue;
             }
             if !changes.is_empty() {
-                let now = tried.view().time();
+                let now = trial.view().time();
                 rows.store(&mut self.db, &self.config, &changes, now)
                     .await?;
             }
-            *draft = tried;
+            *draft = trial;
             changed.extend(keys);
             return Ok(outcomes);
         }
@@ -296,18 +296,18 @@ impl Session {
             return Err(Error::Schema(cause.to_owned()));
         }
         check_head(head, &self.config)?;
-        let own = *self.mark.lock();
-        if own.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
+        let local = *self.mark.lock();
+        if local.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
             return self.fill_mirror(head).await;
         }
-        if (own.version, own.stamp) == (head.mark.version, head.mark.stamp) {
+        if (local.version, local.stamp) == (head.mark.version, head.mark.stamp) {
             return Ok(());
         }
-        self.check_history(head, own.version, own).await?;
-        let (mut draft, mut place) = (self.mirror.draft()?, (own.version + 1, String::new()));
+        self.check_history(head, local.version, local).await?;
+        let (mut draft, mut cursor) = (self.mirror.draft()?, (local.version + 1, String::new()));
         // Limit the number of records as well as versions, because an export stores many records in one version.
         let mut left = self.config.history.saturating_mul(2);
-        while self.read_page(&mut draft, &mut place).await? {
+        while self.read_page(&mut draft, &mut cursor).await? {
             left = left
                 .checked_sub(self.page_size as u64)
                 .ok_or(Error::Forgotten)?;
@@ -354,8 +354,8 @@ impl Session {
         Ok(())
     }
 
-    async fn read_page(&mut self, draft: &mut Draft, place: &mut RecordCursor) -> Result<bool> {
-        let is_full = ledger::read_page(&mut self.db, draft, place, self.page_size).await?;
+    async fn read_page(&mut self, draft: &mut Draft, cursor: &mut RecordCursor) -> Result<bool> {
+        let is_full = ledger::read_page(&mut self.db, draft, cursor, self.page_size).await?;
         self.db.check_not_rolled_back().await?;
         self.grow_page_size();
         Ok(is_full)

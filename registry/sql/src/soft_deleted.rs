@@ -125,10 +125,10 @@ impl SoftDeletedTracker {
         limit: usize,
     ) -> Result<()> {
         while self.cursor.0 <= mirror.applied() {
-            let mut place = self.cursor.clone();
-            let keys = ledger::changed_keys(db, &mut place, limit).await?;
+            let mut cursor = self.cursor.clone();
+            let keys = ledger::changed_keys(db, &mut cursor, limit).await?;
             self.update_mirror(db, mirror, &keys).await?;
-            self.cursor = place;
+            self.cursor = cursor;
             if keys.len() < limit {
                 break;
             }
@@ -197,27 +197,27 @@ impl SoftDeletedTracker {
     }
 }
 
-/// Writes the rows in `kept` that the database lacks, and returns those still missing afterwards. A rejected row is not
+/// Writes the `saved` rows that the database lacks, and returns those still missing afterwards. A rejected row is not
 /// an error, because the operator has no way to change it.
 pub(crate) async fn restore<'r>(
     db: &mut Connection,
-    kept: &'r [(Key, SoftDeletedRows)],
+    saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let missing = soft_deleted::missing_rows(db, kept).await?;
+    let missing = soft_deleted::missing_rows(db, saved).await?;
     if missing.is_empty() {
         return Ok(missing);
     }
     if !try_store(db, &missing).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
-        for lack in soft_deleted::missing_rows(db, kept).await? {
-            let owner = lack.owner;
-            if !refused_tasks.contains(owner) && !try_store(db, &[lack]).await? {
+        for row in soft_deleted::missing_rows(db, saved).await? {
+            let owner = row.owner;
+            if !refused_tasks.contains(owner) && !try_store(db, &[row]).await? {
                 refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
             }
         }
     }
-    soft_deleted::missing_rows(db, kept).await
+    soft_deleted::missing_rows(db, saved).await
 }
 
 async fn try_store(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool> {

@@ -93,21 +93,21 @@ async fn write_all(
         return Ok(false);
     }
     let until = writes.iter().map(|write| write.deadline).max();
-    let (commands, answers): (Vec<_>, Vec<_>) = writes
+    let (commands, responders): (Vec<_>, Vec<_>) = writes
         .into_iter()
         .map(|it| (it.envelope, it.responder))
         .unzip();
     let (mut done, mut is_uncertain) =
         write_batch(session, Batch::new(&commands, false), until).await;
-    let mut answers = answers.into_iter();
+    let mut responders = responders.into_iter();
     if !is_uncertain && done.as_ref().is_err_and(Error::is_caused_by_values) {
         // Retry each command on its own, so that one rejected value does not fail the others.
-        for (command, answer) in commands.chunks(1).zip(&mut answers) {
+        for (command, responder) in commands.chunks(1).zip(&mut responders) {
             (done, is_uncertain) = write_batch(session, Batch::new(command, true), until).await;
-            send_responses(&done, is_uncertain, [answer]);
+            send_responses(&done, is_uncertain, [responder]);
         }
     }
-    send_responses(&done, is_uncertain, answers);
+    send_responses(&done, is_uncertain, responders);
     Ok(shared.record_health(done, false)?.is_ok())
 }
 
@@ -125,11 +125,11 @@ async fn write_batch(
 fn send_responses(
     done: &Result<Vec<Outcome>>,
     is_uncertain: bool,
-    answers: impl IntoIterator<Item = oneshot::Sender<glimpse_registry::Result<Outcome>>>,
+    responders: impl IntoIterator<Item = oneshot::Sender<glimpse_registry::Result<Outcome>>>,
 ) {
-    for (place, answer) in answers.into_iter().enumerate() {
-        drop(answer.send(match done {
-            Ok(outcomes) => (outcomes.get(place).cloned()).ok_or(Unavailable::Timeout.into()),
+    for (index, responder) in responders.into_iter().enumerate() {
+        drop(responder.send(match done {
+            Ok(outcomes) => (outcomes.get(index).cloned()).ok_or(Unavailable::Timeout.into()),
             // The outcome is unknown: the mirror may have failed after the commit.
             Err(Error::Fault(fault)) => Err(Unavailable::Stopped(fault.to_string().into()).into()),
             Err(_) if is_uncertain => Err(Unavailable::Timeout.into()),
@@ -154,25 +154,25 @@ pub(crate) async fn retry_transaction<T>(
         .with_max_times(session.config.retries as usize);
     let mut tries = 0;
     loop {
-        let had = session.mirror.applied();
+        let applied_before = session.mirror.applied();
         let error = match work(session).await {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
         session.recover(&error).await;
         // Startup has no deadline, and keeps retrying as long as the mirror makes progress.
-        if until.is_none() && session.mirror.applied() > had {
+        if until.is_none() && session.mirror.applied() > applied_before {
             tries = 0;
         }
         // Retry a read-only error once: after a failover a new connection may reach the new primary.
         let may_have_moved = matches!(error, Error::ReadOnly(_)) && tries == 0;
-        let may_help = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));
+        let is_retryable = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));
         let Some(delay) = backoff.build().nth(tries) else {
             return Err(error);
         };
         let jitter = rand::random_range(0.5..1.0);
         let pause = delay.saturating_sub(STEP).mul_f64(jitter);
-        if !may_help || until.is_some_and(|until| Instant::now() + pause >= until) {
+        if !is_retryable || until.is_some_and(|until| Instant::now() + pause >= until) {
             return Err(error);
         }
         tracing::debug!(%error, tries, "retrying a transaction");

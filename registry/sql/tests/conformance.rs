@@ -34,7 +34,7 @@ use glimpse_sql::{Cipher, Export, Target};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
-macro_rules! in_every_home {
+macro_rules! on_every_backend {
     ($($name:ident),* $(,)?) => {$(
         mod $name {
             use super::TestStorage;
@@ -58,7 +58,7 @@ macro_rules! in_every_home {
     )*};
 }
 
-in_every_home!(
+on_every_backend!(
     outcomes_match_the_state_machine_across_restarts,
     concurrent_commands_apply_once_and_one_wins_a_version,
     it_refuses_a_command_that_is_too_large_and_all_after_its_stop,
@@ -209,8 +209,8 @@ fn with_current_versions(mut command: Command, view: &View) -> Command {
     command
 }
 
-fn without_versions(thing: impl std::fmt::Debug) -> String {
-    let text = format!("{thing:?}").replace("current: ", "version: ");
+fn without_versions(value: impl std::fmt::Debug) -> String {
+    let text = format!("{value:?}").replace("current: ", "version: ");
     let parts = text.split("version: ");
     parts
         .map(|part| part.trim_start_matches(|it: char| it.is_ascii_digit()))
@@ -287,9 +287,9 @@ fn event_settings() -> EventSettings {
     }
 }
 
-async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestStorage) {
+async fn events_survive_a_restart_and_are_removed_once_acknowledged(storage: TestStorage) {
     let events = |view: View| view.events(0, 100, usize::MAX).unwrap();
-    let registry = place.open("first").await;
+    let registry = storage.open("first").await;
     registry.require_event_settings(event_settings());
     for id in [1, 2].map(image_id) {
         registry.create_image(id, attributes()).await.unwrap();
@@ -300,11 +300,11 @@ async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestS
     drop(registry);
 
     // With a database, another node takes over.
-    let node = match place.database {
+    let node = match storage.database {
         Some(_) => "second",
         None => "first",
     };
-    let registry = place.open(node).await;
+    let registry = storage.open(node).await;
     assert_eq!(events(registry.read().await.unwrap()), recorded);
     let acknowledged = registry.acknowledge_events(vec![("broker".to_owned(), 1)]);
     acknowledged.await.unwrap();
@@ -317,8 +317,8 @@ async fn events_survive_a_restart_and_are_removed_once_acknowledged(place: TestS
 
 #[tokio::test]
 async fn a_batch_of_downloads_takes_many_versions_of_the_history() {
-    let place = TestStorage::sqlite().await;
-    let registry = place.open("first").await;
+    let storage = TestStorage::sqlite().await;
+    let registry = storage.open("first").await;
     registry.require_event_settings(event_settings());
     let image = registry
         .create_image(image_id(1), attributes())
@@ -338,12 +338,12 @@ async fn a_batch_of_downloads_takes_many_versions_of_the_history() {
 #[tokio::test]
 async fn a_change_that_glance_makes_in_the_database_has_no_event() {
     use sqlx::Connection as _;
-    let place = TestStorage::sqlite().await;
-    let (registry, id) = (place.open("first").await, image_id(1));
+    let storage = TestStorage::sqlite().await;
+    let (registry, id) = (storage.open("first").await, image_id(1));
     registry.require_event_settings(event_settings());
     registry.create_image(id, attributes()).await.unwrap();
 
-    let url = format!("sqlite://{}/glance.db", place.folder.path().display());
+    let url = format!("sqlite://{}/glance.db", storage.folder.path().display());
     let mut database = sqlx::SqliteConnection::connect(&url).await.unwrap();
     let rename = sqlx::query("UPDATE images SET name = 'renamed'");
     rename.execute(&mut database).await.unwrap();
@@ -355,17 +355,17 @@ async fn a_change_that_glance_makes_in_the_database_has_no_event() {
     registry.stop().await.unwrap();
 }
 
-async fn outcomes_match_the_state_machine_across_restarts(place: TestStorage) {
-    let machine = Mirror::open(&place.folder.path().join("machine"), 1 << 20).unwrap();
+async fn outcomes_match_the_state_machine_across_restarts(storage: TestStorage) {
+    let machine = Mirror::open(&storage.folder.path().join("machine"), 1 << 20).unwrap();
     let (mut random, mut machine) = (seeded(), machine.draft().unwrap());
     let mut follower = None;
-    if place.database.is_some() {
-        follower = Some(place.open("follower").await);
+    if storage.database.is_some() {
+        follower = Some(storage.open("follower").await);
     }
     for _ in 0..4 {
-        let registry = place.open("first").await;
+        let registry = storage.open("first").await;
         for sequence in 0..250 {
-            let now = place.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
+            let now = storage.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
             let view = machine.view();
             let command = next_command(&mut random, &view, now);
             let envelope = Envelope {
@@ -397,19 +397,19 @@ async fn outcomes_match_the_state_machine_across_restarts(place: TestStorage) {
         for (kept, wanted) in kept.iter().zip(dump_view(&machine.view())) {
             assert_eq!(without_versions(kept), without_versions(wanted));
         }
-        if let (Some(follower), Some(database)) = (&follower, &place.database) {
+        if let (Some(follower), Some(database)) = (&follower, &storage.database) {
             assert_eq!(dump_view(&follower.read().await.unwrap()), kept);
             let scratch = tempfile::tempdir().unwrap();
             let scratch = Mirror::open(&scratch.path().join("mirror"), 1 << 20).unwrap();
-            let findings = glimpse_sql::check(database, scratch, place.clock.clone());
+            let findings = glimpse_sql::check(database, scratch, storage.clock.clone());
             assert_eq!(findings.await.unwrap(), []);
         }
         registry.stop().await.unwrap();
     }
 }
 
-async fn concurrent_commands_apply_once_and_one_wins_a_version(place: TestStorage) {
-    let (registry, id) = (place.open("first").await, image_id(1));
+async fn concurrent_commands_apply_once_and_one_wins_a_version(storage: TestStorage) {
+    let (registry, id) = (storage.open("first").await, image_id(1));
     let version = registry
         .create_image(id, attributes())
         .await
@@ -443,10 +443,10 @@ async fn concurrent_commands_apply_once_and_one_wins_a_version(place: TestStorag
     assert_eq!(wins.iter().sum::<u64>(), 1);
     assert_eq!(view.image_count(), 1 + left.iter().sum::<u64>());
     assert_eq!(view.members(id).unwrap().len(), 64);
-    if let Some(database) = &place.database {
-        let scratch = Mirror::open(&place.folder.path().join("check"), 1 << 20).unwrap();
+    if let Some(database) = &storage.database {
+        let scratch = Mirror::open(&storage.folder.path().join("check"), 1 << 20).unwrap();
         assert_eq!(
-            glimpse_sql::check(database, scratch, place.clock.clone())
+            glimpse_sql::check(database, scratch, storage.clock.clone())
                 .await
                 .unwrap(),
             []
@@ -454,8 +454,8 @@ async fn concurrent_commands_apply_once_and_one_wins_a_version(place: TestStorag
     }
 }
 
-async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: TestStorage) {
-    let registry = place.open("first").await;
+async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(storage: TestStorage) {
+    let registry = storage.open("first").await;
     let refused = registry.put_note("large", Some("n".repeat(1 << 16))).await;
     assert!(matches!(
         refused,
@@ -474,15 +474,15 @@ async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: Te
         Err(Error::Unavailable(Unavailable::Stopped(_)))
     ));
     drop(registry);
-    let view = place.open("first").await.read().await.unwrap();
+    let view = storage.open("first").await.read().await.unwrap();
     assert_eq!(
         (view.note("small").unwrap().as_deref(), view.image_count()),
         (Some("n"), 0)
     );
 }
 
-async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: TestStorage) {
-    let mut registry = place.open("first").await;
+async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(storage: TestStorage) {
+    let mut registry = storage.open("first").await;
     registry.set_closed(Some("moved".to_owned())).await.unwrap();
     for _ in 0..2 {
         registry.set_closed(Some("moved".to_owned())).await.unwrap();
@@ -497,12 +497,12 @@ async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: TestS
             .await
             .map(drop);
         for refused in [made, registry.read().await.map(drop)] {
-            let is_told = matches!(&refused, Err(Error::Unavailable(Unavailable::Away(why))) if &**why == "moved");
-            assert!(is_told, "{refused:?}");
+            let has_reason = matches!(&refused, Err(Error::Unavailable(Unavailable::Away(why))) if &**why == "moved");
+            assert!(has_reason, "{refused:?}");
         }
         registry.stop().await.unwrap();
         drop(registry);
-        registry = place.open("first").await;
+        registry = storage.open("first").await;
     }
     registry.set_closed(None).await.unwrap();
     registry
@@ -513,10 +513,10 @@ async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: TestS
 }
 
 /// Each round starts a new export that resumes the previous one and then follows the source's changes.
-async fn any_replicated_state_can_be_exported(place: TestStorage) {
+async fn any_replicated_state_can_be_exported(storage: TestStorage) {
     let (from, database) = (
         TestStorage::new(None).await,
-        place.database.as_ref().unwrap(),
+        storage.database.as_ref().unwrap(),
     );
     let (source, mut random) = (from.open("source").await, seeded());
     let mut change = async |commands| {
@@ -535,13 +535,13 @@ async fn any_replicated_state_can_be_exported(place: TestStorage) {
     for round in 0..3 {
         change(150).await;
         let (follower, view) = (source.follow(1000).unwrap(), source.read().await.unwrap());
-        let scratch = place.folder.path().join(format!("scratch-{round}"));
+        let scratch = storage.folder.path().join(format!("scratch-{round}"));
         let begun = Export::begin(
             database,
             "cluster",
             &view,
             (&scratch, 1 << 20),
-            place.clock.clone(),
+            storage.clock.clone(),
         );
         let mut export = begun.await.unwrap();
         export.copy(&view).await.unwrap();
@@ -557,7 +557,7 @@ async fn any_replicated_state_can_be_exported(place: TestStorage) {
             export.open().await.unwrap();
         }
     }
-    let there = place.open("there").await;
+    let there = storage.open("there").await;
     assert_eq!(
         dump_view(&there.read().await.unwrap()),
         dump_view(&source.read_local())
@@ -579,21 +579,24 @@ async fn whatever_a_replicated_one_comes_to_is_exported_to_mysql() {
 
 #[tokio::test]
 async fn an_export_that_another_has_overtaken_writes_nothing() {
-    let (place, from) = (TestStorage::sqlite().await, TestStorage::new(None).await);
-    let (source, database) = (from.open("source").await, place.database.as_ref().unwrap());
+    let (storage, from) = (TestStorage::sqlite().await, TestStorage::new(None).await);
+    let (source, database) = (
+        from.open("source").await,
+        storage.database.as_ref().unwrap(),
+    );
     source
         .create_image(image_id(1), attributes())
         .await
         .unwrap();
     let view = source.read().await.unwrap();
     let begin = async |name: &str| {
-        let scratch = place.folder.path().join(name);
+        let scratch = storage.folder.path().join(name);
         let begun = Export::begin(
             database,
             "cluster",
             &view,
             (&scratch, 1 << 20),
-            place.clock.clone(),
+            storage.clock.clone(),
         );
         begun.await.unwrap()
     };
@@ -612,8 +615,8 @@ async fn an_export_that_another_has_overtaken_writes_nothing() {
 #[tokio::test]
 async fn the_rows_of_a_kept_image_follow_a_copy_that_has_moved() {
     use sqlx::Connection as _;
-    let place = TestStorage::sqlite().await;
-    let (registry, id) = (place.open("first").await, image_id(1));
+    let storage = TestStorage::sqlite().await;
+    let (registry, id) = (storage.open("first").await, image_id(1));
     registry.create_image(id, attributes()).await.unwrap();
     for command in [
         begin(1, 1, 4, None, Timestamp(u64::MAX)),
@@ -634,7 +637,7 @@ async fn the_rows_of_a_kept_image_follow_a_copy_that_has_moved() {
     registry.propose(Command::Copies(set)).await.unwrap();
     registry.stop().await.unwrap();
 
-    let url = format!("sqlite://{}/glance.db", place.folder.path().display());
+    let url = format!("sqlite://{}/glance.db", storage.folder.path().display());
     let mut database = sqlx::SqliteConnection::connect(&url).await.unwrap();
     let rows =
         sqlx::query_scalar("SELECT status || ' ' || deleted FROM image_locations ORDER BY id");

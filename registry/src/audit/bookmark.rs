@@ -34,8 +34,8 @@ impl Audit {
     /// Returns the audit's current position and findings.
     pub fn bookmark(&self) -> Bookmark {
         let part = STAGES.get(self.stage).map_or("", |(part, _)| part);
-        let sums_up = STAGES.iter().filter(|(name, _)| *name == part).count() > 1;
-        let after = self.after.as_ref().filter(|_| !sums_up);
+        let accumulates = STAGES.iter().filter(|(name, _)| *name == part).count() > 1;
+        let after = self.after.as_ref().filter(|_| !accumulates);
         Bookmark {
             part: part.to_owned(),
             after: after.map(|key| key.to_vec()),

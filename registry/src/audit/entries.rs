@@ -19,15 +19,16 @@ pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
 }
 
 impl Audit {
-    /// Returns true if `index` provably has no extra entries. Each row of `table` needs `each` index entries, and
+    /// Returns true if `index` provably has no extra entries. Each row of `table` needs `per_row` index entries, and
     /// earlier stages have looked them all up. If none was missing and the totals match, there can be no others.
     pub(super) fn has_no_surplus(
         &self,
         index: TableSpec,
         table: TableSpec,
-        each: u64,
+        per_row: u64,
     ) -> Result<bool, Fault> {
-        Ok(self.findings.is_empty() && self.state.count(index)? == self.state.count(table)? * each)
+        Ok(self.findings.is_empty()
+            && self.state.count(index)? == self.state.count(table)? * per_row)
     }
 
     pub(super) fn lacks_entry(
@@ -67,15 +68,15 @@ impl Audit {
         key: &[u8],
         value: &[u8],
     ) -> Result<bool, Fault> {
-        let is_dead = repair::is_orphaned(&self.state, index, key, value)?;
-        if is_dead {
+        let is_orphaned = repair::is_orphaned(&self.state, index, key, value)?;
+        if is_orphaned {
             let (subject, wrong) = (
                 format!("table {}", index.name),
                 "an entry refers to a record that does not exist",
             );
             self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;
         }
-        Ok(is_dead)
+        Ok(is_orphaned)
     }
 
     /// Reports a wrong lookup index, with `repair` as the remedy only if this is the sole node. In a cluster, the wrong

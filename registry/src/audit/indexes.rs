@@ -58,11 +58,11 @@ impl Indexes {
         self.surplus.iter().all(|surplus| *surplus == 0)
     }
 
-    /// Adds `more` to a row's count of extra entries and returns the new count.
-    fn count(&mut self, row: u32, more: i32) -> i32 {
-        let place = row as usize % self.surplus.len();
-        self.surplus[place] = self.surplus[place].wrapping_add(more);
-        self.surplus[place]
+    /// Adds `delta` to a row's count of extra entries and returns the new count.
+    fn count(&mut self, row: u32, delta: i32) -> i32 {
+        let index = row as usize % self.surplus.len();
+        self.surplus[index] = self.surplus[index].wrapping_add(delta);
+        self.surplus[index]
     }
 }
 
@@ -139,8 +139,8 @@ impl Audit {
             if self.indexes.count(row, 0) == 0 {
                 continue;
             }
-            let is_it = |posting: &Posting| *posting.chunk_key(chunk_of(row)) == *key;
-            if !recount::postings(&self.state, row)?.iter().any(is_it) {
+            let has_key = |posting: &Posting| *posting.chunk_key(chunk_of(row)) == *key;
+            if !recount::postings(&self.state, row)?.iter().any(has_key) {
                 self.indexes.count(row, -1);
                 self.report_misindexed(
                     row,

@@ -95,8 +95,8 @@ impl Remedy {
     }
 }
 
-const fn manual_remedy(words: &'static str) -> Remedy {
-    Remedy::ByHand(Cow::Borrowed(words))
+const fn manual_remedy(instructions: &'static str) -> Remedy {
+    Remedy::ByHand(Cow::Borrowed(instructions))
 }
 
 /// Checks one table row, given its key and its value.
@@ -239,12 +239,12 @@ impl Audit {
     }
 
     fn check_totals(&mut self) -> Result<(), Fault> {
-        let (has, wanted) = (self.state.meta.counters, recount::totals(&self.state)?);
-        if has != wanted {
+        let (stored, expected) = (self.state.meta.counters, recount::totals(&self.state)?);
+        if stored != expected {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
             self.report(
                 "the counters",
-                format!("found {has:?}, expected {wanted:?}"),
+                format!("found {stored:?}, expected {expected:?}"),
                 remedy,
             );
         }

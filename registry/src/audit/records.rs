@@ -19,7 +19,7 @@ const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and d
 /// Describes the problem if the image is in a state that no command can produce.
 fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
     let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
-    let is_of_other_data = image
+    let has_wrong_manifest = image
         .manifest
         .is_some_and(|it| Some(it.length) != image.size);
     match image.status {
@@ -30,7 +30,7 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
         Status::Active | Status::Deactivated if image.locations.is_empty() => {
             Some("without a location")
         }
-        Status::Active | Status::Deactivated if is_of_other_data => {
+        Status::Active | Status::Deactivated if has_wrong_manifest => {
             Some("with a manifest that does not match its size")
         }
         Status::Deleted => Some("but has a record"),
@@ -60,9 +60,9 @@ impl Audit {
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
         // A service that shares the database, such as Glance, writes no upload record. In a mirror, an image
         // that is receiving data may therefore lack one.
-        let may_be_others = image.status.transfers() && self.state.mark()?.is_some();
-        if let Some(why) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_others) {
-            let wrong = format!("it is {} {why}", image.status.as_str());
+        let may_be_foreign = image.status.transfers() && self.state.mark()?.is_some();
+        if let Some(reason) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_foreign) {
+            let wrong = format!("it is {} {reason}", image.status.as_str());
             self.report(&subject, wrong, RECREATE_IMAGE);
         }
         if let Some(holder) = image.lock_holder()
@@ -78,7 +78,7 @@ impl Audit {
     }
 
     fn check_locations(&mut self, subject: &str, id: ImageId, locations: &[Location]) {
-        for (place, location) in locations.iter().enumerate() {
+        for (index, location) in locations.iter().enumerate() {
             let store = &location.store;
             if !self.terms.stores.contains(store) {
                 let wrong = format!("it is not configured, but image {id} has a location there");
@@ -90,7 +90,7 @@ impl Audit {
                     format!("the metadata of its location in {store:?} names store {named:?}");
                 self.report(subject, wrong, Remedy::NameStores(id));
             }
-            if locations.iter().take(place).any(|other| other == location) {
+            if locations.iter().take(index).any(|other| other == location) {
                 let wrong = format!("it has a duplicate location in {store:?}");
                 let remedy = manual_remedy("remove the duplicate location");
                 self.report(subject, wrong, remedy);
@@ -185,9 +185,9 @@ impl Audit {
 
     /// Reports damage if the image has neither a record nor a tombstone. Uploads, tasks and pending deletes may outlive
     /// an image, but never its tombstone.
-    fn check_record_or_tombstone(&mut self, id: ImageId, has: &str) -> Result<(), Fault> {
+    fn check_record_or_tombstone(&mut self, id: ImageId, dependent: &str) -> Result<(), Fault> {
         if self.row_of(id)?.is_none() && !tables::has_tombstone(&self.state, id)? {
-            let wrong = format!("it has {has} but neither a record nor a tombstone");
+            let wrong = format!("it has {dependent} but neither a record nor a tombstone");
             self.report_damage(&format!("image {id}"), wrong);
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Applies the commands that change cluster membership, singleton task leases and internal key-value records.
 
-use super::{Change, CommandContext, StateView, Step};
+use super::{Change, CommandContext, Decision, StateView};
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
     image::Timestamp,
@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_cluster(&mut self, command: &ClusterCommand) -> Step {
+    pub(super) fn apply_cluster(&mut self, command: &ClusterCommand) -> Decision {
         let before = self.view.cluster()?;
         let mut cluster = before.clone();
         match command {
@@ -64,7 +64,7 @@ fn put_node(cluster: &mut Cluster, node: &Node, replaces: bool) -> Result<(), Re
     match cluster
         .nodes
         .iter_mut()
-        .find(|one| one.raft_id == node.raft_id)
+        .find(|other| other.raft_id == node.raft_id)
     {
         Some(known) => *known = node,
         None => cluster.nodes.push(node),
@@ -77,7 +77,11 @@ fn acquire_lease(
     duty: &Duty,
     stood_still: Option<Timestamp>,
 ) -> Result<(), Rejection> {
-    match cluster.duties.iter_mut().find(|one| one.name == duty.name) {
+    match cluster
+        .duties
+        .iter_mut()
+        .find(|other| other.name == duty.name)
+    {
         Some(held)
             if held.incarnation != duty.incarnation && stood_still != Some(held.lease_until) =>
         {

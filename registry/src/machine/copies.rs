@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use glimpse_replication::planted::is_planted;
 
-use super::{Change, CommandContext, StateView, Step, charged_bytes, check_version};
+use super::{Change, CommandContext, Decision, StateView, charged_bytes, check_version};
 use crate::{
     command::CopyCommand,
     image::Image,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_copies(&mut self, command: &CopyCommand) -> Step {
+    pub(super) fn apply_copies(&mut self, command: &CopyCommand) -> Decision {
         match command {
             CopyCommand::Set {
                 id,

@@ -9,7 +9,7 @@
 //! - Data that no location refers to any more is queued for deletion.
 
 use super::{
-    Change, CommandContext, StateView, Step, charged_bytes, image_outcome, tasks::staged_charge,
+    Change, CommandContext, Decision, StateView, charged_bytes, image_outcome, tasks::staged_charge,
 };
 use crate::{
     command::ImageData,
@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    /// Replaces an image's attributes, status, size, hashes, locations and manifest. `by` is the task that makes the
+    /// Replaces an image's attributes, status, size, hashes, locations and manifest. `task` is the task that makes the
     /// change, if any.
     pub(super) fn set_data(
         &mut self,
@@ -29,21 +29,21 @@ impl<V: StateView> CommandContext<'_, V> {
         attributes: &Attributes,
         data: &ImageData,
         quota: Option<u64>,
-        by: Option<TaskId>,
-    ) -> Step {
+        task: Option<TaskId>,
+    ) -> Decision {
         let before = self.image_at_version(id, expected)?;
         let (from, to) = (before.status, data.status);
-        let settled = |status| {
+        let is_allowed = |status| {
             use Status::{Active, Deactivated, Importing, Queued};
             matches!(status, Queued | Importing | Active | Deactivated)
         };
-        if !settled(from) || !settled(to) {
+        if !is_allowed(from) || !is_allowed(to) {
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         if from != to {
             // While a task holds the image's lock, only that task may change the status.
             let holder = before.lock_holder();
-            if holder.is_some() && holder != by {
+            if holder.is_some() && holder != task {
                 return Err(Rejection::ImportLocked.into());
             }
             self.check_transition(from, to)?;
@@ -73,9 +73,9 @@ impl<V: StateView> CommandContext<'_, V> {
             return Err(Rejection::LastLocation.into());
         }
         let bytes = charged_bytes(&after);
-        let more = bytes.saturating_sub(charged_bytes(&before));
-        if more > 0 {
-            self.check_storage(attributes.owner.as_deref(), 0, more, quota)?;
+        let added = bytes.saturating_sub(charged_bytes(&before));
+        if added > 0 {
+            self.check_storage(attributes.owner.as_deref(), 0, added, quota)?;
         }
         self.recharge(&before, attributes.owner.as_deref(), bytes)?;
         for location in &before.locations {
@@ -90,7 +90,12 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Updates the storage usage so that the image counts as `bytes` for `owner`, instead of what `before` counted. If
     /// the owner has changed, the image's quota reservations move to the new owner too.
-    pub(super) fn recharge(&mut self, before: &Image, owner: Option<&str>, bytes: u64) -> Step<()> {
+    pub(super) fn recharge(
+        &mut self,
+        before: &Image,
+        owner: Option<&str>,
+        bytes: u64,
+    ) -> Decision<()> {
         let (old_owner, old_bytes) = (before.attributes.owner.as_deref(), charged_bytes(before));
         if old_owner == owner {
             if old_bytes != bytes {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    Change, CommandContext, StateView, Step, charged_bytes, check_limit, check_version,
+    Change, CommandContext, Decision, StateView, charged_bytes, check_limit, check_version,
     image_outcome, tasks::staged_charge,
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn create_image(&mut self, id: ImageId, attributes: &Attributes) -> Step {
+    pub(super) fn create_image(&mut self, id: ImageId, attributes: &Attributes) -> Decision {
         if self.view.image(id)?.is_some() || self.view.deleted(id)? {
             return Err(Rejection::IdTaken.into());
         }
@@ -55,7 +55,7 @@ impl<V: StateView> CommandContext<'_, V> {
         id: ImageId,
         expected: Version,
         attributes: &Attributes,
-    ) -> Step {
+    ) -> Decision {
         let before = self.image_at_version(id, expected)?;
         check_formats(&before, attributes)?;
         self.recharge(&before, attributes.owner.as_deref(), charged_bytes(&before))?;
@@ -69,14 +69,14 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image, or rejects the command if the image is not at version `expected`.
-    pub(super) fn image_at_version(&self, id: ImageId, expected: Version) -> Step<Arc<Image>> {
+    pub(super) fn image_at_version(&self, id: ImageId, expected: Version) -> Decision<Arc<Image>> {
         let image = self.image(id)?;
         check_version(Some(expected), image.version)?;
         Ok(image)
     }
 
     /// Deletes an image. Its upload record, if any, is kept so that the uploaded bytes can still be found and removed.
-    pub(super) fn delete_image(&mut self, id: ImageId, expected: Option<Version>) -> Step {
+    pub(super) fn delete_image(&mut self, id: ImageId, expected: Option<Version>) -> Decision {
         // An image in `pending_delete` is deleted only if the command names its version. Clients never see that
         // version, so they cannot end the retention period early.
         let due = |image: &Arc<Image>| image.is_deleted() && Some(image.version) == expected;
@@ -108,7 +108,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image if it is not protected and is at the expected version, if one is given.
-    fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Step<Arc<Image>> {
+    fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Decision<Arc<Image>> {
         let image = self.image(id)?;
         check_version(expected, image.version)?;
         match image.attributes.protected {
@@ -119,7 +119,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Moves an active image to `pending_delete`, and deletes any other image immediately. An image without data has
     /// nothing to keep, and a deactivated one would be restored as active.
-    pub(super) fn delay_delete(&mut self, id: ImageId, expected: Option<Version>) -> Step {
+    pub(super) fn delay_delete(&mut self, id: ImageId, expected: Option<Version>) -> Decision {
         let before = self.deletable_image(id, expected)?;
         if before.status != Status::Active {
             return self.delete_image(id, expected);
@@ -128,7 +128,7 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn restore_image(&mut self, id: ImageId) -> Step {
+    pub(super) fn restore_image(&mut self, id: ImageId) -> Decision {
         let deleted = self.view.image(id)?.filter(|image| image.is_deleted());
         let before = deleted.ok_or(Rejection::ImageNotFound)?;
         self.change_status(before, Status::Active)?;
@@ -136,7 +136,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Changes only the status of an image, and updates what the image counts against its owner's quota.
-    fn change_status(&mut self, before: Arc<Image>, to: Status) -> Step<Arc<Image>> {
+    fn change_status(&mut self, before: Arc<Image>, to: Status) -> Decision<Arc<Image>> {
         self.check_transition(before.status, to)?;
         let after = Image {
             status: to,
@@ -147,11 +147,11 @@ impl<V: StateView> CommandContext<'_, V> {
         self.put_image(before, after)
     }
 
-    pub(super) fn set_status(&mut self, id: ImageId, to: Status) -> Step {
+    pub(super) fn set_status(&mut self, id: ImageId, to: Status) -> Decision {
         let before = self.image(id)?;
         let from = before.status;
-        let toggles = |status| matches!(status, Status::Active | Status::Deactivated);
-        if !toggles(from) || !toggles(to) {
+        let has_data = |status| matches!(status, Status::Active | Status::Deactivated);
+        if !has_data(from) || !has_data(to) {
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         if from == to {
@@ -160,7 +160,7 @@ impl<V: StateView> CommandContext<'_, V> {
         self.change_status(before, to).map(Outcome::Image)
     }
 
-    pub(super) fn add_tag(&mut self, id: ImageId, tag: &str, quota: Option<u64>) -> Step {
+    pub(super) fn add_tag(&mut self, id: ImageId, tag: &str, quota: Option<u64>) -> Decision {
         let before = self.image(id)?;
         if before.attributes.tags.contains(tag) {
             return Ok(Outcome::Done);
@@ -173,7 +173,7 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn remove_tag(&mut self, id: ImageId, tag: &str) -> Step {
+    pub(super) fn remove_tag(&mut self, id: ImageId, tag: &str) -> Decision {
         let before = self.image(id)?;
         let mut after = Image::clone(&before);
         if !after.attributes.tags.remove(tag) {
@@ -184,7 +184,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Rejects a status transition that is not allowed.
-    pub(super) fn check_transition(&self, from: Status, to: Status) -> Step<()> {
+    pub(super) fn check_transition(&self, from: Status, to: Status) -> Decision<()> {
         if from.may_become(to) {
             Ok(())
         } else {
@@ -194,7 +194,7 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Rejects a change of disk or container format that the image's status does not allow.
-pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Step<()> {
+pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Decision<()> {
     let frozen = |old: &Option<String>, new: &Option<String>| {
         old != new && !before.status.takes_format(old.is_some())
     };

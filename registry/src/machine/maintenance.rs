@@ -1,7 +1,7 @@
 //! Applies the repair and purge commands, and defines how images, uploads and tasks count toward an owner's usage.
 
 use super::{
-    Change, CommandContext, Counters, StateView, Step, Usage, charged_bytes, is_being_copied,
+    Change, CommandContext, Counters, Decision, StateView, Usage, charged_bytes, is_being_copied,
     staged_bytes, tasks::staged_charge,
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_maintenance(&mut self, command: &UpkeepCommand) -> Step {
+    pub(super) fn apply_maintenance(&mut self, command: &UpkeepCommand) -> Decision {
         match command {
             UpkeepCommand::RecountUsage { owner, most } => {
                 if let Some(usage) = self.view.recounted_usage(owner.as_deref(), *most)? {

@@ -1,13 +1,13 @@
 //! Applies the commands that change an image's members. They never modify the image record.
 
-use super::{Change, CommandContext, StateView, Step, check_limit};
+use super::{Change, CommandContext, Decision, StateView, check_limit};
 use crate::{
     image::{ImageId, Member, MemberStatus, Visibility},
     outcome::{CountedThing, Outcome, Rejection},
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn add_member(&mut self, id: ImageId, member: &str, quota: Option<u64>) -> Step {
+    pub(super) fn add_member(&mut self, id: ImageId, member: &str, quota: Option<u64>) -> Decision {
         let image = self.image(id)?;
         if image.attributes.visibility != Visibility::Shared {
             return Err(Rejection::NotShared.into());
@@ -39,7 +39,7 @@ impl<V: StateView> CommandContext<'_, V> {
         id: ImageId,
         member: &str,
         status: MemberStatus,
-    ) -> Step {
+    ) -> Decision {
         let (row, before) = self.member(id, member)?;
         let after = Member {
             status,
@@ -54,13 +54,13 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(Outcome::Member(after))
     }
 
-    pub(super) fn remove_member(&mut self, id: ImageId, member: &str) -> Step {
+    pub(super) fn remove_member(&mut self, id: ImageId, member: &str) -> Decision {
         let (row, member) = self.member(id, member)?;
         self.changes.push(Change::RemoveMember { row, member });
         Ok(Outcome::Done)
     }
 
-    fn member(&self, id: ImageId, member: &str) -> Step<(u32, Member)> {
+    fn member(&self, id: ImageId, member: &str) -> Decision<(u32, Member)> {
         let image = self.image(id)?;
         let member = self.view.member(image.row, member)?;
         Ok((image.row, member.ok_or(Rejection::MemberNotFound)?))

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use glimpse_replication::Fault;
 
-use super::{Change, CommandContext, StateView, Step, check_limit, check_version};
+use super::{Change, CommandContext, Decision, StateView, check_limit, check_version};
 use crate::{
     image::Version,
     metadef::{
@@ -61,7 +61,7 @@ pub enum MetadefChange {
 }
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_metadef(&mut self, command: &MetadefCommand) -> Step {
+    pub(super) fn apply_metadef(&mut self, command: &MetadefCommand) -> Decision {
         match command {
             MetadefCommand::CreateNamespace {
                 id,
@@ -90,8 +90,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 let added = std::slice::from_ref(definition);
                 self.add_definitions(&mut namespace, None, added, bounds)?;
                 self.bump_version(namespace);
-                let made = self.new_definition(definition, 0);
-                Ok(Outcome::Definition(*id, definition.kind, Box::new(made)))
+                let created = self.new_definition(definition, 0);
+                Ok(Outcome::Definition(*id, definition.kind, Box::new(created)))
             }
             MetadefCommand::AddDefinitions {
                 id,
@@ -144,7 +144,7 @@ impl<V: StateView> CommandContext<'_, V> {
         attributes: &NamespaceAttributes,
         definitions: &[NewDefinition],
         bounds: &MetadefBounds,
-    ) -> Step {
+    ) -> Decision {
         let metadefs = self.view.metadefs();
         if metadefs.namespace(id)?.is_some() {
             return Err(Rejection::IdTaken.into());
@@ -172,7 +172,7 @@ impl<V: StateView> CommandContext<'_, V> {
         id: NamespaceId,
         expected: Option<Version>,
         attributes: &NamespaceAttributes,
-    ) -> Step {
+    ) -> Decision {
         let namespace = self.namespace(id)?;
         check_version(expected, namespace.version)?;
         let renamed =
@@ -197,7 +197,7 @@ impl<V: StateView> CommandContext<'_, V> {
         expected: Option<Version>,
         new: &NewDefinition,
         bounds: &MetadefBounds,
-    ) -> Step {
+    ) -> Decision {
         let mut namespace = self.namespace(id)?;
         let before = self.definition(id, new.kind, name)?;
         check_version(expected, before.version)?;
@@ -224,7 +224,7 @@ impl<V: StateView> CommandContext<'_, V> {
         removed: Option<Kind>,
         definitions: &[NewDefinition],
         bounds: &MetadefBounds,
-    ) -> Step<()> {
+    ) -> Decision<()> {
         let mut added = BTreeSet::new();
         let mut types = self.view.metadefs().resource_type_count()?;
         for (new, position) in definitions.iter().zip(0..) {
@@ -261,7 +261,7 @@ impl<V: StateView> CommandContext<'_, V> {
         kind: Kind,
         definition: Definition,
         bounds: &MetadefBounds,
-    ) -> Step<()> {
+    ) -> Decision<()> {
         namespace.definitions += 1;
         namespace.bytes = namespace.bytes.saturating_add(size(&definition));
         let (count, bytes) = (namespace.definitions, namespace.bytes);
@@ -278,7 +278,7 @@ impl<V: StateView> CommandContext<'_, V> {
         self.change(removed);
     }
 
-    fn remove_all(&mut self, namespace: &mut Namespace, kind: Kind) -> Step<()> {
+    fn remove_all(&mut self, namespace: &mut Namespace, kind: Kind) -> Decision<()> {
         for definition in self.view.metadefs().definitions(namespace.id, kind)? {
             self.remove_definition(namespace, kind, definition);
         }
@@ -307,7 +307,7 @@ impl<V: StateView> CommandContext<'_, V> {
         });
     }
 
-    fn put_namespace(&mut self, renamed: Option<String>, after: Namespace) -> Step {
+    fn put_namespace(&mut self, renamed: Option<String>, after: Namespace) -> Decision {
         let after = Box::new(after);
         self.change(MetadefChange::PutNamespace {
             renamed,
@@ -320,17 +320,17 @@ impl<V: StateView> CommandContext<'_, V> {
         self.changes.push(Change::Metadef(change));
     }
 
-    fn namespace(&self, id: NamespaceId) -> Step<Namespace> {
+    fn namespace(&self, id: NamespaceId) -> Decision<Namespace> {
         let found = self.view.metadefs().namespace(id)?;
         Ok(found.ok_or(Rejection::NamespaceNotFound)?)
     }
 
-    fn definition(&self, id: NamespaceId, kind: Kind, name: &str) -> Step<Definition> {
+    fn definition(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<Definition> {
         let found = self.view.metadefs().definition(id, kind, name)?;
         Ok(found.ok_or(Rejection::DefinitionNotFound)?)
     }
 
-    fn exists(&self, id: NamespaceId, kind: Kind, name: &str) -> Step<bool> {
+    fn exists(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<bool> {
         let found = self.view.metadefs().definition(id, kind, name)?;
         Ok(found.is_some())
     }
@@ -341,7 +341,7 @@ fn size(definition: &Definition) -> u64 {
     (definition.name.len() + definition.body.len()) as u64
 }
 
-fn check_unprotected(namespace: &Namespace) -> Step<()> {
+fn check_unprotected(namespace: &Namespace) -> Decision<()> {
     match namespace.attributes.protected {
         true => Err(Rejection::NamespaceProtected.into()),
         false => Ok(()),

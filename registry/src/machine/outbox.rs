@@ -4,7 +4,7 @@ use std::{collections::VecDeque, io::Write as _};
 
 use glimpse_replication::Fault;
 
-use super::{Change, CommandContext, StateView, Step};
+use super::{Change, CommandContext, Decision, StateView};
 use crate::{
     command::CommandId,
     encoding::fault,
@@ -23,7 +23,7 @@ use crate::{
 const MAX_REMOVALS: usize = 2048;
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_events(&mut self, id: CommandId, command: &EventCommand) -> Step {
+    pub(super) fn apply_events(&mut self, id: CommandId, command: &EventCommand) -> Decision {
         let outbox = self.view.outbox().cloned().unwrap_or_default();
         let (view, before) = (self.view, outbox.queue.as_deref());
         let (mut queue, mut events) = (before.cloned().unwrap_or_default(), Vec::new());

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Change, CommandContext, StateView, Step as Stepped, charged_bytes};
+use super::{Change, CommandContext, Decision, StateView, charged_bytes};
 use crate::{
     command::UploadedData,
     image::{Attributes, Image, ImageId, Timestamp},
@@ -19,7 +19,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_task(&mut self, id: TaskId, command: &TaskCommand) -> Stepped {
+    pub(super) fn apply_task(&mut self, id: TaskId, command: &TaskCommand) -> Decision {
         match command {
             TaskCommand::Begin {
                 image,
@@ -72,14 +72,14 @@ impl<V: StateView> CommandContext<'_, V> {
         new: &NewTask,
         quota: Option<u64>,
         steal_after: u64,
-    ) -> Stepped {
+    ) -> Decision {
         let before = self.image(image)?;
         if self.view.task(id)?.is_some() {
             return Err(Rejection::IdTaken.into());
         }
         let plan = &new.plan;
         let origin = plan.origin();
-        let copies = *origin == Source::Store;
+        let is_copy = *origin == Source::Store;
         let mut import = before.import.as_deref().cloned().unwrap_or_default();
         let staged = import.staged.as_ref();
         let (expected, size) = match origin {
@@ -124,14 +124,14 @@ impl<V: StateView> CommandContext<'_, V> {
             self.change_reserved(old.owner.as_deref(), old.reserved, 0)?;
         }
         import.task = Some(id);
-        let moves = !matches!(plan.source, Source::Location { .. });
-        import.progress = moves.then(|| Progress {
+        let moves_data = !matches!(plan.source, Source::Location { .. });
+        import.progress = moves_data.then(|| Progress {
             importing: plan.stores.clone(),
             failed: Vec::new(),
         });
         let mut after = Image::clone(&before);
         after.import = Some(Box::new(import));
-        if !copies {
+        if !is_copy {
             after.status = Status::Importing;
             after.locations.clear();
         }
@@ -157,16 +157,16 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Fails the task that holds the image's lock if it has been inactive for too long, so that a new task can take the
     /// lock. Returns the failed task's execution state, including the bytes it had reserved.
-    fn steal_lock(&mut self, import: &Import, after: u64) -> Stepped<Option<Run>> {
+    fn steal_lock(&mut self, import: &Import, after: u64) -> Decision<Option<Run>> {
         let holder = import.task.map(|holder| self.view.task(holder));
         let Some(old) = holder.transpose()?.flatten() else {
             return Ok(None);
         };
-        let patience = match old.status {
+        let timeout = match old.status {
             TaskStatus::Pending => after.saturating_mul(2),
             TaskStatus::Processing | TaskStatus::Success | TaskStatus::Failure => after,
         };
-        if self.now.0.saturating_sub(old.updated_at.0) < patience {
+        if self.now.0.saturating_sub(old.updated_at.0) < timeout {
             return Err(Rejection::ImportLocked.into());
         }
         let mut ended = old.clone();
@@ -183,11 +183,11 @@ impl<V: StateView> CommandContext<'_, V> {
         node: u64,
         incarnation: u128,
         lease_until: Timestamp,
-    ) -> Stepped {
+    ) -> Decision {
         let before = self.open_task(id)?;
         let run = &before.run;
-        let elsewhere = run.incarnation != 0 && run.node != node;
-        if elsewhere && self.now <= run.lease_until {
+        let is_on_other_node = run.incarnation != 0 && run.node != node;
+        if is_on_other_node && self.now <= run.lease_until {
             return Err(Rejection::TaskLost.into());
         }
         let mut after = before.clone();
@@ -205,7 +205,7 @@ impl<V: StateView> CommandContext<'_, V> {
         incarnation: u128,
         lease_until: Timestamp,
         step: &Step,
-    ) -> Stepped {
+    ) -> Decision {
         let before = self.own_task(id, incarnation)?;
         if before.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
@@ -258,7 +258,7 @@ impl<V: StateView> CommandContext<'_, V> {
         staged: Option<&Staged>,
         change: &ImageChange,
         quota: Option<u64>,
-    ) -> Stepped<()> {
+    ) -> Decision<()> {
         let mut after = Image::clone(&before);
         if let Some(staged) = staged {
             let size = staged.manifest.length;
@@ -288,7 +288,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Replaces the task's reservation with `size` bytes for each remaining store.
-    fn reserve_for(&mut self, task: &mut Task, size: u64, quota: Option<u64>) -> Stepped<()> {
+    fn reserve_for(&mut self, task: &mut Task, size: u64, quota: Option<u64>) -> Decision<()> {
         let stores = u64::try_from(task.remaining().count()).unwrap_or(u64::MAX);
         let (old, reserved) = (task.run.reserved, size.saturating_mul(stores));
         self.check_storage(task.run.owner.as_deref(), old, reserved, quota)?;
@@ -302,7 +302,7 @@ impl<V: StateView> CommandContext<'_, V> {
         task: &mut Task,
         before: Arc<Image>,
         data: &UploadedData,
-    ) -> Stepped<()> {
+    ) -> Decision<()> {
         let store = &data.location.store;
         // The store is already recorded: the response to this step was lost and this is a retry, so do nothing.
         if task.run.done.contains(store) {
@@ -317,19 +317,25 @@ impl<V: StateView> CommandContext<'_, V> {
             task.run.held.push(data.clone());
         } else {
             add_data(&mut after, data);
-            let more = charged_bytes(&after).saturating_sub(charged_bytes(&before));
-            let freed = more.min(task.run.reserved);
+            let added = charged_bytes(&after).saturating_sub(charged_bytes(&before));
+            let freed = added.min(task.run.reserved);
             task.run.reserved -= freed;
             self.change_reserved(task.run.owner.as_deref(), freed, 0)?;
             self.put_usage(after.attributes.owner.as_deref(), |usage| {
-                usage.live = usage.live.saturating_add(more);
+                usage.live = usage.live.saturating_add(added);
             })?;
         }
         self.put_image(before, after)?;
         Ok(())
     }
 
-    fn end_task(&mut self, id: TaskId, incarnation: u128, success: bool, message: &str) -> Stepped {
+    fn end_task(
+        &mut self,
+        id: TaskId,
+        incarnation: u128,
+        success: bool,
+        message: &str,
+    ) -> Decision {
         let before = self.own_task(id, incarnation)?;
         if success && before.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
@@ -411,7 +417,7 @@ impl<V: StateView> CommandContext<'_, V> {
         task.expires_at = Some(Timestamp(self.now.0.saturating_add(task.made.plan.keep)));
     }
 
-    fn open_task(&self, id: TaskId) -> Stepped<Task> {
+    fn open_task(&self, id: TaskId) -> Decision<Task> {
         match self.view.task(id)? {
             Some(task) if task.is_open() => Ok(task),
             Some(_) => Err(Rejection::TaskEnded.into()),
@@ -420,7 +426,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the task if it is open and claimed by this process.
-    fn own_task(&self, id: TaskId, incarnation: u128) -> Stepped<Task> {
+    fn own_task(&self, id: TaskId, incarnation: u128) -> Decision<Task> {
         match self.view.task(id)? {
             Some(task) if task.is_open() && task.run.incarnation == incarnation => Ok(task),
             Some(_) | None => Err(Rejection::TaskLost.into()),
@@ -465,15 +471,15 @@ const SAVED_DISK_FORMAT: &str = "before/disk_format";
 const SAVED_CONTAINER_FORMAT: &str = "before/container_format";
 const SAVED_PROPERTY_PREFIX: &str = "before/property/";
 /// Key prefix for a property that was null before the import.
-const NULL: &str = "before/null/";
+const SAVED_NULL_PREFIX: &str = "before/null/";
 /// Key prefix for a property that did not exist before the import.
-const ABSENT: &str = "before/absent/";
+const SAVED_ABSENT_PREFIX: &str = "before/absent/";
 
 /// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`, so that a
 /// failed import can restore them. Values already saved with the `earlier` staged data take precedence. Other
 /// properties are not saved, because users may change them during the import.
 fn save_original_attributes(
-    now: &Attributes,
+    current: &Attributes,
     change: &ImageChange,
     earlier: Option<&Staged>,
     staged: &mut Staged,
@@ -485,45 +491,52 @@ fn save_original_attributes(
         metadata.extend(notes.map(|(key, value)| (key.clone(), value.clone())));
     }
     for (key, format) in [
-        (SAVED_DISK_FORMAT, &now.disk_format),
-        (SAVED_CONTAINER_FORMAT, &now.container_format),
+        (SAVED_DISK_FORMAT, &current.disk_format),
+        (SAVED_CONTAINER_FORMAT, &current.container_format),
     ] {
         if let (Some(format), false) = (format, metadata.contains_key(key)) {
             metadata.insert(key.to_owned(), format.clone());
         }
     }
     for name in change.properties.keys() {
-        let noted = |kind: &&str| metadata.contains_key(&format!("{kind}{name}"));
-        if [SAVED_PROPERTY_PREFIX, NULL, ABSENT].iter().any(noted) {
+        let saved = |kind: &&str| metadata.contains_key(&format!("{kind}{name}"));
+        if [
+            SAVED_PROPERTY_PREFIX,
+            SAVED_NULL_PREFIX,
+            SAVED_ABSENT_PREFIX,
+        ]
+        .iter()
+        .any(saved)
+        {
             continue;
         }
-        let (kind, value) = match now.properties.get(name) {
+        let (kind, value) = match current.properties.get(name) {
             Some(Some(value)) => (SAVED_PROPERTY_PREFIX, value.clone()),
-            Some(None) => (NULL, String::new()),
-            None => (ABSENT, String::new()),
+            Some(None) => (SAVED_NULL_PREFIX, String::new()),
+            None => (SAVED_ABSENT_PREFIX, String::new()),
         };
         metadata.insert(format!("{kind}{name}"), value);
     }
 }
 
 fn restore_original_attributes(staged: &Staged, attributes: &mut Attributes) {
-    let noted = &staged.location.metadata;
+    let saved = &staged.location.metadata;
     // An image under import always has both formats, so if they are missing, nothing was saved.
     let (Some(disk), Some(container)) = (
-        noted.get(SAVED_DISK_FORMAT),
-        noted.get(SAVED_CONTAINER_FORMAT),
+        saved.get(SAVED_DISK_FORMAT),
+        saved.get(SAVED_CONTAINER_FORMAT),
     ) else {
         return;
     };
     attributes.disk_format = Some(disk.clone());
     attributes.container_format = Some(container.clone());
     let properties = &mut attributes.properties;
-    for (key, value) in noted {
+    for (key, value) in saved {
         if let Some(name) = key.strip_prefix(SAVED_PROPERTY_PREFIX) {
             properties.insert(name.to_owned(), Some(value.clone()));
-        } else if let Some(name) = key.strip_prefix(NULL) {
+        } else if let Some(name) = key.strip_prefix(SAVED_NULL_PREFIX) {
             properties.insert(name.to_owned(), None);
-        } else if let Some(name) = key.strip_prefix(ABSENT) {
+        } else if let Some(name) = key.strip_prefix(SAVED_ABSENT_PREFIX) {
             properties.remove(name);
         }
     }

@@ -10,7 +10,9 @@
 
 use std::sync::Arc;
 
-use super::{Change, CommandContext, StateView, Step, UploadState, image_outcome, tasks::add_data};
+use super::{
+    Change, CommandContext, Decision, StateView, UploadState, image_outcome, tasks::add_data,
+};
 use crate::{
     command::UploadedData,
     image::{Image, ImageId, Timestamp, Upload, UploadId},
@@ -30,7 +32,12 @@ impl Upload {
 }
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn begin_upload(&mut self, id: ImageId, upload: Upload, quota: Option<u64>) -> Step {
+    pub(super) fn begin_upload(
+        &mut self,
+        id: ImageId,
+        upload: Upload,
+        quota: Option<u64>,
+    ) -> Decision {
         let before = self.image(id)?;
         let staging = upload.store == STAGING;
         let to = match staging {
@@ -76,18 +83,18 @@ impl<V: StateView> CommandContext<'_, V> {
         reserve: u64,
         quota: Option<u64>,
         lease_until: Timestamp,
-    ) -> Step {
+    ) -> Decision {
         let mut state = self.own_upload(id, upload)?;
         if state.upload.is_revoked() || self.view.image(id)?.is_none() {
             return Err(Rejection::UploadLost.into());
         }
-        let already = state.upload.reserved;
-        let reserved = already.max(reserve);
+        let previous = state.upload.reserved;
+        let reserved = previous.max(reserve);
         // Check the quota only when the reservation grows, so that a lowered quota does not block a lease renewal.
-        if reserved > already {
-            self.check_storage(state.owner.as_deref(), already, reserved, quota)?;
+        if reserved > previous {
+            self.check_storage(state.owner.as_deref(), previous, reserved, quota)?;
         }
-        self.reserve(state.owner.as_deref(), &state.upload, already, reserved)?;
+        self.reserve(state.owner.as_deref(), &state.upload, previous, reserved)?;
         state.upload.reserved = reserved;
         state.upload.lease_until = state.upload.lease_until.max(lease_until);
         self.changes.push(Change::PutUpload(id, state));
@@ -100,7 +107,7 @@ impl<V: StateView> CommandContext<'_, V> {
         upload: UploadId,
         data: &UploadedData,
         quota: Option<u64>,
-    ) -> Step {
+    ) -> Decision {
         let state = self.own_upload(id, upload)?;
         if self.now > state.upload.lease_until {
             return Err(Rejection::UploadLost.into());
@@ -131,7 +138,7 @@ impl<V: StateView> CommandContext<'_, V> {
         state: &UploadState,
         data: &UploadedData,
         quota: Option<u64>,
-    ) -> Step {
+    ) -> Decision {
         let (reserved, owner) = (state.upload.reserved, state.owner.as_deref());
         self.check_storage(owner, reserved, data.size, quota)?;
         self.change_reserved(owner, reserved, data.size)?;
@@ -152,7 +159,12 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Revokes an upload's lease so that the upload can never finish. Rejected if the lease now expires later than
     /// `seen`, the expiry that the proposer observed.
-    pub(super) fn revoke_upload(&mut self, id: ImageId, upload: UploadId, seen: Timestamp) -> Step {
+    pub(super) fn revoke_upload(
+        &mut self,
+        id: ImageId,
+        upload: UploadId,
+        seen: Timestamp,
+    ) -> Decision {
         let mut state = self.own_upload(id, upload)?;
         if !state.upload.is_revoked() {
             if state.upload.lease_until > seen {
@@ -164,7 +176,7 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn abort_upload(&mut self, id: ImageId, upload: UploadId) -> Step {
+    pub(super) fn abort_upload(&mut self, id: ImageId, upload: UploadId) -> Decision {
         let state = self.own_upload(id, upload)?;
         let reserved = state.upload.reserved;
         self.reserve(state.owner.as_deref(), &state.upload, reserved, 0)?;
@@ -183,7 +195,13 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Changes an upload's reservation in its owner's usage. For an upload to staging, the bytes also count as staged.
-    fn reserve(&mut self, owner: Option<&str>, upload: &Upload, from: u64, to: u64) -> Step<()> {
+    fn reserve(
+        &mut self,
+        owner: Option<&str>,
+        upload: &Upload,
+        from: u64,
+        to: u64,
+    ) -> Decision<()> {
         self.put_usage(owner, |usage| {
             let moved = |bytes: u64| bytes.saturating_sub(from).saturating_add(to);
             usage.reserved = moved(usage.reserved);
@@ -194,7 +212,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image's upload if it has the given upload id.
-    fn own_upload(&self, id: ImageId, upload: UploadId) -> Step<UploadState> {
+    fn own_upload(&self, id: ImageId, upload: UploadId) -> Decision<UploadState> {
         match self.view.upload(id)? {
             Some(state) if state.upload.id == upload => Ok(state),
             Some(_) | None => Err(Rejection::UploadLost.into()),

@@ -60,13 +60,13 @@ impl Draft {
     /// records.
     pub fn decide(&mut self, envelope: &Envelope) -> Result<(Outcome, Vec<Key>), Fault> {
         let version = self.state.meta.applied + 1;
-        let present = MachineState {
+        let state = MachineState {
             state: &self.state,
             dedup: None,
             // A draft may be discarded, so it keeps no counts between commands.
             member_counts: &MemberCounts::default(),
         };
-        let (changes, outcome) = decide(&present, version, envelope)?;
+        let (changes, outcome) = decide(&state, version, envelope)?;
         self.state.remember_deletions(&changes);
         let keys: Vec<Key> = changes.iter().filter_map(Change::key).collect();
         for change in changes {

@@ -93,8 +93,8 @@ impl Draft {
                 self.apply_change(Change::Metadef(MetadefChange::PutResourceType(it)))
             }
             (Key::Namespace(id), Record::Namespace(after, definitions)) => {
-                for (kind, one) in definitions {
-                    let change = MetadefChange::PutDefinition(*id, kind, one);
+                for (kind, definition) in definitions {
+                    let change = MetadefChange::PutDefinition(*id, kind, definition);
                     self.state.apply_metadef_change(change)?;
                 }
                 let renamed = None;
@@ -138,25 +138,25 @@ impl Draft {
         })
     }
 
-    /// Adds what a record contributes to the global counters and its owner's usage, or subtracts it, depending on `by`.
-    fn update_counters(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
-        let whole = record.image();
-        if let Some(image) = whole.and_then(|it| it.image.as_ref()) {
+    /// Adds what a record contributes to the global counters and its owner's usage, or subtracts it, depending on `op`.
+    fn update_counters(&mut self, record: &Record, op: fn(u64, u64) -> u64) -> Result<(), Fault> {
+        let stored = record.image();
+        if let Some(image) = stored.and_then(|it| it.image.as_ref()) {
             let images = &mut self.state.meta.counters.images;
-            *images = by(*images, 1);
-            self.charge(image.attributes.owner.as_deref(), by, |it| {
+            *images = op(*images, 1);
+            self.charge(image.attributes.owner.as_deref(), op, |it| {
                 it.add_image(image)
             })?;
         }
-        if let Some(state) = whole.and_then(|it| it.upload.as_ref()) {
-            self.charge(state.owner.as_deref(), by, |it| {
+        if let Some(state) = stored.and_then(|it| it.upload.as_ref()) {
+            self.charge(state.owner.as_deref(), op, |it| {
                 it.add_upload(&state.upload)
             })?;
         }
         if let Some(task) = record.task().filter(|task| task.is_ours_to_do()) {
             let open = &mut self.state.meta.counters.open_tasks;
-            *open = by(*open, 1);
-            self.charge(task.run.owner.as_deref(), by, |it| it.add_task(task))?;
+            *open = op(*open, 1);
+            self.charge(task.run.owner.as_deref(), op, |it| it.add_task(task))?;
         }
         Ok(())
     }
@@ -164,19 +164,19 @@ impl Draft {
     fn charge(
         &mut self,
         owner: Option<&str>,
-        by: fn(u64, u64) -> u64,
+        op: fn(u64, u64) -> u64,
         add: impl FnOnce(&mut Usage),
     ) -> Result<(), Fault> {
-        let mut share = Usage::default();
-        add(&mut share);
+        let mut delta = Usage::default();
+        add(&mut delta);
         let key = tables::owner_key(owner);
-        let has: Usage = self.state.get(tables::USAGE, &key)?.unwrap_or_default();
+        let current: Usage = self.state.get(tables::USAGE, &key)?.unwrap_or_default();
         let usage = Usage {
-            live: by(has.live, share.live),
-            reserved: by(has.reserved, share.reserved),
-            images: by(has.images, share.images),
-            transfers: by(has.transfers, share.transfers),
-            staged: by(has.staged, share.staged),
+            live: op(current.live, delta.live),
+            reserved: op(current.reserved, delta.reserved),
+            images: op(current.images, delta.images),
+            transfers: op(current.transfers, delta.transfers),
+            staged: op(current.staged, delta.staged),
         };
         self.apply_change(Change::PutUsage(owner.map(str::to_owned), usage))
     }

@@ -63,7 +63,7 @@ impl Registry {
         std::thread::scope(|scope| {
             let (done, ended) = mpsc::channel::<()>();
             let reader = store.reader();
-            let tell = move || {
+            let log_progress = move || {
                 let from = reader.applied_index();
                 while ended.recv_timeout(REPLAY_PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout)
                 {
@@ -73,7 +73,7 @@ impl Registry {
             };
             let thread = std::thread::Builder::new().name("progress".to_owned());
             // If the thread cannot start, only the progress messages are lost.
-            let _ = thread.spawn_scoped(scope, tell);
+            let _ = thread.spawn_scoped(scope, log_progress);
             let opened = Self::start(config, seams, store);
             drop(done);
             opened.map(|registry| Self { syncs, ..registry })
@@ -105,7 +105,7 @@ impl Registry {
         clock: Arc<dyn Clock>,
         reader: Reader,
     ) -> Self {
-        let home = RaftBackend {
+        let backend = RaftBackend {
             group: group.clone(),
             timeout: config.replication.timeout,
             election_timeout: config.replication.election(),
@@ -114,13 +114,13 @@ impl Registry {
         };
         Self {
             group: Some(group),
-            ..Self::at_home(Arc::new(home), reader, config, clock)
+            ..Self::at_home(Arc::new(backend), reader, config, clock)
         }
     }
 
     /// Creates a registry on the given metadata backend. `reader` must read that backend's tables.
     pub fn at_home(
-        home: Arc<dyn Home>,
+        backend: Arc<dyn Home>,
         reader: Reader,
         config: &Config,
         clock: Arc<dyn Clock>,
@@ -132,7 +132,7 @@ impl Registry {
             sequence: AtomicU64::new(0),
         };
         Self {
-            backend: home,
+            backend,
             group: None,
             reader,
             confirmed: Arc::default(),

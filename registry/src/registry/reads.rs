@@ -21,8 +21,8 @@ impl Registry {
     pub async fn confirm(&self) -> Result<Confirmed> {
         let requested_at = Instant::now();
         let index = self.backend.read_index().await?;
-        if let why @ Some(_) = self.closed() {
-            return Err(closed_error(why).into());
+        if let reason @ Some(_) = self.closed() {
+            return Err(closed_error(reason).into());
         }
         let now = Confirmed {
             requested_at,
@@ -53,12 +53,12 @@ impl Registry {
             .map(|confirmed| confirmed.requested_at)
     }
 
-    /// Returns a view that is at most `most` out of date, and an instant before which it includes every acknowledged
-    /// write. If the backend has to be asked and takes longer than `most`, the instant is older than that.
-    pub async fn read_within(&self, most: Duration) -> Result<(View, Instant)> {
+    /// Returns a view that is at most `max_age` out of date, and an instant before which it includes every acknowledged
+    /// write. If the backend has to be asked and takes longer than `max_age`, the instant is older than that.
+    pub async fn read_within(&self, max_age: Duration) -> Result<(View, Instant)> {
         let confirmed = *self.confirmed.lock();
         if let Some(last) = confirmed
-            && last.requested_at.elapsed() <= most
+            && last.requested_at.elapsed() <= max_age
             && let Some(view) = self.read_up_to(last.index)
         {
             return Ok((view, last.requested_at));

@@ -369,9 +369,9 @@ impl Registry {
         }
     }
 
-    pub(crate) fn all_nodes_support(&self, features: u32, known: &Cluster) -> bool {
-        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
-        known.features >= features || is_alone
+    pub(crate) fn all_nodes_support(&self, features: u32, cluster: &Cluster) -> bool {
+        let is_standalone = cluster.live().next().is_none() && self.status().members.len() <= 1;
+        cluster.features >= features || is_standalone
     }
 
     async fn propose_cluster(&self, command: ClusterCommand) -> Result<()> {

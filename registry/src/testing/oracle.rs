@@ -68,7 +68,7 @@ impl Oracle<'_> {
         };
         let own = project.is_some() && a.owner.as_ref() == project;
         let admin = matches!(query.scope, Scope::Admin { .. });
-        let invited = a.visibility == Visibility::Shared
+        let is_member = a.visibility == Visibility::Shared
             && project.is_some_and(|project| {
                 (self.member)(image.id, project).is_some_and(|member| match query.member {
                     MemberFilter::All => true,
@@ -77,7 +77,7 @@ impl Oracle<'_> {
             });
         let seen = admin
             || own
-            || invited
+            || is_member
             || matches!(a.visibility, Visibility::Public | Visibility::Community);
         let wanted = match query.visibility {
             VisibilityFilter::All => true,

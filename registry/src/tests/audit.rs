@@ -332,9 +332,9 @@ fn what_no_command_repairs_is_told() {
         let mut node = populated_node();
         node.store.damage(damage);
         let flaws = node.audit_findings();
-        let told = flaws.iter().find(|flaw| flaw.wrong.contains(words));
-        let told = told.unwrap_or_else(|| panic!("{words}: {flaws:?}"));
-        assert!(!matches!(told.remedy, Remedy::Command(_)), "{told:?}");
+        let finding = flaws.iter().find(|flaw| flaw.wrong.contains(words));
+        let finding = finding.unwrap_or_else(|| panic!("{words}: {flaws:?}"));
+        assert!(!matches!(finding.remedy, Remedy::Command(_)), "{finding:?}");
     }
 }
 

@@ -88,7 +88,7 @@ impl StorageBackend for Disk {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let _turn = self.gate.lock();
+        let _guard = self.gate.lock();
         match self.good.fetch_sub(1, Ordering::Relaxed) {
             0 => Err(io::Error::other("the disk is gone")),
             _ => Ok(()),

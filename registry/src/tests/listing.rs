@@ -84,7 +84,7 @@ fn every_page_is_what_a_look_at_every_image_gives() {
     assert_eq!(images.len() as u128, IMAGES);
     assert!(images.last().unwrap().row > 3 * 65_536);
     let member = |id: ImageId, project: &str| members.get(&(id, project.to_owned())).cloned();
-    let world = Oracle {
+    let oracle = Oracle {
         images: images.iter().map(|image| &**image).collect(),
         member: &member,
     };
@@ -99,7 +99,7 @@ fn every_page_is_what_a_look_at_every_image_gives() {
                 ids.push(images[rng.random_range(0..images.len())].id);
             }
         }
-        let expected = world.list(&query);
+        let expected = oracle.list(&query);
         let page = view.list(&query).ok();
         let page = page.map(|page| page.iter().map(|image| image.id).collect::<Vec<_>>());
         assert_eq!(page, expected, "{query:?}");
@@ -158,10 +158,16 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
             assert_eq!(all.len(), by_id.len(), "{key:?} {direction:?}");
             // A size limit ends pages earlier but does not change the overall result.
             let weight = 400 << 10;
-            let light = ListQuery { weight, ..query };
-            let page = node.view().list(&light).unwrap();
-            assert!(!page.is_empty() && page.len() < light.limit && light.is_full(&page));
-            assert_eq!(list_all_pages(&node, light), all, "{key:?} {direction:?}");
+            let size_limited = ListQuery { weight, ..query };
+            let page = node.view().list(&size_limited).unwrap();
+            assert!(
+                !page.is_empty() && page.len() < size_limited.limit && size_limited.is_full(&page)
+            );
+            assert_eq!(
+                list_all_pages(&node, size_limited),
+                all,
+                "{key:?} {direction:?}"
+            );
             let distinct: std::collections::BTreeSet<_> = all.iter().collect();
             assert_eq!(distinct.len(), all.len());
         }
@@ -234,7 +240,7 @@ fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
             },
         ));
     }
-    let world = Oracle {
+    let oracle = Oracle {
         images: images.iter().collect(),
         member: &|_, _| None,
     };
@@ -246,7 +252,7 @@ fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
         let page = node.view().list(&query).unwrap();
         found += page.len();
         let ids: Vec<_> = page.iter().map(|image| image.id).collect();
-        assert_eq!(Some(ids), world.list(&query), "{query:?}");
+        assert_eq!(Some(ids), oracle.list(&query), "{query:?}");
     }
     assert!(found > 300, "only {found} images matched");
 }

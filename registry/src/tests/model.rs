@@ -578,13 +578,13 @@ impl Model {
     fn compare_lists(&self, view: &View, rng: &mut StdRng) {
         let member =
             |id: ImageId, project: &str| self.members.get(&(id, project.to_owned())).cloned();
-        let world = Oracle {
+        let oracle = Oracle {
             images: self.images.values().collect(),
             member: &member,
         };
         for _ in 0..20 {
             let query = random_query(rng, IDS, self.time);
-            let expected = world.list(&query);
+            let expected = oracle.list(&query);
             match view.list(&query) {
                 Ok(page) => {
                     let page: Vec<_> = page.iter().map(|image| image.id).collect();
@@ -598,7 +598,7 @@ impl Model {
             for image in self.images.values() {
                 assert_eq!(
                     view.visible(image, &query.scope).unwrap(),
-                    world.visible(image, &query.scope),
+                    oracle.visible(image, &query.scope),
                 );
             }
         }

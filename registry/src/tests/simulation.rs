@@ -73,8 +73,9 @@ struct Run {
 impl Run {
     fn new(mut rng: StdRng, size: u64) -> Self {
         let disks: BTreeMap<_, _> = (1..=size).map(|id| (id, SimDisk::default())).collect();
-        let of = disks.clone();
-        let open = move |id| Store::open_on(&of[&id], "tables.redb", CACHE, DEDUP_LIMITS).unwrap();
+        let node_disks = disks.clone();
+        let open =
+            move |id| Store::open_on(&node_disks[&id], "tables.redb", CACHE, DEDUP_LIMITS).unwrap();
         let cluster = Cluster::new(rng.next_u64(), size, small_config, open).unwrap();
         Self {
             cluster,
@@ -190,8 +191,9 @@ fn is_later(first: &Outcome, again: &Outcome) -> bool {
         (Outcome::Namespace(first), Outcome::Namespace(again)) => {
             first.id == again.id && first.version <= again.version
         }
-        (Outcome::Definition(id, kind, first), Outcome::Definition(of, of_kind, again)) => {
-            (id, kind, &first.name) == (of, of_kind, &again.name) && first.version <= again.version
+        (Outcome::Definition(id, kind, first), Outcome::Definition(node_disks, of_kind, again)) => {
+            (id, kind, &first.name) == (node_disks, of_kind, &again.name)
+                && first.version <= again.version
         }
         (
             Outcome::Image(_)

@@ -70,12 +70,12 @@ impl<M: StateMachine> Core<M> {
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;
-        if let Some(room) = self.room_for_commands() {
-            let room = usize::try_from(room).unwrap_or(usize::MAX);
-            if room <= self.config.max_command_bytes {
+        if let Some(capacity) = self.room_for_commands() {
+            let capacity = usize::try_from(capacity).unwrap_or(usize::MAX);
+            if capacity <= self.config.max_command_bytes {
                 self.proposals.fail_queued(&Unavailable::Full);
             }
-            max_bytes = max_bytes.min(room);
+            max_bytes = max_bytes.min(capacity);
         }
         let entries = self.proposals.take_batch(self.config.max_batch, max_bytes);
         if !entries.is_empty() {

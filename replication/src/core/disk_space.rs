@@ -109,10 +109,10 @@ impl<M: StateMachine> Core<M> {
             return self.disk.own != Space::Full;
         }
         let has_commands = message.entries.iter().any(|entry| !entry.data.is_empty());
-        let Some(room) = self.room_for_commands().filter(|_| has_commands) else {
+        let Some(capacity) = self.room_for_commands().filter(|_| has_commands) else {
             return true;
         };
-        let fits = self.disk.accepted_bytes + bytes as u64 <= room;
+        let fits = self.disk.accepted_bytes + bytes as u64 <= capacity;
         self.disk.accepted_bytes += if fits { bytes as u64 } else { 0 };
         fits
     }

@@ -22,8 +22,9 @@ impl<M: StateMachine> Core<M> {
         let own = self.config.raft_id;
         let next = to.or_else(|| {
             let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != own);
-            let able = others.filter(|(id, _)| self.is_voter(**id) && self.is_reachable(**id));
-            able.max_by_key(|(_, progress)| progress.matched)
+            let eligible = others.filter(|(id, _)| self.is_voter(**id) && self.is_reachable(**id));
+            eligible
+                .max_by_key(|(_, progress)| progress.matched)
                 .map(|(id, _)| *id)
         });
         if let Some(next) = next.filter(|next| self.is_leader() || *next == own) {
@@ -42,8 +43,8 @@ impl<M: StateMachine> Core<M> {
         let voters = self.raw.raft.prs().conf().voters().ids();
         let mut others: Vec<u64> = voters.iter().filter(|id| *id != peer).collect();
         others.sort_unstable();
-        let turn = others.iter().position(|id| *id == own).unwrap_or(0);
-        self.timeouts.campaign_soon(&mut self.raw.raft, turn);
+        let rank = others.iter().position(|id| *id == own).unwrap_or(0);
+        self.timeouts.campaign_soon(&mut self.raw.raft, rank);
     }
 
     fn is_voter(&self, raft_id: u64) -> bool {
@@ -51,9 +52,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn is_reachable(&self, raft_id: u64) -> bool {
-        let patience = self.config.election_ticks as u64;
+        let timeout_ticks = self.config.election_ticks as u64;
         let heard = self.last_heard.get(&raft_id);
-        heard.is_some_and(|heard| self.now.saturating_sub(*heard) <= patience)
+        heard.is_some_and(|heard| self.now.saturating_sub(*heard) <= timeout_ticks)
     }
 
     pub(crate) fn refresh_members(&mut self) {

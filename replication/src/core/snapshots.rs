@@ -20,7 +20,7 @@ impl<M: StateMachine> Core<M> {
         if !self.raw.store().snapshot_slot().take_wanted() {
             return Ok(());
         }
-        let made = self.machine.snapshot()?;
+        let data = self.machine.snapshot()?;
         let index = self.machine.applied_index();
         let log = self.raw.store();
         let state = log.state();
@@ -33,7 +33,7 @@ impl<M: StateMachine> Core<M> {
         metadata.term = term;
         metadata.set_conf_state(state.members_at(index));
         log.snapshot_slot().put(Some(snapshot));
-        self.prepared_snapshot = Some((index, made, self.now));
+        self.prepared_snapshot = Some((index, data, self.now));
         Ok(())
     }
 
@@ -42,8 +42,8 @@ impl<M: StateMachine> Core<M> {
     pub(crate) fn attach_snapshot(&mut self, message: &Message) -> Option<Attached> {
         let index = message.get_snapshot().get_metadata().index;
         let prepared = self.prepared_snapshot.as_ref();
-        let made = prepared.filter(|made| made.0 == index);
-        let attached = made.map(|(_, made, _)| Attached::new(Arc::clone(made)));
+        let data = prepared.filter(|data| data.0 == index);
+        let attached = data.map(|(_, data, _)| Attached::new(Arc::clone(data)));
         let sent = SentSnapshot {
             index,
             transfer: attached.as_ref().map(Attached::watch).unwrap_or_default(),
@@ -54,19 +54,24 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn tick_snapshots(&mut self) {
-        let patience = (self.config.election_ticks as u64).saturating_mul(SNAPSHOT_TTL_ELECTIONS);
+        let timeout_ticks =
+            (self.config.election_ticks as u64).saturating_mul(SNAPSHOT_TTL_ELECTIONS);
         let now = self.now;
-        let old = |since: u64| now.saturating_sub(since) >= patience;
-        if self.prepared_snapshot.take_if(|made| old(made.2)).is_some() {
+        let is_expired = |since: u64| now.saturating_sub(since) >= timeout_ticks;
+        if self
+            .prepared_snapshot
+            .take_if(|data| is_expired(data.2))
+            .is_some()
+        {
             self.raw.store().snapshot_slot().put(None);
         }
-        let over = |_: &u64, sent: &mut SentSnapshot| {
+        let has_timed_out = |_: &u64, sent: &mut SentSnapshot| {
             if sent.transfer.strong_count() > 0 {
                 sent.last_active_tick = now;
             }
-            old(sent.last_active_tick)
+            is_expired(sent.last_active_tick)
         };
-        let lost = self.snapshots_sent.extract_if(.., over);
+        let lost = self.snapshots_sent.extract_if(.., has_timed_out);
         let lost: Vec<u64> = lost.map(|(peer, _)| peer).collect();
         for peer in lost {
             let progress = self.raw.raft.prs().get(peer);

@@ -88,11 +88,11 @@ impl<'a> SegmentReader<'a> {
     fn bytes(&mut self, at: u64, size: usize) -> io::Result<&[u8]> {
         let left = usize::try_from(self.remaining(at)).unwrap_or(usize::MAX);
         let size = size.min(left);
-        let held = at
+        let buffered = at
             .checked_sub(self.buffer_offset)
             .and_then(|from| usize::try_from(from).ok())
             .filter(|from| from.saturating_add(size) <= self.buffer.len());
-        let from = match held {
+        let from = match buffered {
             Some(from) => from,
             None => {
                 self.buffer.resize(size.max(CHUNK.min(left)), 0);
@@ -107,10 +107,10 @@ impl<'a> SegmentReader<'a> {
 
 /// Reads the frame at offset `at`. Returns `None` if there is none, or an incomplete or corrupt one.
 fn read_frame(
-    pieces: &mut SegmentReader<'_>,
+    reader: &mut SegmentReader<'_>,
     at: u64,
 ) -> Result<Option<(Header, Bytes)>, StartError> {
-    let Some(header) = Header::decode(pieces.bytes(at, HEADER_BYTES)?) else {
+    let Some(header) = Header::decode(reader.bytes(at, HEADER_BYTES)?) else {
         return Ok(None);
     };
     if header.version != LOG_FORMAT {
@@ -120,10 +120,10 @@ fn read_frame(
         });
     }
     let at = at + HEADER_BYTES as u64;
-    if u64::from(header.length) > pieces.remaining(at) {
+    if u64::from(header.length) > reader.remaining(at) {
         return Ok(None);
     }
-    let payload = pieces.bytes(at, header.length as usize)?;
+    let payload = reader.bytes(at, header.length as usize)?;
     if crc32fast::hash(payload) != header.payload_crc {
         return Ok(None);
     }
@@ -168,16 +168,16 @@ enum Tail {
 
 /// Classifies the bytes from offset `from` on, where the frame with sequence number `bad` was expected.
 fn classify_tail(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Result<Tail> {
-    let mut behind = Tail::Zeros;
+    let mut tail_kind = Tail::Zeros;
     visit_nonzero_chunks(file, from, |_, chunk| {
         let later = chunk
             .chunks(SECTOR)
             .filter_map(Header::decode)
             .any(|header| log.is_none_or(|log| log == header.log) && header.sequence > bad);
-        behind = if later { Tail::LaterFrame } else { Tail::Torn };
+        tail_kind = if later { Tail::LaterFrame } else { Tail::Torn };
         Ok(!later)
     })?;
-    Ok(behind)
+    Ok(tail_kind)
 }
 
 /// Reads the log. Returns `None` if there is none, or if its creation was interrupted before the first frame. `applied`
@@ -207,20 +207,20 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
     let mut empty_segment = None;
     for &number in &numbers {
         let name = segment_name(number);
-        if let Some(dead) = empty_segment {
+        if let Some(empty) = empty_segment {
             return Err(damage_error(format!(
                 "{} contains no frame, but the later segment {name} exists",
-                segment_name(dead)
+                segment_name(empty)
             )));
         }
         let file = disk.open(&name, false)?;
-        let mut pieces = SegmentReader::new(file.as_ref())?;
+        let mut reader = SegmentReader::new(file.as_ref())?;
         let mut segment = Segment {
             number,
             last_index: 0,
         };
         let mut at = 0;
-        while let Some((header, mut payload)) = read_frame(&mut pieces, at)? {
+        while let Some((header, mut payload)) = read_frame(&mut reader, at)? {
             if *log.get_or_insert(header.log) != header.log {
                 return Err(damage_error(format!("{name} belongs to another log")));
             }
@@ -250,13 +250,13 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         }
         // No later frame of this log may follow in this segment. The log may continue only in the next segment, whose
         // first frame must then have the next sequence number.
-        let behind = classify_tail(file.as_ref(), at, log, sequence)?;
-        if behind == Tail::LaterFrame {
+        let tail_kind = classify_tail(file.as_ref(), at, log, sequence)?;
+        if tail_kind == Tail::LaterFrame {
             return Err(damage_error(format!(
                 "{name}: frame {sequence} at {at} is corrupt, but a later frame follows"
             )));
         }
-        let tail = (behind == Tail::Torn).then_some((number, at));
+        let tail = (tail_kind == Tail::Torn).then_some((number, at));
         if at == 0 {
             empty_segment = Some(number);
             torn = tail.or(torn);

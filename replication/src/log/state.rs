@@ -62,12 +62,12 @@ impl State {
     /// Returns the index up to which the log can be compacted. Of the entries up to `durable`, this keeps the newest
     /// that fit within `entries` entries and `bytes` bytes.
     pub(crate) fn compaction_index(&self, durable: u64, entries: u64, bytes: u64) -> u64 {
-        let (mut index, mut room) = (durable, bytes);
+        let (mut index, mut budget) = (durable, bytes);
         while durable - index < entries
             && let Some(entry) = self.entry(index)
-            && let Some(rest) = room.checked_sub((entry.data.len() + entry.context.len()) as u64)
+            && let Some(rest) = budget.checked_sub((entry.data.len() + entry.context.len()) as u64)
         {
-            (index, room) = (index - 1, rest);
+            (index, budget) = (index - 1, rest);
         }
         index
     }
@@ -137,16 +137,16 @@ impl State {
 
     fn compact(&mut self, at: Position) -> Result<()> {
         self.compacted = self.compacted.max(at.index);
-        let Some(gone) = offset(self.base.index, at.index) else {
+        let Some(count) = offset(self.base.index, at.index) else {
             return Ok(());
         };
         ensure!(
-            gone <= self.entries.len() || self.entries.is_empty(),
+            count <= self.entries.len() || self.entries.is_empty(),
             "compacted up to {}, beyond the last entry {}",
             at.index,
             self.last().index
         );
-        self.entries.drain(..gone.min(self.entries.len()));
+        self.entries.drain(..count.min(self.entries.len()));
         self.base = at;
         let in_force = self.members.iter().rposition(|it| it.0 <= at.index);
         self.members.drain(..in_force.unwrap_or(0));

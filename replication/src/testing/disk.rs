@@ -58,8 +58,8 @@ impl Change {
     fn sectors(mut offset: usize, mut bytes: &[u8]) -> Vec<Self> {
         let mut sectors = Vec::new();
         while !bytes.is_empty() {
-            let room = SECTOR - offset % SECTOR;
-            let (sector, rest) = bytes.split_at(room.min(bytes.len()));
+            let sector_remainder = SECTOR - offset % SECTOR;
+            let (sector, rest) = bytes.split_at(sector_remainder.min(bytes.len()));
             sectors.push(Self::Data(offset, sector.to_vec()));
             offset += sector.len();
             bytes = rest;
@@ -215,13 +215,13 @@ impl State {
     }
 
     fn change_directory(&mut self, change: DirectoryChange) -> io::Result<()> {
-        let fate = self.next_result()?;
-        if matches!(fate, OperationResult::Fails) {
+        let outcome = self.next_result()?;
+        if matches!(outcome, OperationResult::Fails) {
             return Err(io_error());
         }
         change.apply(&mut self.names);
         self.unsynced.push(change);
-        if matches!(fate, OperationResult::PowerCut) {
+        if matches!(outcome, OperationResult::PowerCut) {
             return Err(power_is_off());
         }
         Ok(())
@@ -447,11 +447,11 @@ impl File for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
         state.inode(self.inode, self.generation)?;
-        let fate = state.next_result()?;
+        let outcome = state.next_result()?;
         let Some(inode) = state.inodes.get_mut(&self.inode) else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        match fate {
+        match outcome {
             OperationResult::Succeeds => {
                 inode.sync();
                 Ok(())

@@ -169,12 +169,12 @@ fn create_one_dir(
 
 impl Disk for RealDisk {
     fn free(&self) -> io::Result<u64> {
-        let found = rustix::fs::statvfs(&self.root)?;
+        let stats = rustix::fs::statvfs(&self.root)?;
         // Some file systems report a size of 0. Treat their free space as unlimited.
-        if found.f_blocks == 0 {
+        if stats.f_blocks == 0 {
             return Ok(u64::MAX);
         }
-        Ok(found.f_bavail.saturating_mul(found.f_frsize))
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     fn create(&self, name: &str, direct: bool) -> io::Result<Arc<dyn File>> {
@@ -298,12 +298,12 @@ impl RealFile {
     /// Reads with direct I/O into an aligned buffer.
     fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut block = Block::for_read(len.next_multiple_of(DIRECT_ALIGNMENT));
-        let room = block.room();
+        let unfilled = block.room();
         let mut read = 0;
-        while let Some(rest) = room.get_mut(read..).filter(|rest| !rest.is_empty()) {
+        while let Some(rest) = unfilled.get_mut(read..).filter(|rest| !rest.is_empty()) {
             match self.file.read_at(rest, offset + read as u64) {
                 Ok(0) => break,
-                Ok(more) => read += more,
+                Ok(count) => read += count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -343,8 +343,8 @@ impl File for RealFile {
         let mut at = offset;
         let mut data = Vec::with_capacity(len);
         while data.len() < len {
-            let room = rustix::buffer::spare_capacity(&mut data);
-            match rustix::io::pread(&self.file, room, at) {
+            let unfilled = rustix::buffer::spare_capacity(&mut data);
+            match rustix::io::pread(&self.file, unfilled, at) {
                 Ok(0) => break,
                 Ok(read) => at += read as u64,
                 Err(Errno::INTR) => {}

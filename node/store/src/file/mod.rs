@@ -72,12 +72,12 @@ impl FileStore {
     /// Opens the store. A directory that has an owner need not exist yet, and the store is unavailable until it does.
     /// Blocks, so call it at startup.
     pub fn open(config: Config) -> Result<Self> {
-        let failed = |error: io::Error| StoreError::from_io(&error);
+        let store_error = |error: io::Error| StoreError::from_io(&error);
         if config.owner.is_none() {
-            make_folder(&config.path, 0o777).map_err(failed)?;
+            make_folder(&config.path, 0o777).map_err(store_error)?;
         }
-        let path = absolute(&config.path).map_err(failed)?;
-        let mut disk = RealDisk::open(&config.path).map_err(failed)?;
+        let path = absolute(&config.path).map_err(store_error)?;
+        let mut disk = RealDisk::open(&config.path).map_err(store_error)?;
         if let Some(mode) = config.file_mode {
             // Another user could open a new file before its mode is set. The owner needs write access until then.
             disk.file_mode = mode | 0o600;
@@ -229,8 +229,8 @@ impl Store for FileStore {
             None => false,
             Some(since) => {
                 let (key, [_, real]) = (self.locations.key(url)?, self.roots.clone());
-                let look = move || Owner::is_foreign(&real, &key, since);
-                self.limiter.run(look).await?
+                let check_foreign = move || Owner::is_foreign(&real, &key, since);
+                self.limiter.run(check_foreign).await?
             }
         };
         Ok(Stat {

@@ -30,30 +30,30 @@ impl SpreadStore {
     }
 
     fn stores(&self) -> impl Iterator<Item = &FileStore> {
-        self.directories.iter().map(|(_, files)| files)
+        self.directories.iter().map(|(_, store)| store)
     }
 
     /// Returns the directories in the order in which an upload should try them.
     async fn upload_order(&self) -> Vec<&FileStore> {
         let mut ranked = Vec::new();
-        for (weight, files) in &self.directories {
+        for (weight, store) in &self.directories {
             // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
-            let free = files.run_owned(|disk| disk.free()).await.unwrap_or(0);
-            ranked.push((Reverse((*weight, free)), files));
+            let free = store.run_owned(|disk| disk.free()).await.unwrap_or(0);
+            ranked.push((Reverse((*weight, free)), store));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
-        ranked.into_iter().map(|(_, files)| files).collect()
+        ranked.into_iter().map(|(_, store)| store).collect()
     }
 
     /// Returns the directory that a location URL refers to. After a store was moved, several can match the URL. In that
     /// case, prefers the first that has the object, and otherwise returns the first match.
     async fn directory_for(&self, url: &str) -> Result<&FileStore> {
         let mut matching = Vec::from_iter(self.stores());
-        matching.retain(|files| files.locations.key(url).is_ok());
+        matching.retain(|store| store.locations.key(url).is_ok());
         if matching.len() > 1 {
-            for files in &matching {
-                if files.stat(url).await.is_ok() {
-                    return Ok(files);
+            for store in &matching {
+                if store.stat(url).await.is_ok() {
+                    return Ok(store);
                 }
             }
         }
@@ -71,7 +71,7 @@ impl Store for SpreadStore {
         Capabilities {
             writable: true,
             random_access: true,
-            thin: self.stores().all(|files| files.capabilities().thin),
+            thin: self.stores().all(|store| store.capabilities().thin),
             ..Capabilities::default()
         }
     }
@@ -82,27 +82,27 @@ impl Store for SpreadStore {
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
-        self.stores().map(|files| files.url(key)).collect()
+        self.stores().map(|store| store.url(key)).collect()
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        for (_, files) in &self.directories {
-            if files.stat(&files.url(key)?).await.is_ok() {
+        for (_, store) in &self.directories {
+            if store.stat(&store.url(key)?).await.is_ok() {
                 return Err(StoreError::Exists);
             }
         }
-        let mut failed = StoreError::Full;
-        for files in self.upload_order().await {
-            match files.put(key, size).await {
+        let mut last_error = StoreError::Full;
+        for store in self.upload_order().await {
+            match store.put(key, size).await {
                 Ok(write) => return Ok(write),
-                Err(refused @ (StoreError::Exists | StoreError::BadLocation)) => {
-                    return Err(refused);
+                Err(conflict @ (StoreError::Exists | StoreError::BadLocation)) => {
+                    return Err(conflict);
                 }
                 // The next directory may have room, or be available.
-                Err(error) => failed = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
@@ -123,20 +123,20 @@ impl Store for SpreadStore {
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let mut listed = Vec::new();
-        for (_, files) in &self.directories {
-            listed.push(files.list().await?);
+        for (_, store) in &self.directories {
+            listed.push(store.list().await?);
         }
         Ok(stream::iter(listed).flatten().boxed())
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        let (mut removed, mut failed) = (0, None);
-        for (_, files) in &self.directories {
-            match files.remove_unfinished().await {
-                Ok(more) => removed += more,
-                Err(error) => failed = Some(error),
+        let (mut removed, mut last_error) = (0, None);
+        for (_, store) in &self.directories {
+            match store.remove_unfinished().await {
+                Ok(count) => removed += count,
+                Err(error) => last_error = Some(error),
             }
         }
-        failed.map_or(Ok(removed), Err)
+        last_error.map_or(Ok(removed), Err)
     }
 }

@@ -116,8 +116,11 @@ async fn a_link_or_a_special_file_is_no_object() {
         );
     }
     let url = store.urls("folder").unwrap().remove(0);
-    let stays = store.delete(&url).await;
-    assert!(matches!(stays, Err(StoreError::BadLocation)), "{stays:?}");
+    let deletion = store.delete(&url).await;
+    assert!(
+        matches!(deletion, Err(StoreError::BadLocation)),
+        "{deletion:?}"
+    );
     assert!(root.join("folder").is_dir());
 }
 
@@ -279,9 +282,9 @@ async fn a_store_that_moved_finds_its_objects_under_their_old_locations() {
             "{url}"
         );
     }
-    let stranger = format!("file://{}/stranger", link.display());
+    let foreign_url = format!("file://{}/stranger", link.display());
     assert!(matches!(
-        store.stat(&stranger).await,
+        store.stat(&foreign_url).await,
         Err(StoreError::NotFound)
     ));
     store.delete(&urls[0]).await.unwrap();
@@ -374,8 +377,8 @@ async fn a_cancelled_finish_leaves_nothing_or_the_whole_object() {
         let mut write = store.put("cancelled", None).await.unwrap();
         write.write(Bytes::from(vec![1; 2 * MIB])).await.unwrap();
         let finish = write.finish();
-        let patience = std::time::Duration::from_micros(u64::from(round) * 100);
-        let _ = tokio::time::timeout(patience, finish).await;
+        let timeout = std::time::Duration::from_micros(u64::from(round) * 100);
+        let _ = tokio::time::timeout(timeout, finish).await;
         wait_until("no temporary file is left", || {
             let mut entries = fs::read_dir(dir.path()).unwrap();
             entries.all(|entry| entry.unwrap().file_name() == "cancelled")

@@ -91,9 +91,9 @@ struct WritePlan {
 }
 
 impl WritePlan {
-    fn write(&self, file: &dyn File, space: &FreeSpace, run: &[u8]) -> io::Result<()> {
+    fn write(&self, file: &dyn File, space: &FreeSpace, data: &[u8]) -> io::Result<()> {
         if self.checks_space {
-            space.check(run.len() as u64)?;
+            space.check(data.len() as u64)?;
         }
         if let Some(ahead) = &self.preallocate {
             let len = ahead.end.saturating_sub(ahead.start);
@@ -103,10 +103,10 @@ impl WritePlan {
             file.allocate(ahead.start, len)?;
         }
         if !self.thin {
-            return file.write_at(self.offset, run);
+            return file.write_at(self.offset, data);
         }
-        for range in nonzero_ranges(run) {
-            file.write_at(self.offset + range.start as u64, &run[range])?;
+        for range in nonzero_ranges(data) {
+            file.write_at(self.offset + range.start as u64, &data[range])?;
         }
         Ok(())
     }
@@ -185,9 +185,9 @@ impl FileWrite {
                 Err(error) => return Err(error),
             }
             // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
-            let whole = declared.filter(|_| !thin || space.has_reserve());
-            if whole.is_some() || space.has_reserve() {
-                space.warn_if_full(space.check_announced(whole.unwrap_or(0)))?;
+            let dense_size = declared.filter(|_| !thin || space.has_reserve());
+            if dense_size.is_some() || space.has_reserve() {
+                space.warn_if_full(space.check_announced(dense_size.unwrap_or(0)))?;
             }
             let direct = declared.is_none_or(|size| size >= BLOCK as u64);
             let (file, name) = create_temp_file(&*disk, &object, direct)?;
@@ -214,25 +214,25 @@ impl FileWrite {
         })
     }
 
-    /// Waits for the previous write, then starts writing `given`, or the filled block if that is `None`.
-    async fn start_write(&mut self, given: Option<Bytes>) -> Result<()> {
+    /// Waits for the previous write, then starts writing `aligned`, or the filled block if that is `None`.
+    async fn start_write(&mut self, aligned: Option<Bytes>) -> Result<()> {
         self.broken = true;
         let mut free = match self.await_previous_write().await? {
             Some(WriteData::Copied(block)) => block,
             Some(WriteData::ZeroCopy(_)) | None => Block::new(BLOCK),
         };
         free.clear();
-        let run = match given {
+        let buffer = match aligned {
             Some(data) => WriteData::ZeroCopy(data),
             None => WriteData::Copied(std::mem::replace(&mut self.block, free)),
         };
         let (limiter, file) = (self.limiter.clone(), Arc::clone(&self.file));
-        let plan = self.plan_write(run.as_slice().len());
+        let plan = self.plan_write(buffer.as_slice().len());
         let space = Arc::clone(&self.free_space);
         self.writing = Some(tokio::spawn(async move {
             let call = limiter.run(move || {
-                space.warn_if_full(plan.write(&*file, &space, run.as_slice()))?;
-                Ok(run)
+                space.warn_if_full(plan.write(&*file, &space, buffer.as_slice()))?;
+                Ok(buffer)
             });
             call.await.map_err(not_found_as_unavailable)
         }));
@@ -247,17 +247,19 @@ impl FileWrite {
     fn plan_write(&mut self, len: usize) -> WritePlan {
         let offset = self.offset;
         self.offset += len as u64;
-        let whole = self.count.declared.filter(|_| !self.thin);
-        let ahead = whole.filter(|_| self.offset > self.allocated).map(|size| {
-            let step = self.allocated.saturating_add(PREALLOCATE_BYTES);
-            let start = std::mem::replace(&mut self.allocated, size.min(step.max(self.offset)));
-            start..self.allocated
-        });
+        let dense_size = self.count.declared.filter(|_| !self.thin);
+        let ahead = dense_size
+            .filter(|_| self.offset > self.allocated)
+            .map(|size| {
+                let step = self.allocated.saturating_add(PREALLOCATE_BYTES);
+                let start = std::mem::replace(&mut self.allocated, size.min(step.max(self.offset)));
+                start..self.allocated
+            });
         WritePlan {
             offset,
             thin: self.thin,
             preallocate: ahead,
-            checks_space: whole.is_none() && self.free_space.has_reserve(),
+            checks_space: dense_size.is_none() && self.free_space.has_reserve(),
         }
     }
 
@@ -266,8 +268,8 @@ impl FileWrite {
         let Some(writing) = self.writing.take() else {
             return Ok(None);
         };
-        let lost = |_| StoreError::unavailable("a write panicked or was cancelled");
-        writing.await.map_err(lost)?.map(Some)
+        let join_error = |_| StoreError::unavailable("a write panicked or was cancelled");
+        writing.await.map_err(join_error)?.map(Some)
     }
 
     fn check_usable(&self) -> Result<()> {

@@ -18,15 +18,15 @@ pub(super) fn validate_url(url: &str) -> Result<()> {
     let known = ["http", "https"]
         .iter()
         .any(|known| scheme.eq_ignore_ascii_case(known));
-    let plain =
+    let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || b"-._~:/?#[]@!$&'()*+,=%".contains(&byte);
-    if !known || url.len() > MAX_URL_BYTES || !rest.bytes().all(plain) {
+    if !known || url.len() > MAX_URL_BYTES || !rest.bytes().all(is_allowed) {
         return bad;
     }
     let path = rest.split(['?', '#']).next().unwrap_or_default();
     let (host, path) = path.split_once('/').unwrap_or((path, ""));
-    let climbs = |segment: &str| segment.to_ascii_lowercase().replace("%2e", ".") == "..";
-    if host.is_empty() || host.starts_with(':') || path.split('/').any(climbs) {
+    let is_parent = |segment: &str| segment.to_ascii_lowercase().replace("%2e", ".") == "..";
+    if host.is_empty() || host.starts_with(':') || path.split('/').any(is_parent) {
         return bad;
     }
     Ok(())

@@ -76,9 +76,9 @@ impl Store for HttpStore {
         self.0.get(url, range, None).await
     }
 
-    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
+    async fn get_part(&self, url: &str, range: Range<u64>, version: &str) -> Result<Pieces> {
         location::validate_url(url)?;
-        self.0.get(url, range, Some(data)).await
+        self.0.get(url, range, Some(version)).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {

@@ -25,7 +25,7 @@ impl Layer for Deadline {
                 self.0.saturating_mul(MULTI_REQUEST_FACTOR)
             }
         };
-        let ended = timeout(limit, call).await;
-        ended.unwrap_or_else(|_| Err(StoreError::silent(limit)))
+        let result = timeout(limit, call).await;
+        result.unwrap_or_else(|_| Err(StoreError::silent(limit)))
     }
 }

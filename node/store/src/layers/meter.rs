@@ -51,13 +51,13 @@ impl Layer for Meter {
     async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
         let began = Instant::now();
         let result = call.await;
-        let answered = matches!(
+        let is_success = matches!(
             result,
             Ok(_) | Err(StoreError::NotFound | StoreError::Exists | StoreError::InUse)
         );
         let reading = &mut self.0.lock()[operation as usize];
         reading.calls += 1;
-        reading.failures += u64::from(!answered);
+        reading.failures += u64::from(!is_success);
         reading.time += began.elapsed();
         result
     }

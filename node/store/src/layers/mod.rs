@@ -180,8 +180,8 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         self.read(url, range, None).await
     }
 
-    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
-        self.read(url, range, Some(data)).await
+    async fn get_part(&self, url: &str, range: Range<u64>, version: &str) -> Result<Pieces> {
+        self.read(url, range, Some(version)).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {

@@ -75,8 +75,8 @@ async fn neither_an_answer_nor_a_write_is_tried_again() {
     ] {
         for operation in [Operation::Get, Operation::Read] {
             faults.plan(operation, [Fault::Fails(error.clone())]);
-            let told = collect(&*store, URL, 0..1).await.unwrap_err();
-            assert_eq!(told.to_string(), error.to_string());
+            let failure = collect(&*store, URL, 0..1).await.unwrap_err();
+            assert_eq!(failure.to_string(), error.to_string());
         }
     }
     // A write is not retried, since that would append its bytes twice.

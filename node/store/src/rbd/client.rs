@@ -113,7 +113,7 @@ impl Client {
             (c"err_to_stderr", "false"),
         ];
         // Never return `NotFound` here, because callers would take it to mean that an image is missing.
-        let refused = |(step, error): (&str, io::Error)| {
+        let connect_error = |(step, error): (&str, io::Error)| {
             let reason = format!("{step}: {error}");
             match error.kind() == io::ErrorKind::PermissionDenied {
                 true => StoreError::Denied(reason),
@@ -121,7 +121,7 @@ impl Client {
             }
         };
         let pool = Pool::connect(Ceph::load().ok_or_else(missing)?, &self.config, &options);
-        let pool = Arc::new(pool.map_err(refused)?);
+        let pool = Arc::new(pool.map_err(connect_error)?);
         let fsid = pool.fsid().map_err(StoreError::unavailable)?;
         if *self.fsid.get_or_init(|| fsid.clone()) != fsid {
             return Err(StoreError::unavailable(
@@ -152,9 +152,9 @@ impl Session {
 
     /// Awaits an asynchronous librbd call, with the store's timeout.
     pub(super) async fn wait<T>(&self, call: impl Future<Output = io::Result<T>>) -> Result<T> {
-        let ended = tokio::time::timeout(self.timeout, call).await;
-        let ended = ended.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
-        ended.map_err(|error| self.classify_error(&error))
+        let result = tokio::time::timeout(self.timeout, call).await;
+        let result = result.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
+        result.map_err(|error| self.classify_error(&error))
     }
 
     fn classify_error(&self, error: &io::Error) -> StoreError {

@@ -192,7 +192,7 @@ impl Pool {
         config: &super::Config,
         options: &[(&CStr, &str)],
     ) -> Result<Self, (&'static str, io::Error)> {
-        let at = |step, result| check_errno(result).map_err(|error| (step, error));
+        let check = |step, result| check_errno(result).map_err(|error| (step, error));
         let text = |text: &str| {
             CString::new(text).map_err(|error| ("applying the Ceph settings", error.into()))
         };
@@ -203,24 +203,24 @@ impl Pool {
         // `pool` owns every handle that has been created.
         unsafe {
             let created = (ceph.rados_create)(&raw mut cluster, ptr_or_null(&user));
-            at("starting", created)?;
+            check("starting", created)?;
             let mut pool = Self {
                 ceph,
                 cluster,
                 io: NONE,
             };
             let read = (ceph.rados_conf_read_file)(cluster, ptr_or_null(&file));
-            at("reading ceph_conf", read)?;
+            check("reading ceph_conf", read)?;
             for (option, value) in options {
                 let value = text(value)?;
                 let set = (ceph.rados_conf_set)(cluster, option.as_ptr(), value.as_ptr());
-                at("applying the Ceph settings", set)?;
+                check("applying the Ceph settings", set)?;
             }
             let connected = (ceph.rados_connect)(cluster);
             skip_destructors();
             check_errno(connected).map_err(|error| (keyring::describe_failure(&pool), error))?;
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
-            at("opening the Ceph pool", opened)?;
+            check("opening the Ceph pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.
             (ceph.rados_set_pool_full_try)(pool.io);
             Ok(pool)
@@ -429,9 +429,9 @@ impl Image {
         Ok(exists)
     }
 
-    pub(super) fn snapshot(&self, what: SnapshotOp, name: &str) -> io::Result<()> {
+    pub(super) fn snapshot(&self, operation: SnapshotOp, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
-        let call = match what {
+        let call = match operation {
             SnapshotOp::Create => self.ceph.rbd_snap_create,
             SnapshotOp::Protect => self.ceph.rbd_snap_protect,
             SnapshotOp::Unprotect => self.ceph.rbd_snap_unprotect,
@@ -443,10 +443,10 @@ impl Image {
 
     /// Returns true if the snapshot that this handle was opened at has clones in any pool.
     pub(super) fn has_clones(&self) -> io::Result<bool> {
-        let (mut nowhere, mut capacity) = (0, 0);
+        let (mut unused, mut capacity) = (0, 0);
         // SAFETY: the handle is live. The output capacity is 0, so no entry is written.
         match unsafe {
-            (self.ceph.rbd_list_children3)(self.handle, &raw mut nowhere, &raw mut capacity)
+            (self.ceph.rbd_list_children3)(self.handle, &raw mut unused, &raw mut capacity)
         } {
             listed if is_buffer_too_small(listed) => Ok(true),
             listed => check_errno(listed).map(|()| false),
@@ -513,14 +513,14 @@ impl Image {
         // SAFETY: librbd invokes `on_completion` exactly once for each call that it accepts, and never for one that it
         // rejects. The box is therefore reclaimed exactly once, either there or here.
         unsafe {
-            let made = check_errno((ceph.rbd_aio_create_completion)(
+            let created = check_errno((ceph.rbd_aio_create_completion)(
                 call.cast(),
                 on_completion::<M>,
                 &raw mut completion,
             ));
             let release = |_: &io::Error| (ceph.rbd_aio_release)(completion);
             if let Err(error) =
-                made.and_then(|()| check_errno(start(completion)).inspect_err(release))
+                created.and_then(|()| check_errno(start(completion)).inspect_err(release))
             {
                 let _ = Box::from_raw(call).result_sender.send(Err(error));
             }

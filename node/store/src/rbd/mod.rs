@@ -142,8 +142,8 @@ impl Store for RbdStore {
         self.read(url, range, None).await
     }
 
-    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
-        self.read(url, range, Some(data)).await
+    async fn get_part(&self, url: &str, range: Range<u64>, version: &str) -> Result<Pieces> {
+        self.read(url, range, Some(version)).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {

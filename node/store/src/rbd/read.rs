@@ -30,24 +30,24 @@ impl RbdStore {
         range: Range<u64>,
         id: Option<&str>,
     ) -> Result<Pieces> {
-        let (session, at) = self.resolve(url).await?;
+        let (session, location) = self.resolve(url).await?;
         let open = || {
-            let at = at.clone();
+            let location = location.clone();
             session.run(move |pool| {
-                let image = pool.open_read_only(&at.image, at.snapshot())?;
+                let image = pool.open_read_only(&location.image, location.snapshot())?;
                 let (size, id, image) = (image.size()?, image.id()?, AsyncImage::new(image));
                 Ok(Arc::new(Reader { image, size, id }))
             })
         };
-        let is_other = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
+        let is_replaced = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
         // The cached handle may refer to an earlier image with this name. If its ID differs, reopen before failing.
         let mut cached = session.readers.get_or_default(url);
-        if cached.get().is_some_and(is_other) {
+        if cached.get().is_some_and(is_replaced) {
             session.readers.remove(url);
             cached = session.readers.get_or_default(url);
         }
         let reader = Arc::clone(cached.get_or_try_init(open).await?);
-        if is_other(&reader) {
+        if is_replaced(&reader) {
             return Err(StoreError::changed());
         }
         let end = range.end;

@@ -59,8 +59,8 @@ impl Request {
     }
 
     pub(crate) fn query(mut self, name: &str, value: &str) -> Self {
-        let before = if self.target.contains('?') { '&' } else { '?' };
-        self.target += &format!("{before}{name}={}", encode(value));
+        let separator = if self.target.contains('?') { '&' } else { '?' };
+        self.target += &format!("{separator}{name}={}", encode(value));
         self
     }
 
@@ -191,15 +191,15 @@ impl HttpClient {
 
     /// Reads a whole response body that is not image data, within size and time limits.
     pub(crate) async fn read_document(&self, mut response: Response) -> Result<Vec<u8>> {
-        let (mut all, began) = (Vec::new(), Instant::now());
+        let (mut body, began) = (Vec::new(), Instant::now());
         loop {
             let piece = timeout(self.timeout, response.chunk()).await;
             let piece = piece.map_err(|_| StoreError::silent(self.timeout))?;
             match piece.map_err(transport_error)? {
-                Some(piece) => all.extend_from_slice(&piece),
-                None => return Ok(all),
+                Some(piece) => body.extend_from_slice(&piece),
+                None => return Ok(body),
             }
-            if all.len() > MAX_DOCUMENT_BYTES
+            if body.len() > MAX_DOCUMENT_BYTES
                 || began.elapsed() / DOCUMENT_TIMEOUT_FACTOR > self.timeout
             {
                 return Err(StoreError::unavailable(

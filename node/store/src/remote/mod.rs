@@ -86,8 +86,8 @@ pub(crate) fn spawn_cleanup(undo: impl Future<Output = Result<()>> + Send + 'sta
 }
 
 /// Logs a failed cleanup, for a caller that cannot return the error or must return another one.
-pub(crate) fn log_cleanup_failure(undone: Result<()>) {
-    if let Err(error) = undone {
+pub(crate) fn log_cleanup_failure(result: Result<()>) {
+    if let Err(error) = result {
         tracing::warn!(%error, "cannot remove the parts of a failed upload from the store");
     }
 }

@@ -205,7 +205,7 @@ impl<S: UploadProtocol> Target<S> {
         &self,
         request: impl Fn() -> F,
     ) -> Result<T> {
-        let once = || async {
+        let attempt = || async {
             if let Some(done) = request().await.optional()? {
                 return Ok(done);
             }
@@ -213,7 +213,7 @@ impl<S: UploadProtocol> Target<S> {
             let done = request().await.optional()?;
             done.ok_or_else(|| StoreError::unavailable("the server no longer has the upload"))
         };
-        self.uploads.settings.retry.run_for_upload(once).await
+        self.uploads.settings.retry.run_for_upload(attempt).await
     }
 
     async fn begin(&self) -> Result<Attempt> {
@@ -313,9 +313,9 @@ impl<S: UploadProtocol> PartWrite<S> {
     /// Waits until at most `limit` parts are in flight.
     async fn wait_for_parts(&mut self, limit: usize) -> Result<()> {
         while self.sending.len() > limit
-            && let Some(ended) = self.sending.join_next().await
+            && let Some(joined) = self.sending.join_next().await
         {
-            self.sent.push(ended.map_err(StoreError::unavailable)??);
+            self.sent.push(joined.map_err(StoreError::unavailable)??);
         }
         Ok(())
     }
@@ -368,8 +368,8 @@ impl<S: UploadProtocol> Write for PartWrite<S> {
                 self.send_part().await?;
             }
             // Copy the data, because the caller has few buffers and cannot wait until the server has the whole part.
-            let begun = self.filling.pop_if(|block| block.len() < BLOCK);
-            let mut block = begun.unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
+            let partial = self.filling.pop_if(|block| block.len() < BLOCK);
+            let mut block = partial.unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
             let taken = data.split_to(data.len().min(BLOCK - block.len()));
             block.extend_from_slice(&taken);
             self.filled += taken.len() as u64;

@@ -48,20 +48,20 @@ impl Auth {
         let context = Context::new()
             .with_crypto(RingHasher)
             .with_file_read(system.clone());
-        let signs = RequestSigner::new("s3", &config.region);
+        let v4 = RequestSigner::new("s3", &config.region);
         let (context, signer) = if !config.access_key.is_empty() {
             let (access_key, secret_key) = (config.access_key.reveal(), config.secret_key.reveal());
             let keys = StaticCredentialProvider::new(access_key, secret_key);
-            (context.clone(), Signer::new(context, keys, signs))
+            (context.clone(), Signer::new(context, keys, v4))
         } else if !config.credentials_file.is_empty() {
             let file = ProfileCredentialProvider::new()
                 .with_credentials_file(&config.credentials_file)
                 .with_profile(&config.profile);
-            (context.clone(), Signer::new(context, file, signs))
+            (context.clone(), Signer::new(context, file, v4))
         } else {
             let context = context.with_env(OsEnv).with_http_send(system);
             let chain = DefaultCredentialProvider::builder().no_sso().no_process();
-            (context.clone(), Signer::new(context, chain.build(), signs))
+            (context.clone(), Signer::new(context, chain.build(), v4))
         };
         let signer = Mutex::new((signer, None));
         Ok(Self { context, signer })
@@ -71,8 +71,8 @@ impl Auth {
         let signer = self.signer.lock().0.clone();
         let signer = signer.with_request_signer(RequestSigner::new("s3", region));
         // Discard the error's text, which may quote a credentials file.
-        let none = |_| StoreError::Denied("no S3 credentials were found".to_owned());
-        signer.sign(head, None).await.map_err(none)
+        let missing = |_| StoreError::Denied("no S3 credentials were found".to_owned());
+        signer.sign(head, None).await.map_err(missing)
     }
 
     /// Discards the cached credentials after the server has rejected them, since new ones may be available.
@@ -104,9 +104,9 @@ impl HttpSend for ProviderIo {
         let (mut head, body) = request.into_parts();
         head.headers.insert("content-length", body.len().into());
         let request = Request::new(head.method.clone(), []).body(vec![body]);
-        let answer = self.0.send(head, &request).await.map_err(failed)?;
-        let head = http::Response::builder().status(answer.status());
-        Ok(head.body(self.0.read_document(answer).await.map_err(failed)?.into())?)
+        let response = self.0.send(head, &request).await.map_err(failed)?;
+        let head = http::Response::builder().status(response.status());
+        Ok(head.body(self.0.read_document(response).await.map_err(failed)?.into())?)
     }
 }
 

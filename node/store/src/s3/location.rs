@@ -21,8 +21,8 @@ pub(super) fn object_name<'a>(config: &Config, url: &'a str) -> Result<&'a str> 
         let (scheme, rest) = url.split_once("://")?;
         // Skip the credentials by splitting at the last `@`, because the secret may contain slashes or any other
         // character.
-        let (place, name) = rest.rsplit('@').next()?.rsplit_once('/')?;
-        let (host, bucket) = place.rsplit_once('/')?;
+        let (prefix, name) = rest.rsplit('@').next()?.rsplit_once('/')?;
+        let (host, bucket) = prefix.rsplit_once('/')?;
         let is_ours = matches!(scheme, "s3" | "s3+http" | "s3+https")
             && !rest.contains("://")
             && host.eq_ignore_ascii_case(without_scheme(&config.endpoint))

@@ -69,8 +69,9 @@ impl UploadProtocol for S3Store {
         let mut request = Request::new(Method::PUT, []);
         let region = self.client.region();
         if region != DEFAULT_REGION {
-            let place = format!("<LocationConstraint>{region}</LocationConstraint>");
-            let body = format!("<CreateBucketConfiguration>{place}</CreateBucketConfiguration>");
+            let constraint = format!("<LocationConstraint>{region}</LocationConstraint>");
+            let body =
+                format!("<CreateBucketConfiguration>{constraint}</CreateBucketConfiguration>");
             request = request.body(vec![body.into()]);
         }
         match self.client.send(&request).await {

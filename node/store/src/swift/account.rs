@@ -31,12 +31,12 @@ impl Account {
 
     /// Sends a request and parses its response as a JSON list. An empty response is an empty list.
     pub(super) async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>> {
-        let answer = self.send(request).await?;
-        if answer.status() == StatusCode::NO_CONTENT
-            || http_client::content_length(&answer) == Some(0)
+        let response = self.send(request).await?;
+        if response.status() == StatusCode::NO_CONTENT
+            || http_client::content_length(&response) == Some(0)
         {
             return Ok(Vec::new());
         }
-        self.service_client.http_client.read_json(answer).await
+        self.service_client.http_client.read_json(response).await
     }
 }

@@ -140,12 +140,12 @@ impl SwiftStore {
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
         let (attempts, mut unfinished) = (Vec::from_iter(attempts), Vec::new());
         let limit = self.tenant_limit(self.config.max_leftovers);
-        for of_key in attempts.chunk_by(|one, other| one.key == other.key) {
-            for attempt in of_key.iter().take(limit) {
+        for same_key in attempts.chunk_by(|one, other| one.key == other.key) {
+            for attempt in same_key.iter().take(limit) {
                 // If the finished object exists and only one upload left segments for its key, assume that they are the
                 // object's segments. This saves a request per image.
                 let is_own = objects.contains(&attempt.key)
-                    && (of_key.len() == 1 || self.is_finished(attempt).await?);
+                    && (same_key.len() == 1 || self.is_finished(attempt).await?);
                 unfinished.extend((!is_own).then(|| attempt.clone()));
             }
         }

@@ -67,9 +67,9 @@ impl Object {
     /// a URL would resolve to another path.
     pub(super) fn from_path(path: &str) -> Option<Self> {
         let (container, name) = path.trim_start_matches('/').split_once('/')?;
-        let climbs = path.split('/').any(|part| matches!(part, "." | ".."));
+        let has_dots = path.split('/').any(|part| matches!(part, "." | ".."));
         let (container, name) = (container.to_owned(), name.to_owned());
-        (!climbs && !name.is_empty()).then_some(Self { container, name })
+        (!has_dots && !name.is_empty()).then_some(Self { container, name })
     }
 
     pub(super) fn path(&self) -> String {
@@ -92,16 +92,16 @@ impl Object {
 /// Returns true if `container` is the configured container, with or without a suffix from any past or present
 /// `multiple_containers_seed`, and so may hold this store's images.
 pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
-    let of_id = |c: char| c.is_ascii_hexdigit() || c == '-';
+    let is_id_char = |c: char| c.is_ascii_hexdigit() || c == '-';
     // Also allow letters that are not hex digits in the suffix, because a key need not be a UUID.
-    let of_key = |c: char| config.multiple_containers_seed > 0 && c.is_ascii_alphabetic();
-    let is_seed = |seed: &str| seed.chars().all(|c| of_id(c) || of_key(c));
+    let is_key_char = |c: char| config.multiple_containers_seed > 0 && c.is_ascii_alphabetic();
+    let is_seed = |seed: &str| seed.chars().all(|c| is_id_char(c) || is_key_char(c));
     let rest = container.strip_prefix(&config.container);
     rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_seed))
 }
 
 /// Returns true if `id` is a plausible project ID that has no special meaning in a URL or an ACL.
 pub(super) fn is_project_id(id: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    (1..=64).contains(&id.len()) && id.chars().all(fits)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    (1..=64).contains(&id.len()) && id.chars().all(is_allowed)
 }

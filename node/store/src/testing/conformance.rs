@@ -413,12 +413,12 @@ async fn wait_for_keys(store: &dyn Store, keys: &[&str]) {
 }
 
 async fn wait_until<T: PartialEq<E> + Debug, E, F: Future<Output = T>>(
-    look: impl Fn() -> F,
+    observe: impl Fn() -> F,
     expected: E,
 ) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let found = look().await;
+        let found = observe().await;
         if found == expected {
             return;
         }

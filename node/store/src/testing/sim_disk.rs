@@ -374,17 +374,17 @@ impl File for SimFile {
     }
 
     fn try_lock(&self) -> io::Result<Lock> {
-        let mut mine = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holds_lock = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.disk.lock();
         if state.without_locks {
             return Ok(Lock::Unsupported);
         }
         let inode = &mut state.files[self.file];
-        if inode.locked && !*mine {
+        if inode.locked && !*holds_lock {
             return Ok(Lock::Held);
         }
         inode.locked = true;
-        *mine = true;
+        *holds_lock = true;
         Ok(Lock::Taken)
     }
 

@@ -9,7 +9,7 @@ const TICK: Duration = Duration::from_millis(20);
 
 thread_local! {
     /// Number of operations that currently keep the clock stopped. All tasks of a test run on one thread.
-    static WAITED_FOR: Cell<usize> = const { Cell::new(0) };
+    static ACTIVE_PAUSES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Switches the current test to this clock.
@@ -21,7 +21,7 @@ pub(crate) fn start() {
             .await
             .is_ok()
         {
-            if WAITED_FOR.get() == 0 {
+            if ACTIVE_PAUSES.get() == 0 {
                 time::advance(TICK).await;
             }
         }
@@ -30,8 +30,8 @@ pub(crate) fn start() {
 
 /// Runs `work` with the clock stopped.
 pub(crate) async fn with_clock_stopped<T>(work: impl Future<Output = T>) -> T {
-    WAITED_FOR.set(WAITED_FOR.get() + 1);
+    ACTIVE_PAUSES.set(ACTIVE_PAUSES.get() + 1);
     let done = work.await;
-    WAITED_FOR.set(WAITED_FOR.get() - 1);
+    ACTIVE_PAUSES.set(ACTIVE_PAUSES.get() - 1);
     done
 }

@@ -49,9 +49,9 @@ async fn swift_conforms_with_dynamic_large_objects() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_conforms_with_several_containers() {
-    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
-    place.swift.multiple_containers_seed = 1;
-    check_conformance(place).await;
+    let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
+    container.swift.multiple_containers_seed = 1;
+    check_conformance(container).await;
 }
 
 #[tokio::test]
@@ -68,43 +68,47 @@ async fn swift_conforms_on_cephs_gateway() {
     }
 }
 
-async fn check_conformance(mut place: TestContainer) {
-    let (store, part) = (place.store(), place.part());
+async fn check_conformance(mut container: TestContainer) {
+    let (store, part) = (container.store(), container.part());
     conformance(&*store, part).await;
-    place.settings.owner = "others".to_owned();
-    finished_object_stays_and_is_foreign_to_others(&*store, &*place.store(), part).await;
+    container.settings.owner = "others".to_owned();
+    finished_object_stays_and_is_foreign_to_others(&*store, &*container.store(), part).await;
 
     // With one part at a time, no part is in flight when the writer is leaked.
-    place.settings.parallel_parts = 1;
-    let store = place.store();
+    container.settings.parallel_parts = 1;
+    let store = container.store();
     let (write, _) = begin(&*store, &sample(part + 1, 0)).await;
     mem::forget(write);
-    assert_ne!(place.list_all().await, [""; 0]);
+    assert_ne!(container.list_all().await, [""; 0]);
     discard_attempts(&*store, "begun").await.unwrap();
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn parts_go_side_by_side() {
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
-        let mut place = TestContainer::new(server, driver).await;
+        let mut container = TestContainer::new(server, driver).await;
         // Create the container first and turn off retries, so that no part is sent twice.
-        round_trip(&*place.store()).await.unwrap();
-        place.settings.retry.retries = 0;
-        let (origin, part, both) = (place.origin(), place.part(), Arc::new(Barrier::new(2)));
+        round_trip(&*container.store()).await.unwrap();
+        container.settings.retry.retries = 0;
+        let (origin, part, both) = (
+            container.origin(),
+            container.part(),
+            Arc::new(Barrier::new(2)),
+        );
         let in_pairs = move |request: Request| async move {
             if request.body().len() >= part {
                 both.wait().await;
             }
             Reply::Close(http_server::forward(&origin, request).await)
         };
-        let store = place
+        let store = container
             .with_origin(&http_server::serve(None, in_pairs).await)
             .store();
         let url = upload(&*store, "pair", &sample(2 * part, 0)).await.unwrap();
         store.delete(&url).await.unwrap();
-        place.assert_empty_and_remove().await;
+        container.assert_empty_and_remove().await;
     }
 }
 
@@ -156,8 +160,8 @@ async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
     let has_data = |attempt: &Attempt| !attempt.id.ends_with('/');
     let found = || async { store.attempts(None).await.unwrap().pop().filter(has_data) };
     let attempt = eventually("the attempt is found", found).await;
-    let of_key = store.attempts(Some("begun")).await.unwrap();
-    assert_eq!(of_key, std::slice::from_ref(&attempt));
+    let key_attempts = store.attempts(Some("begun")).await.unwrap();
+    assert_eq!(key_attempts, std::slice::from_ref(&attempt));
     assert_eq!(store.attempts(Some("beg")).await.unwrap(), []);
     (write, attempt)
 }
@@ -204,10 +208,10 @@ async fn five_sparse_gibibytes_go_through_thin_stores_and_with_full_size_through
     five_sparse_gibibytes(&*pool.store()).await;
     drop(pool);
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
-        let mut place = TestContainer::new(server, driver).await;
-        place.settings.part_size = 16 << 20;
-        five_sparse_gibibytes(&*place.store()).await;
-        place.assert_empty_and_remove().await;
+        let mut container = TestContainer::new(server, driver).await;
+        container.settings.part_size = 16 << 20;
+        five_sparse_gibibytes(&*container.store()).await;
+        container.assert_empty_and_remove().await;
     }
 }
 

@@ -14,12 +14,12 @@ use crate::{
     upload,
 };
 
-const BOTH: [(Server, Driver); 2] = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)];
+const SERVERS_AND_DRIVERS: [(Server, Driver); 2] = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)];
 
 /// Asserts that every call fails with an error that contains all of `words`. No call may report a missing object or an
 /// empty listing.
-async fn assert_all_calls_fail(place: &TestContainer, words: &[&str]) {
-    let store = place.store();
+async fn assert_all_calls_fail(container: &TestContainer, words: &[&str]) {
+    let store = container.store();
     let url = store.urls("any").unwrap().remove(0);
     for ended in [
         store.put("any", None).await.map(drop),
@@ -29,22 +29,22 @@ async fn assert_all_calls_fail(place: &TestContainer, words: &[&str]) {
         store.attempts(None).await.map(drop),
         async { store.list().await?.try_next().await.map(drop) }.await,
     ] {
-        let told = ended.unwrap_err().to_string();
-        assert!(words.iter().all(|word| told.contains(word)), "{told}");
-        place.assert_no_secret_in(&told);
+        let message = ended.unwrap_err().to_string();
+        assert!(words.iter().all(|word| message.contains(word)), "{message}");
+        container.assert_no_secret_in(&message);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_server_that_is_not_there_is_unavailable() {
-    for (server, driver) in BOTH {
-        let place = TestContainer::new(server, driver).await;
+    for (server, driver) in SERVERS_AND_DRIVERS {
+        let container = TestContainer::new(server, driver).await;
         let closed = format!("http://127.0.0.1:{}", free_port());
-        assert_all_calls_fail(&place.with_origin(&closed), &["unavailable", "refused"]).await;
+        assert_all_calls_fail(&container.with_origin(&closed), &["unavailable", "refused"]).await;
         // The name is too long for a DNS label, so the resolver fails without sending a query.
         let unknown = format!("http://{}.invalid", "x".repeat(64));
-        assert_all_calls_fail(&place.with_origin(&unknown), &["unavailable", "lookup"]).await;
+        assert_all_calls_fail(&container.with_origin(&unknown), &["unavailable", "lookup"]).await;
     }
 }
 
@@ -52,51 +52,54 @@ async fn a_server_that_is_not_there_is_unavailable() {
 #[ignore = "needs servers"]
 async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
     let (folder, certificate) = (tempfile::tempdir().unwrap(), TestCertificate::generate());
-    for (server, driver) in BOTH {
+    for (server, driver) in SERVERS_AND_DRIVERS {
         let plain = TestContainer::new(server, driver).await;
         let origin = plain.origin();
         let forward =
             |request| async move { Reply::Close(http_server::forward(&origin, request).await) };
-        let mut place = plain.with_origin(&http_server::serve(Some(&certificate), forward).await);
-        assert_all_calls_fail(&place, &["unavailable", "certificate"]).await;
-        place.settings.ca_file = Some(TestCertificate::generate().write(folder.path()).0);
-        assert_all_calls_fail(&place, &["unavailable", "certificate"]).await;
+        let mut container =
+            plain.with_origin(&http_server::serve(Some(&certificate), forward).await);
+        assert_all_calls_fail(&container, &["unavailable", "certificate"]).await;
+        container.settings.ca_file = Some(TestCertificate::generate().write(folder.path()).0);
+        assert_all_calls_fail(&container, &["unavailable", "certificate"]).await;
 
         certificate.write(folder.path());
-        round_trip(&*place.store()).await.unwrap();
-        (place.settings.ca_file, place.settings.insecure) = (None, true);
-        round_trip(&*place.store()).await.unwrap();
-        place.assert_empty_and_remove().await;
+        round_trip(&*container.store()).await.unwrap();
+        (container.settings.ca_file, container.settings.insecure) = (None, true);
+        round_trip(&*container.store()).await.unwrap();
+        container.assert_empty_and_remove().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_wrong_key_is_denied_and_not_told() {
-    for (server, driver) in BOTH {
-        let mut place = TestContainer::new(server, driver).await;
-        place.s3.secret_key = Secret::new("hunter2");
-        place.swift.key = Secret::new("hunter2");
-        assert_all_calls_fail(&place, &["denied access"]).await;
+    for (server, driver) in SERVERS_AND_DRIVERS {
+        let mut container = TestContainer::new(server, driver).await;
+        container.s3.secret_key = Secret::new("hunter2");
+        container.swift.key = Secret::new("hunter2");
+        assert_all_calls_fail(&container, &["denied access"]).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_would() {
-    for (server, driver) in BOTH.into_iter().chain([(SWIFT, Driver::S3)]) {
+    for (server, driver) in SERVERS_AND_DRIVERS.into_iter().chain([(SWIFT, Driver::S3)]) {
         for more in [0, 1] {
-            let mut place = TestContainer::new(server, driver).await;
-            let (making, data) = (place.store(), sample(place.part() + more, 0));
-            (place.s3.create_bucket, place.swift.create_container) = (false, false);
-            let error = upload(&*place.store(), "first", &data).await.unwrap_err();
+            let mut container = TestContainer::new(server, driver).await;
+            let (making, data) = (container.store(), sample(container.part() + more, 0));
+            (container.s3.create_bucket, container.swift.create_container) = (false, false);
+            let error = upload(&*container.store(), "first", &data)
+                .await
+                .unwrap_err();
             assert!(
                 error.to_string().contains("set create_"),
                 "{server:?}: {error}"
             );
             let url = upload(&*making, "first", &data).await.unwrap();
             making.delete(&url).await.unwrap();
-            place.assert_empty_and_remove().await;
+            container.assert_empty_and_remove().await;
         }
     }
 }
@@ -104,7 +107,7 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn an_upload_over_the_quota_finds_the_store_full_and_leaves_nothing() {
-    for (server, driver) in BOTH {
+    for (server, driver) in SERVERS_AND_DRIVERS {
         let mut place = TestContainer::new(server, driver).await;
         // Use parts larger than the socket buffers, so that the rejection arrives while data is still being sent.
         place.settings.part_size = 16 << 20;

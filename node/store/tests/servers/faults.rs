@@ -57,7 +57,7 @@ const NONE: Outcomes = &[];
 type Row = (Fault, bool, [Outcomes; 7]);
 
 #[rustfmt::skip]
-const QUICK: &[Row] = &[
+const RESPONSE_FAULTS: &[Row] = &[
     (Fault::Dropped,      true,  [UNAVAILABLE; 7]),
     (Fault::Status(301),  true,  [UNAVAILABLE; 7]),
     (Fault::Status(401),  true,  [DENIED; 7]),
@@ -82,7 +82,7 @@ const QUICK: &[Row] = &[
 ];
 
 #[rustfmt::skip]
-const SLOW: &[Row] = &[
+const DELAY_FAULTS: &[Row] = &[
     (Fault::Stall,        true,  [UNAVAILABLE; 7]),
     (Fault::StallInBody,  true,  [OK, OK, OK, UNAVAILABLE, UNAVAILABLE, OK, UNAVAILABLE]),
     (Fault::RetryAfter,   true,  [UNAVAILABLE; 7]),
@@ -93,23 +93,31 @@ const KEY: &str = "image";
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn s3_bears_every_wrong_answer() {
-    check_faults(&TestContainer::new(GATEWAY, Driver::S3).await, QUICK).await;
+    check_faults(
+        &TestContainer::new(GATEWAY, Driver::S3).await,
+        RESPONSE_FAULTS,
+    )
+    .await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_bears_every_wrong_answer() {
-    check_faults(&TestContainer::new(SWIFT, Driver::Swift).await, QUICK).await;
+    check_faults(
+        &TestContainer::new(SWIFT, Driver::Swift).await,
+        RESPONSE_FAULTS,
+    )
+    .await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
     clock::start();
-    let mut place = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
+    let mut container = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
     // This is how long the driver waits for a lost segment to be listed.
-    place.settings.timeout = Duration::from_secs(4);
-    check_faults(&place, QUICK).await;
+    container.settings.timeout = Duration::from_secs(4);
+    check_faults(&container, RESPONSE_FAULTS).await;
 }
 
 #[tokio::test]
@@ -117,7 +125,7 @@ async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
 async fn swift_bears_every_wrong_answer_with_a_container_for_each_image() {
     check_faults(
         &TestContainer::new(SWIFT, Driver::SwiftTenants).await,
-        QUICK,
+        RESPONSE_FAULTS,
     )
     .await;
 }
@@ -132,32 +140,33 @@ async fn s3_and_swift_bear_every_delay() {
         (SWIFT, Driver::SwiftTenants),
     ];
     let all = all.map(async |(server, driver)| {
-        let mut place = TestContainer::new(server, driver).await;
-        place.settings.timeout = Duration::from_secs(2);
-        check_faults(&place, SLOW).await;
+        let mut container = TestContainer::new(server, driver).await;
+        container.settings.timeout = Duration::from_secs(2);
+        check_faults(&container, DELAY_FAULTS).await;
     });
     join_all(all).await;
 }
 
 /// Injects the fault of every row into every kind of store call. The calls run concurrently, each in its own container.
-async fn check_faults(place: &TestContainer, rows: &[Row]) {
-    let column = async |call: Call, aim: FaultTarget| {
-        let rig = FaultFixture::new(place.with_new_name(), call, aim).await;
+async fn check_faults(container: &TestContainer, rows: &[Row]) {
+    let column = async |call: Call, target: FaultTarget| {
+        let fixture = FaultFixture::new(container.with_new_name(), call, target).await;
         for (fault, passes, lasting) in rows {
-            match (aim, lasting[call as usize]) {
+            match (target, lasting[call as usize]) {
                 (_, []) => {}
-                (FaultTarget::Lasting(_), ends) => rig.check(*fault, ends).await,
-                (FaultTarget::Passing, _) if *passes && call != Call::Join => {
-                    rig.check(*fault, OK).await
+                (FaultTarget::Persistent(_), allowed) => fixture.check(*fault, allowed).await,
+                (FaultTarget::Transient, _) if *passes && call != Call::Join => {
+                    fixture.check(*fault, OK).await
                 }
-                (FaultTarget::Passing, _) => {}
+                (FaultTarget::Transient, _) => {}
             }
         }
-        rig.clear().await;
-        rig.place.assert_empty_and_remove().await;
+        fixture.clear().await;
+        fixture.container.assert_empty_and_remove().await;
     };
     let both = |call: Call| {
-        [FaultTarget::Passing, FaultTarget::Lasting(call.work())].map(|aim| column(call, aim))
+        [FaultTarget::Transient, FaultTarget::Persistent(call.work())]
+            .map(|target| column(call, target))
     };
     join_all(CALLS.into_iter().flat_map(both)).await;
 }
@@ -181,8 +190,8 @@ impl Call {
 
 struct FaultFixture {
     call: Call,
-    aim: FaultTarget,
-    place: TestContainer,
+    target: FaultTarget,
+    container: TestContainer,
     proxy: Proxy,
     /// One store that connects through the proxy, and one that connects directly.
     store: Arc<dyn Store>,
@@ -195,36 +204,36 @@ fn url(store: &dyn Store) -> String {
 }
 
 impl FaultFixture {
-    async fn new(mut place: TestContainer, call: Call, aim: FaultTarget) -> Self {
-        let (proxy, origin) = Proxy::start(place.origin()).await;
-        if let FaultTarget::Passing = aim {
+    async fn new(mut container: TestContainer, call: Call, target: FaultTarget) -> Self {
+        let (proxy, origin) = Proxy::start(container.origin()).await;
+        if let FaultTarget::Transient = target {
             // Allow many retries, because each request of the call fails once and so uses up one.
-            place.settings.retry.retries = 12;
+            container.settings.retry.retries = 12;
         }
-        let store = place.with_origin(&origin).store();
-        place.settings = crate::settings(place.part());
+        let store = container.with_origin(&origin).store();
+        container.settings = crate::settings(container.part());
         // Use a long timeout, because the test clock keeps running during requests that bypass the proxy.
-        place.settings.timeout = Duration::from_secs(120);
+        container.settings.timeout = Duration::from_secs(120);
         // Use a multipart object for Swift's reads, deletes and listings too, because only Swift keeps its parts
         // separate.
         let is_large = matches!(call, Call::Part | Call::Join)
-            || call != Call::Small && place.driver != Driver::S3;
-        let data = sample(usize::from(is_large) * place.part() + 100_000, 0);
-        let direct = place.store();
-        let rig = Self {
+            || call != Call::Small && container.driver != Driver::S3;
+        let data = sample(usize::from(is_large) * container.part() + 100_000, 0);
+        let direct = container.store();
+        let fixture = Self {
             call,
-            aim,
-            place,
+            target,
+            container,
             proxy,
             store,
             direct,
             data,
         };
-        upload(&*rig.direct, KEY, &rig.data).await.unwrap();
-        if rig.changes() {
-            rig.clear().await;
+        upload(&*fixture.direct, KEY, &fixture.data).await.unwrap();
+        if fixture.changes() {
+            fixture.clear().await;
         }
-        rig
+        fixture
     }
 
     fn changes(&self) -> bool {
@@ -239,18 +248,18 @@ impl FaultFixture {
         );
     }
 
-    async fn check(&self, fault: Fault, ends: Outcomes) {
+    async fn check(&self, fault: Fault, allowed: Outcomes) {
         let (call, direct) = (self.call, &*self.direct);
         if call == Call::Delete {
             upload(direct, KEY, &self.data).await.unwrap();
         }
-        self.proxy.inject(fault, self.aim);
+        self.proxy.inject(fault, self.target);
         let began = Instant::now();
         let ended = self.make_call().await;
-        let lasts = matches!(self.aim, FaultTarget::Lasting(_));
+        let is_persistent = matches!(self.target, FaultTarget::Persistent(_));
         let case = format!(
-            "{:?} {call:?} {fault:?}, lasts: {lasts}: {ended:?}",
-            self.place.driver
+            "{:?} {call:?} {fault:?}, lasts: {is_persistent}: {ended:?}",
+            self.container.driver
         );
         assert!(self.proxy.clear_fault(), "nothing was spoiled: {case}");
         let has_waited = began.elapsed() >= Duration::from_secs(1);
@@ -258,8 +267,8 @@ impl FaultFixture {
         let name = ended
             .as_ref()
             .map_or_else(|error| format!("{error:?}"), |()| "Ok".to_owned());
-        assert!(ends.iter().any(|end| name.starts_with(end)), "{case}");
-        self.place.assert_no_secret_in(&case);
+        assert!(allowed.iter().any(|end| name.starts_with(end)), "{case}");
+        self.container.assert_no_secret_in(&case);
         if !self.changes() {
             return;
         }
@@ -272,7 +281,7 @@ impl FaultFixture {
                 self.clear().await;
             }
         }
-        assert_eq!(self.place.list_all().await, [""; 0], "{case}");
+        assert_eq!(self.container.list_all().await, [""; 0], "{case}");
     }
 
     /// Makes the call under test. Also returns `NotFound` if the driver wrongly concluded that the object does not
@@ -285,7 +294,9 @@ impl FaultFixture {
             Call::Range => self.read(size - 70_000..size - 7).await,
             Call::Delete => match store.delete(&url(store)).await {
                 // After a lost response, the retry finds the object already deleted.
-                Ok(()) | Err(StoreError::NotFound) if self.place.list_all().await.is_empty() => {
+                Ok(()) | Err(StoreError::NotFound)
+                    if self.container.list_all().await.is_empty() =>
+                {
                     Ok(())
                 }
                 ended => ended.and(Err(StoreError::NotFound)),

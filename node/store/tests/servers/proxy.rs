@@ -51,15 +51,15 @@ pub(crate) enum Fault {
 #[derive(Clone, Copy)]
 pub(crate) enum FaultTarget {
     /// A transient fault, which hits each distinct request the first time that it is made.
-    Passing,
+    Transient,
     /// A persistent fault, which hits the matching requests every time.
-    Lasting(fn(&Request) -> bool),
+    Persistent(fn(&Request) -> bool),
 }
 
 #[derive(Default)]
 struct State {
     fault: Option<(Fault, FaultTarget)>,
-    struck: HashSet<String>,
+    faulted: HashSet<String>,
     first_page: Option<Response>,
 }
 
@@ -83,29 +83,29 @@ impl Proxy {
         )
     }
 
-    pub(crate) fn inject(&self, fault: Fault, aim: FaultTarget) {
-        self.state.lock().fault = Some((fault, aim));
+    pub(crate) fn inject(&self, fault: Fault, target: FaultTarget) {
+        self.state.lock().fault = Some((fault, target));
     }
 
     /// Clears the fault and returns whether it hit any request.
     pub(crate) fn clear_fault(&self) -> bool {
-        !mem::take(&mut *self.state.lock()).struck.is_empty()
+        !mem::take(&mut *self.state.lock()).faulted.is_empty()
     }
 
     fn fault_of(&self, request: &Request) -> Option<Fault> {
         let mut state = self.state.lock();
-        let (fault, aim) = state.fault?;
+        let (fault, target) = state.fault?;
         // Spare login requests, because the driver does not retry a rejected password.
         if fault == Fault::Status(401) && request.headers().contains_key("x-auth-key") {
             return None;
         }
         let name = format!("{} {}", request.method(), request.uri());
-        let strikes = match aim {
-            FaultTarget::Passing => !state.struck.contains(&name),
-            FaultTarget::Lasting(is_meant) => is_meant(request),
+        let applies = match target {
+            FaultTarget::Transient => !state.faulted.contains(&name),
+            FaultTarget::Persistent(is_target) => is_target(request),
         };
-        state.struck.extend(strikes.then_some(name));
-        strikes.then_some(fault)
+        state.faulted.extend(applies.then_some(name));
+        applies.then_some(fault)
     }
 
     async fn reply(self, request: Request) -> Reply {
@@ -140,25 +140,29 @@ impl Proxy {
             Fault::LongBody => without_length(real().await?).map(longer),
             Fault::WrongLength => match real().await? {
                 // Leave HEAD responses alone, since no client could detect a wrong length in them.
-                answer if answer.body().is_empty() => answer,
-                answer => with_header(answer.clone(), "content-length", answer.body().len() / 2),
+                response if response.body().is_empty() => response,
+                response => with_header(
+                    response.clone(),
+                    "content-length",
+                    response.body().len() / 2,
+                ),
             },
             Fault::IgnoredRange | Fault::WrongRange => {
-                let answer = real().await?;
-                let Some(told) = answer.headers().get("content-range") else {
-                    return Some(answer);
+                let response = real().await?;
+                let Some(told) = response.headers().get("content-range") else {
+                    return Some(response);
                 };
                 let size = told.to_str().ok()?.rsplit('/').next()?.parse().ok()?;
                 if fault == Fault::IgnoredRange {
-                    let etag = answer.headers().get("etag")?.to_str().ok()?;
+                    let etag = response.headers().get("etag")?.to_str().ok()?;
                     return Some(with_header(
                         http_server::response(200, zeros(size)),
                         "etag",
                         etag,
                     ));
                 }
-                let other = format!("bytes 0-{}/{size}", answer.body().len() - 1);
-                with_header(answer, "content-range", other).map(|body| zeros(body.len()))
+                let other = format!("bytes 0-{}/{size}", response.body().len() - 1);
+                with_header(response, "content-range", other).map(|body| zeros(body.len()))
             }
             Fault::FlippedBit => {
                 let mut body = request.body().to_vec();
@@ -186,14 +190,14 @@ impl Proxy {
     }
 }
 
-fn with_header(mut answer: Response, header: &'static str, value: impl ToString) -> Response {
-    answer
+fn with_header(mut response: Response, header: &'static str, value: impl ToString) -> Response {
+    response
         .headers_mut()
         .insert(header, value.to_string().parse().unwrap());
-    answer
+    response
 }
 
-fn without_length(mut answer: Response) -> Response {
-    answer.headers_mut().remove("content-length");
-    answer
+fn without_length(mut response: Response) -> Response {
+    response.headers_mut().remove("content-length");
+    response
 }

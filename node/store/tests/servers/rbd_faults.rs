@@ -57,8 +57,8 @@ async fn a_full_pool_takes_nothing_keeps_nothing_of_it_and_can_be_emptied() {
     write.write(sample(PIECE + MIB, 0)).await.unwrap();
     pool.run("ceph osd pool set-quota $POOL max_bytes 1").await;
     let is_full = || async {
-        let told = pool.run("ceph osd pool ls detail | grep $POOL").await;
-        told.contains("full").then_some(())
+        let text = pool.run("ceph osd pool ls detail | grep $POOL").await;
+        text.contains("full").then_some(())
     };
     eventually("the cluster has noticed", is_full).await;
     fails!(upload(&*store, "after", &data), StoreError::Full);
@@ -149,8 +149,8 @@ struct SuspendGuard(Pid);
 impl SuspendGuard {
     fn osd() -> Self {
         let file = Path::new(&env("CEPH_ADMIN_CONF")).with_file_name("run/osd.pid");
-        let told = fs::read_to_string(file).unwrap();
-        let pid = Pid::from_raw(told.split(' ').next().unwrap().parse().unwrap()).unwrap();
+        let text = fs::read_to_string(file).unwrap();
+        let pid = Pid::from_raw(text.split(' ').next().unwrap().parse().unwrap()).unwrap();
         kill_process(pid, Signal::STOP).unwrap();
         Self(pid)
     }
@@ -170,7 +170,7 @@ async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
     pool.settings.threads = 1;
     let (store, data) = (pool.store(), sample(MIB, 0));
     let url = upload(&*store, "image", &data).await.unwrap();
-    let _alone = pool.lock_servers().await;
+    let _servers_lock = pool.lock_servers().await;
 
     let stopped = SuspendGuard::osd();
     let lease = Duration::from_millis(500);
@@ -199,7 +199,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         (pool.settings.threads, pool.settings.retry.retries) = (THREADS, 0);
         let (patient, data) = (pool.store(), sample(MIB, 0));
         let url = upload(&*patient, "image", &data).await.unwrap();
-        let _alone = pool.lock_servers().await;
+        let _servers_lock = pool.lock_servers().await;
 
         let stopped = SuspendGuard::osd();
         let mut waiting = Box::pin(join_all((0..3 * THREADS).map(|_| patient.stat(&url))));
@@ -252,7 +252,7 @@ async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
     configure(&mut pool, &folder, &lines);
     let (store, data) = (pool.store(), sample(4 * PIECE, 0));
     let url = upload(&*store, "read", &data).await.unwrap();
-    let _alone = pool.lock_servers().await;
+    let _servers_lock = pool.lock_servers().await;
 
     // Open both images and set their sizes before stopping the OSD.
     let size = data.len() as u64;
@@ -262,8 +262,8 @@ async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
     let stopped = SuspendGuard::osd();
     let watch = async {
         eventually("several of each are on their way", || async {
-            let asking = format!("ceph daemon {socket} objecter_requests");
-            let calls = pool.json(&asking).await["ops"].to_string();
+            let query = format!("ceph daemon {socket} objecter_requests");
+            let calls = pool.json(&query).await["ops"].to_string();
             let several = |call| calls.matches(call).count() >= 3;
             (several("read ") && several("write ")).then_some(())
         })

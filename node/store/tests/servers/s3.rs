@@ -17,20 +17,20 @@ use crate::{
 
 /// Returns a test bucket whose configuration has no keys, and the removed access key and secret key.
 async fn keyless() -> (TestContainer, [String; 2]) {
-    let mut place = TestContainer::new(GATEWAY, Driver::S3).await;
+    let mut container = TestContainer::new(GATEWAY, Driver::S3).await;
     let take = |key: &mut Secret| mem::take(key).reveal().to_owned();
-    let keys = [&mut place.s3.access_key, &mut place.s3.secret_key].map(take);
-    (place, keys)
+    let keys = [&mut container.s3.access_key, &mut container.s3.secret_key].map(take);
+    (container, keys)
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
-    let (mut place, [access, secret]) = keyless().await;
+    let (mut container, [access, secret]) = keyless().await;
     let file = tempfile::NamedTempFile::new().unwrap();
-    place.s3.credentials_file = file.path().display().to_string();
-    place.s3.profile = "images".to_owned();
-    let store = place.store();
+    container.s3.credentials_file = file.path().display().to_string();
+    container.s3.profile = "images".to_owned();
+    let store = container.store();
     let write = |profile: &str, secret: &str| {
         let text =
             format!("[{profile}]\naws_access_key_id={access}\naws_secret_access_key={secret}\n");
@@ -45,18 +45,18 @@ async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
         round_trip(&*store).await.ok()
     })
     .await;
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() {
     // A process cannot soundly change its own environment, so the test reruns itself with each set of variables.
-    const AGAIN: &str = "GLIMPSE_TEST_HAS_CREDENTIALS";
-    let (place, [access, secret]) = keyless().await;
-    if std::env::var_os(AGAIN).is_some() {
-        round_trip(&*place.store()).await.unwrap();
-        return place.assert_empty_and_remove().await;
+    const CHILD_VARIABLE: &str = "GLIMPSE_TEST_HAS_CREDENTIALS";
+    let (container, [access, secret]) = keyless().await;
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        round_trip(&*container.store()).await.unwrap();
+        return container.assert_empty_and_remove().await;
     }
     let metadata = instance_metadata(&access, &secret).await;
     for variables in [
@@ -68,7 +68,11 @@ async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() 
     ] {
         let mut again = Command::new(std::env::current_exe().unwrap());
         let kept = std::env::vars().filter(|(name, _)| name.starts_with("RGW_") || name == "PATH");
-        again.env_clear().envs(kept).envs(variables).env(AGAIN, "1");
+        again
+            .env_clear()
+            .envs(kept)
+            .envs(variables)
+            .env(CHILD_VARIABLE, "1");
         again.args(["--ignored", "--exact", thread::current().name().unwrap()]);
         again.arg("--nocapture");
         assert!(output(&mut again).await.contains(" 1 passed"));
@@ -102,13 +106,13 @@ async fn instance_metadata(access: &str, secret: &str) -> String {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_listing_goes_on_after_a_page_without_any_image() {
-    let place = TestContainer::new(GATEWAY, Driver::S3).await;
-    send(place.request(Method::PUT, "")).await;
+    let container = TestContainer::new(GATEWAY, Driver::S3).await;
+    send(container.request(Method::PUT, "")).await;
     let for_all = async |method: Method| {
         let names = (0..1000).map(|number| format!("/a&b+c {number}"));
         let requests = names.chain(["/image".to_owned()]).map(|name| {
             send(
-                place
+                container
                     .request(method.clone(), &name)
                     .header("content-length", 0),
             )
@@ -116,8 +120,8 @@ async fn a_listing_goes_on_after_a_page_without_any_image() {
         stream::iter(requests).buffer_unordered(16).count().await
     };
     for_all(Method::PUT).await;
-    let listed = list(&*place.store()).await;
+    let listed = list(&*container.store()).await;
     assert_eq!(Vec::from_iter(listed.iter().map(|one| &one.key)), ["image"]);
     for_all(Method::DELETE).await;
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }

@@ -38,12 +38,12 @@ struct Mock {
 type ResponseHook = fn(&Request, &[String]) -> Option<Response>;
 
 impl Mock {
-    async fn start(quirk: ResponseHook) -> Self {
+    async fn start(hook: ResponseHook) -> Self {
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         let reply = move |request: Request| async move {
             let state = &mut *shared.lock();
-            let special = quirk(&request, &state.requests);
+            let special = hook(&request, &state.requests);
             let mut response = special.unwrap_or_else(|| respond_to(&request, state));
             if request.method() == "HEAD" {
                 response.body_mut().clear();
@@ -126,7 +126,7 @@ fn is_signed_for_ireland(request: &Request) -> bool {
 
 #[tokio::test]
 async fn requests_follow_the_region_that_a_header_or_a_body_names() {
-    let quirks: [ResponseHook; 2] = [
+    let hooks: [ResponseHook; 2] = [
         |request, _| {
             let moved = error_response(301, "PermanentRedirect");
             (!is_signed_for_ireland(request))
@@ -137,8 +137,8 @@ async fn requests_follow_the_region_that_a_header_or_a_body_names() {
             (!is_signed_for_ireland(request)).then(|| http_server::response(400, body))
         },
     ];
-    for quirk in quirks {
-        let mock = Mock::start(quirk).await;
+    for hook in hooks {
+        let mock = Mock::start(hook).await;
         mock.upload(&mock.origin, settings(MIB)).await.unwrap();
         // The region is remembered, so no part is sent twice.
         assert_eq!(count(&mock.requests(), "partNumber"), 2);
@@ -190,7 +190,7 @@ async fn slow_down_in_a_successful_response_counts_as_throttling() {
 
 #[tokio::test]
 async fn an_aborted_upload_does_not_create_the_bucket() {
-    let quirks: [ResponseHook; 2] = [
+    let hooks: [ResponseHook; 2] = [
         |request, _| {
             let is_part = request.uri().to_string().contains("partNumber=2");
             is_part.then(|| error_response(404, "NoSuchUpload"))
@@ -200,8 +200,8 @@ async fn an_aborted_upload_does_not_create_the_bucket() {
             is_join.then(|| error_response(404, "NoSuchUpload"))
         },
     ];
-    for quirk in quirks {
-        let mock = Mock::start(quirk).await;
+    for hook in hooks {
+        let mock = Mock::start(hook).await;
         let error = mock.upload(&mock.origin, settings(MIB)).await.unwrap_err();
         assert!(
             error.to_string().contains("no longer has the upload"),

@@ -21,23 +21,25 @@ use crate::{
 };
 
 /// Uploads the segments `image-00001` to `image-00003`, named as Glance names them, and returns their data.
-async fn put_segments(place: &TestContainer) -> Bytes {
-    send(place.request(Method::PUT, "")).await;
+async fn put_segments(container: &TestContainer) -> Bytes {
+    send(container.request(Method::PUT, "")).await;
     let data = sample(2 * MIB + 5, 0);
     for (number, segment) in (1..).zip(data.chunks(MIB)) {
-        let request = place.request(Method::PUT, &format!("/image-{number:05}"));
+        let request = container.request(Method::PUT, &format!("/image-{number:05}"));
         send(request.body(segment.to_vec())).await;
     }
     data
 }
 
-async fn put_dynamic(place: &TestContainer, name: &str, prefix: &str) {
-    let request = place.request(Method::PUT, name).header("content-length", 0);
-    send(request.header("x-object-manifest", format!("{}/{prefix}", place.name))).await;
+async fn put_dynamic(container: &TestContainer, name: &str, prefix: &str) {
+    let request = container
+        .request(Method::PUT, name)
+        .header("content-length", 0);
+    send(request.header("x-object-manifest", format!("{}/{prefix}", container.name))).await;
 }
 
-async fn assert_read_and_delete(place: TestContainer, data: &Bytes) {
-    let store = place.store();
+async fn assert_read_and_delete(container: TestContainer, data: &Bytes) {
+    let store = container.store();
     let [image] = &list(&*store).await[..] else {
         panic!("segments are listed");
     };
@@ -50,42 +52,42 @@ async fn assert_read_and_delete(place: TestContainer, data: &Bytes) {
         assert_eq!(got.unwrap(), data[start..][..4]);
     }
     store.delete(&image.url).await.unwrap();
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
     for server in [SWIFT, GATEWAY] {
-        let place = TestContainer::new(server, Driver::Swift).await;
-        let data = put_segments(&place).await;
-        put_dynamic(&place, "/image", "image-").await;
+        let container = TestContainer::new(server, Driver::Swift).await;
+        let data = put_segments(&container).await;
+        put_dynamic(&container, "/image", "image-").await;
 
         // Deleting a manifest that points at another object's segments must not delete those segments.
-        put_dynamic(&place, "/alias", "image-").await;
-        let store = place.store();
+        put_dynamic(&container, "/alias", "image-").await;
+        let store = container.store();
         store
             .delete(&store.urls("alias").unwrap()[0])
             .await
             .unwrap();
-        assert_read_and_delete(place, &data).await;
+        assert_read_and_delete(container, &data).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
-    let place = TestContainer::new(SWIFT, Driver::Swift).await;
-    let data = put_segments(&place).await;
+    let container = TestContainer::new(SWIFT, Driver::Swift).await;
+    let data = put_segments(&container).await;
     for (name, segments) in [
         ("in/a folder", ["image-00001", "image-00002"]),
         ("image", ["in/a folder", "image-00003"]),
     ] {
-        let manifest = segments.map(|name| json!({"path": format!("/{}/{name}", place.name)}));
-        let request = place.request(Method::PUT, &format!("/{name}?multipart-manifest=put"));
+        let manifest = segments.map(|name| json!({"path": format!("/{}/{name}", container.name)}));
+        let request = container.request(Method::PUT, &format!("/{name}?multipart-manifest=put"));
         send(request.json(&manifest)).await;
     }
-    assert_read_and_delete(place, &data).await;
+    assert_read_and_delete(container, &data).await;
 }
 
 #[tokio::test]
@@ -93,14 +95,14 @@ async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
 async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted() {
     for server in [SWIFT, GATEWAY] {
         for driver in [Driver::Swift, Driver::SwiftDynamic] {
-            let mut place = TestContainer::new(server, driver).await;
-            let store = place.store();
+            let mut container = TestContainer::new(server, driver).await;
+            let store = container.store();
             let url = upload(&*store, "image", &sample(3 * MIB, 0)).await.unwrap();
             let name = store.stat(&url).await.unwrap().parts.unwrap();
-            send(place.request(Method::DELETE, &place.list_all().await[2])).await;
+            send(container.request(Method::DELETE, &container.list_all().await[2])).await;
             // The gateway stalls at the missing segment, so use a short timeout.
-            place.settings.timeout = Duration::from_secs(1);
-            let impatient = place.store();
+            container.settings.timeout = Duration::from_secs(1);
+            let impatient = container.store();
             fails!(collect(&*impatient, &url, 0..3 << 20), _);
             if driver == Driver::SwiftDynamic {
                 // The server serves the third segment at this offset, because the second is gone.
@@ -110,7 +112,7 @@ async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted(
                 );
             }
             store.delete(&url).await.unwrap();
-            place.assert_empty_and_remove().await;
+            container.assert_empty_and_remove().await;
         }
     }
 }
@@ -120,13 +122,13 @@ async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted(
 async fn later_ranges_go_straight_to_their_segment() {
     let dynamic = Driver::SwiftDynamic;
     for (server, driver) in [(SWIFT, Driver::Swift), (SWIFT, dynamic), (GATEWAY, dynamic)] {
-        let place = TestContainer::new(server, driver).await;
-        let (proxy, origin) = Proxy::start(place.origin()).await;
-        let (store, data) = (place.with_origin(&origin).store(), sample(MIB + 9, 0));
+        let container = TestContainer::new(server, driver).await;
+        let (proxy, origin) = Proxy::start(container.origin()).await;
+        let (store, data) = (container.with_origin(&origin).store(), sample(MIB + 9, 0));
         let url = upload(&*store, "image", &data).await.unwrap();
         assert_has(&*store, &url, &data).await;
-        let of_whole = |request: &Request| request.uri().to_string().ends_with("/image");
-        proxy.inject(Fault::Status(403), FaultTarget::Lasting(of_whole));
+        let is_for_object = |request: &Request| request.uri().to_string().ends_with("/image");
+        proxy.inject(Fault::Status(403), FaultTarget::Persistent(is_for_object));
         let read = || async {
             collect(&*store, &url, MIB as u64 + 2..MIB as u64 + 9)
                 .await
@@ -136,20 +138,20 @@ async fn later_ranges_go_straight_to_their_segment() {
         assert_eq!(eventually(&what, read).await, data[MIB + 2..]);
         proxy.clear_fault();
         store.delete(&url).await.unwrap();
-        place.assert_empty_and_remove().await;
+        container.assert_empty_and_remove().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied() {
-    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
+    let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
     let (file, key) = (
         tempfile::NamedTempFile::new().unwrap(),
-        mem::take(&mut place.swift.key),
+        mem::take(&mut container.swift.key),
     );
-    place.swift.key_file = file.path().display().to_string();
-    let store = place.store();
+    container.swift.key_file = file.path().display().to_string();
+    let store = container.store();
     fs::write(&file, "of-yesterday").unwrap();
     fails!(round_trip(&*store), StoreError::Denied(_));
     fs::write(&file, format!("{}\n", key.reveal())).unwrap();
@@ -158,22 +160,22 @@ async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied()
     })
     .await;
 
-    place.swift.user = env("SWIFT_GUEST");
-    fails!(round_trip(&*place.store()), StoreError::Denied(_));
-    place.assert_empty_and_remove().await;
+    container.swift.user = env("SWIFT_GUEST");
+    fails!(round_trip(&*container.store()), StoreError::Denied(_));
+    container.assert_empty_and_remove().await;
 }
 
 /// Keystone no longer supports version 2, so a mock issues a token of the real Swift server.
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface() {
-    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
-    let (project, user) = place.swift.user.split_once(':').unwrap();
-    let credentials = json!({"username": user, "password": place.swift.key.reveal()});
+    let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
+    let (project, user) = container.swift.user.split_once(':').unwrap();
+    let credentials = json!({"username": user, "password": container.swift.key.reveal()});
     let expected = json!({"auth": {"tenantName": project, "passwordCredentials": credentials}});
-    let (right, wrong) = (place.account.as_str(), "http://127.0.0.1:1");
+    let (right, wrong) = (container.account.as_str(), "http://127.0.0.1:1");
     let access = json!({"access": {
-        "token": {"id": place.token, "expires": "2100-01-01T00:00:00Z"},
+        "token": {"id": container.token, "expires": "2100-01-01T00:00:00Z"},
         "serviceCatalog": [
             {"type": "image", "endpoints": [{"region": "here", "internalURL": wrong}]},
             {"type": "object-store", "endpoints": [
@@ -183,25 +185,25 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
         ],
     }});
     let login = |request: Request| async move {
-        let told: Value = serde_json::from_slice(request.body()).unwrap();
+        let login_body: Value = serde_json::from_slice(request.body()).unwrap();
         Reply::Close(Some(
-            match request.uri() == "/v2.0/tokens" && told == expected {
+            match request.uri() == "/v2.0/tokens" && login_body == expected {
                 true => http_server::response(200, access.to_string()),
                 false => http_server::response(401, ""),
             },
         ))
     };
-    place.swift.auth_url = http_server::serve(None, login).await + "/v2.0/";
-    place.swift.auth_version = 2;
-    place.swift.interface = "internal".to_owned();
-    let error = round_trip(&*place.store()).await.unwrap_err();
+    container.swift.auth_url = http_server::serve(None, login).await + "/v2.0/";
+    container.swift.auth_version = 2;
+    container.swift.interface = "internal".to_owned();
+    let error = round_trip(&*container.store()).await.unwrap_err();
     assert!(
         error.to_string().contains("2 matching endpoints"),
         "{error}"
     );
-    place.swift.region = "here".to_owned();
-    round_trip(&*place.store()).await.unwrap();
-    place.assert_empty_and_remove().await;
+    container.swift.region = "here".to_owned();
+    round_trip(&*container.store()).await.unwrap();
+    container.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
@@ -214,13 +216,13 @@ async fn manifests_are_nested_only_where_they_can_be_read_and_deleted() {
         (SWIFT, Driver::SwiftTenants, 3, "x-object-manifest"),
         (GATEWAY, Driver::Swift, 3, "x-object-manifest"),
     ] {
-        let mut place = TestContainer::new(server, driver).await;
-        place.swift.max_manifest_segments = 2;
-        let store = place.store();
+        let mut container = TestContainer::new(server, driver).await;
+        container.swift.max_manifest_segments = 2;
+        let store = container.store();
         let data = sample(parts * MIB - 7, 0);
         let url = upload(&*store, "image", &data).await.unwrap();
-        let path = &place.list_all().await[0];
-        let whole = send(place.request(Method::GET, path)).await;
+        let path = &container.list_all().await[0];
+        let whole = send(container.request(Method::GET, path)).await;
         assert!(
             whole.headers().contains_key(header),
             "{server:?} {driver:?} {parts}"
@@ -229,22 +231,22 @@ async fn manifests_are_nested_only_where_they_can_be_read_and_deleted() {
         assert_has(&*store, &url, &data).await;
         assert_eq!(store.attempts(Some("image")).await.unwrap(), []);
         store.delete(&url).await.unwrap();
-        place.assert_empty_and_remove().await;
+        container.assert_empty_and_remove().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn ranges_of_nested_manifests_go_straight_to_their_segment() {
-    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
-    place.swift.max_manifest_segments = 2;
-    let (proxy, origin) = Proxy::start(place.origin()).await;
-    let store = place.with_origin(&origin).store();
+    let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
+    container.swift.max_manifest_segments = 2;
+    let (proxy, origin) = Proxy::start(container.origin()).await;
+    let store = container.with_origin(&origin).store();
     let data = sample(3 * MIB + 9, 0);
     let url = upload(&*store, "image", &data).await.unwrap();
     assert_has(&*store, &url, &data).await;
-    let of_whole = |request: &Request| request.uri().to_string().ends_with("/image");
-    proxy.inject(Fault::Status(403), FaultTarget::Lasting(of_whole));
+    let is_for_object = |request: &Request| request.uri().to_string().ends_with("/image");
+    proxy.inject(Fault::Status(403), FaultTarget::Persistent(is_for_object));
     let start = 3 * MIB + 2;
     let read = || async {
         collect(&*store, &url, start as u64..data.len() as u64)
@@ -257,55 +259,58 @@ async fn ranges_of_nested_manifests_go_straight_to_their_segment() {
     );
     proxy.clear_fault();
     store.delete(&url).await.unwrap();
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_failed_upload_leaves_no_nested_manifest() {
-    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
-    place.swift.max_manifest_segments = 2;
-    let (proxy, origin) = Proxy::start(place.origin()).await;
-    let store = place.with_origin(&origin).store();
+    let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
+    container.swift.max_manifest_segments = 2;
+    let (proxy, origin) = Proxy::start(container.origin()).await;
+    let store = container.with_origin(&origin).store();
     let is_last = |request: &Request| request.headers().contains_key("if-none-match");
-    proxy.inject(Fault::Status(507), FaultTarget::Lasting(is_last));
+    proxy.inject(Fault::Status(507), FaultTarget::Persistent(is_last));
     let data = sample(3 * MIB, 0);
     fails!(upload(&*store, "image", &data), StoreError::Full);
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_long_range_of_a_dynamic_object_is_read_from_its_segments() {
     for server in [SWIFT, GATEWAY] {
-        let place = TestContainer::new(server, Driver::SwiftDynamic).await;
-        let (proxy, origin) = Proxy::start(place.origin()).await;
-        let store = place.with_origin(&origin).store();
+        let container = TestContainer::new(server, Driver::SwiftDynamic).await;
+        let (proxy, origin) = Proxy::start(container.origin()).await;
+        let store = container.with_origin(&origin).store();
         let data = sample(11 * MIB, 0);
         let url = upload(&*store, "image", &data).await.unwrap();
         let end = data.len() - 5;
         assert!(collect(&*store, &url, 3..end as u64).await.unwrap() == data[3..end]);
-        let of_last = |request: &Request| request.uri().path().ends_with("-00011");
-        proxy.inject(Fault::Status(403), FaultTarget::Lasting(of_last));
+        let is_for_last_segment = |request: &Request| request.uri().path().ends_with("-00011");
+        proxy.inject(
+            Fault::Status(403),
+            FaultTarget::Persistent(is_for_last_segment),
+        );
         fails!(collect(&*store, &url, 3..end as u64), StoreError::Denied(_));
         proxy.clear_fault();
         store.delete(&url).await.unwrap();
-        place.assert_empty_and_remove().await;
+        container.assert_empty_and_remove().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_dynamic_object_that_reaches_the_listing_limit_is_refused() {
-    let place = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
-    let (proxy, origin) = Proxy::start(place.origin()).await;
-    let store = place.with_origin(&origin).store();
+    let container = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
+    let (proxy, origin) = Proxy::start(container.origin()).await;
+    let store = container.with_origin(&origin).store();
     // The proxy refuses a limit of 3 in the way that the server refuses one above its own.
-    let refusal = place.request(Method::GET, "?limit=10001");
-    send(place.request(Method::PUT, "")).await;
+    let refusal = container.request(Method::GET, "?limit=10001");
+    send(container.request(Method::PUT, "")).await;
     let status = refusal.send().await.unwrap().status().as_u16();
     let is_excessive = |request: &Request| request.uri().to_string().ends_with("limit=3");
-    proxy.inject(Fault::Status(status), FaultTarget::Lasting(is_excessive));
+    proxy.inject(Fault::Status(status), FaultTarget::Persistent(is_excessive));
     let error = upload(&*store, "image", &sample(2 * MIB, 0))
         .await
         .unwrap_err();
@@ -313,5 +318,5 @@ async fn a_dynamic_object_that_reaches_the_listing_limit_is_refused() {
         error.to_string().contains("container_listing_limit"),
         "{error}"
     );
-    place.assert_empty_and_remove().await;
+    container.assert_empty_and_remove().await;
 }

@@ -54,12 +54,12 @@ impl TestContainer {
     /// Chooses a new bucket or container on `server`. The first upload creates it.
     pub(crate) async fn new(server: Server, driver: Driver) -> Self {
         let running = Arc::new(SERVERS.read().await);
-        let told = |api, name| env(&format!("{api}_{name}"));
+        let variable = |api, name| env(&format!("{api}_{name}"));
         let swift = swift::Config {
-            auth_url: told(server.0, "AUTH_URL"),
+            auth_url: variable(server.0, "AUTH_URL"),
             auth_version: 1,
-            user: told(server.0, "USER"),
-            key: Secret::new(told(server.0, "KEY")),
+            user: variable(server.0, "USER"),
+            key: Secret::new(variable(server.0, "KEY")),
             create_container: true,
             max_manifest_segments: if driver == Driver::SwiftDynamic {
                 0
@@ -72,9 +72,9 @@ impl TestContainer {
             ..swift::Config::default()
         };
         let s3 = s3::Config {
-            endpoint: told(server.1, "ENDPOINT"),
-            access_key: Secret::new(told(server.1, "ACCESS_KEY")),
-            secret_key: Secret::new(told(server.1, "SECRET_KEY")),
+            endpoint: variable(server.1, "ENDPOINT"),
+            access_key: Secret::new(variable(server.1, "ACCESS_KEY")),
+            secret_key: Secret::new(variable(server.1, "SECRET_KEY")),
             create_bucket: true,
             ..s3::Config::default()
         };
@@ -101,20 +101,20 @@ impl TestContainer {
 
     /// Returns a copy with a new bucket or container name.
     pub(crate) fn with_new_name(&self) -> Self {
-        let mut place = self.clone();
-        place.name = new_name();
-        place.s3.bucket.clone_from(&place.name);
-        place.swift.container.clone_from(&place.name);
-        place
+        let mut container = self.clone();
+        container.name = new_name();
+        container.s3.bucket.clone_from(&container.name);
+        container.swift.container.clone_from(&container.name);
+        container
     }
 
     /// Returns a copy whose stores connect to `origin` (`http(s)://host:port`) instead of the real server.
     pub(crate) fn with_origin(&self, origin: &str) -> Self {
-        let mut place = self.clone();
-        place.s3.endpoint = origin.to_owned();
-        place.swift.auth_url = self.swift.auth_url.replace(&self.origin(), origin);
-        place.swift.endpoint = format!("{origin}{}", self.account.path());
-        place
+        let mut container = self.clone();
+        container.s3.endpoint = origin.to_owned();
+        container.swift.auth_url = self.swift.auth_url.replace(&self.origin(), origin);
+        container.swift.endpoint = format!("{origin}{}", self.account.path());
+        container
     }
 
     /// Returns the origin of the real server.
@@ -214,6 +214,6 @@ impl TestContainer {
 
 /// Sends a request and asserts that the response is successful.
 pub(crate) async fn send(request: RequestBuilder) -> Response {
-    let answer = request.timeout(HANG_TIMEOUT).send().await;
-    answer.unwrap().error_for_status().unwrap()
+    let response = request.timeout(HANG_TIMEOUT).send().await;
+    response.unwrap().error_for_status().unwrap()
 }

@@ -144,7 +144,7 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
     let wanted = [&["namespace_id", "id", TIMES, "name"], names].concat();
     let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
     for mut row in db.query(&sql, &[]).await? {
-        let (of, position): (i64, u32) = (row.number(), row.number());
+        let (namespace_id, position): (i64, u32) = (row.number(), row.number());
         let ((created_at, updated_at), name) = (times(&mut row), row.text_or_empty());
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
         let body = body(kind, &values).unwrap_or_else(|| {
@@ -161,7 +161,7 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
             created_at,
             updated_at,
         };
-        if let Some((_, definitions)) = rows.namespaces.get_mut(&of) {
+        if let Some((_, definitions)) = rows.namespaces.get_mut(&namespace_id) {
             definitions.push((kind, definition));
         }
     }
@@ -177,17 +177,17 @@ pub(super) fn records(
     flaws.extend(rows.inconsistencies.iter().cloned());
     let (view, mut records) = (draft.view(), Vec::new());
     let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
-    let stays = |name: &str| {
+    let exists = |name: &str| {
         rows.namespaces
             .values()
             .any(|(it, _)| it.attributes.name == name)
     };
-    for gone in namespaces.iter().filter(|it| !stays(&it.attributes.name)) {
-        records.push((Key::Namespace(gone.id), None));
+    for removed in namespaces.iter().filter(|it| !exists(&it.attributes.name)) {
+        records.push((Key::Namespace(removed.id), None));
     }
     let has_row = |name: &str| rows.types.iter().any(|row| row.name == name);
-    for gone in types.iter().filter(|it| !has_row(&it.name)) {
-        records.push((Key::ResourceType(gone.name.clone()), None));
+    for removed in types.iter().filter(|it| !has_row(&it.name)) {
+        records.push((Key::ResourceType(removed.name.clone()), None));
     }
     for row in &rows.types {
         let known = types.iter().find(|known| known.name == row.name);
@@ -284,8 +284,12 @@ pub(super) async fn store(
     };
     let sql = "SELECT id FROM metadef_namespaces WHERE namespace = ?";
     let name = cells![&*namespace.attributes.name];
-    let gone = || Error::Conflict("a namespace was deleted concurrently".to_owned());
-    let id: i64 = db.query_row(sql, &name).await?.ok_or_else(gone)?.number();
+    let removed = || Error::Conflict("a namespace was deleted concurrently".to_owned());
+    let id: i64 = db
+        .query_row(sql, &name)
+        .await?
+        .ok_or_else(removed)?
+        .number();
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
     store_definitions(db, id, old, new).await?;
     if after.is_none() {
@@ -308,14 +312,14 @@ async fn store_namespace(
     before: Option<&Namespace>,
     after: &Namespace,
 ) -> Result<()> {
-    let it = &after.attributes;
+    let attributes = &after.attributes;
     let mut values = cells![
-        &*it.name,
-        it.display_name.clone(),
-        it.description.clone(),
-        it.visibility(),
-        it.protected,
-        it.owner.clone().unwrap_or_default(),
+        &*attributes.name,
+        attributes.display_name.clone(),
+        attributes.description.clone(),
+        attributes.visibility(),
+        attributes.protected,
+        attributes.owner.clone().unwrap_or_default(),
         updated_at_cell(db, after.updated_at),
     ];
     let Some(before) = before else {
@@ -338,26 +342,29 @@ async fn store_definitions(
 ) -> Result<()> {
     // The column that identifies a row within its namespace, and the SQL expression that computes its value from a
     // name.
-    let naming = |kind| match kind == Kind::ResourceType {
+    let key_column = |kind| match kind == Kind::ResourceType {
         true => (
             "resource_type_id",
             "(SELECT id FROM metadef_resource_types WHERE name = ?)",
         ),
         false => ("name", "?"),
     };
-    let has = |all: &[(Kind, Definition)], (kind, it): &(Kind, Definition)| {
+    let contains = |all: &[(Kind, Definition)], (kind, it): &(Kind, Definition)| {
         all.iter()
-            .any(|one| one.0 == *kind && one.1.name == it.name)
+            .any(|entry| entry.0 == *kind && entry.1.name == it.name)
     };
-    for (kind, gone) in before.iter().filter(|one| !has(after, one)) {
-        let ((table, _), (column, name)) = (table(*kind), naming(*kind));
+    for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
+        let ((table, _), (column, name)) = (table(*kind), key_column(*kind));
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
-        db.execute(&sql, &cells![namespace, &*gone.name]).await?;
+        db.execute(&sql, &cells![namespace, &*removed.name]).await?;
     }
-    let mut changed: Vec<_> = after.iter().filter(|one| !before.contains(one)).collect();
+    let mut changed: Vec<_> = after
+        .iter()
+        .filter(|entry| !before.contains(entry))
+        .collect();
     changed.sort_by_key(|(_, it)| (it.created_at, it.position));
-    for one @ (kind, it) in changed {
-        let ((table, names), (column, name)) = (table(*kind), naming(*kind));
+    for entry @ (kind, it) in changed {
+        let ((table, names), (column, name)) = (table(*kind), key_column(*kind));
         let names = [names, &["created_at", "updated_at"]].concat();
         let body = columns(*kind, &it.body);
         let mut values: Vec<Cell> = body.into_iter().map(Cell::from).collect();
@@ -367,13 +374,13 @@ async fn store_definitions(
             namespace,
             &*it.name
         ]);
-        let sql = if has(before, one) {
+        let sql = if contains(before, entry) {
             let set = names.join(" = ?, ");
             format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
         } else {
-            let (marks, names) = (sql_placeholders(names.len() + 1), names.join(", "));
+            let (placeholders, names) = (sql_placeholders(names.len() + 1), names.join(", "));
             format!(
-                "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({marks}, {name})"
+                "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({placeholders}, {name})"
             )
         };
         db.execute(&sql, &values).await?;

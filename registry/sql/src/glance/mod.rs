@@ -221,8 +221,8 @@ impl Adopter<'_> {
             ));
             if let Record::Namespace(_, definitions) = large {
                 definitions.clear();
-            } else if let Record::Image(whole) = large
-                && let Some(image) = &mut whole.image
+            } else if let Record::Image(image_record) = large
+                && let Some(image) = &mut image_record.image
             {
                 image.attributes.properties.clear();
                 image.attributes.tags.clear();

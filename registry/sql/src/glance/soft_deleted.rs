@@ -150,12 +150,12 @@ impl SoftDeleteTable {
         after: &mut String,
         limit: usize,
     ) -> Result<Option<Vec<Key>>> {
-        let Some(marked) = self.candidate_condition else {
+        let Some(condition) = self.candidate_condition else {
             return Ok(None);
         };
         let (name, (_, owner), is_plain) = (self.name, self.owner, db.non_blob_id_condition());
         let sql = format!(
-            "SELECT id, {owner} FROM {name} WHERE {marked} AND id > ? AND {is_plain} ORDER BY id LIMIT ?"
+            "SELECT id, {owner} FROM {name} WHERE {condition} AND id > ? AND {is_plain} ORDER BY id LIMIT ?"
         );
         let (before, mut owners) = (after.clone(), Vec::new());
         for mut row in db.query(&sql, &cells![&*before, limit as u64]).await? {
@@ -228,22 +228,22 @@ impl SoftDeleteTable {
                 return Some(times::format_time(time, Dialect::MySql));
             }
             let cipher = self.cipher_of(column, cipher);
-            let opened = cipher.and_then(|it| it.decrypt_url(&text));
-            opened.filter(|url| is_url(url)).or(Some(text))
+            let decrypted = cipher.and_then(|it| it.decrypt_url(&text));
+            decrypted.filter(|url| is_url(url)).or(Some(text))
         };
         self.columns.iter().map(value).collect()
     }
 
-    /// Returns true if the database's rows (`others`) show that the saved row `kept` has since been restored or deleted
+    /// Returns true if the database's rows (`others`) show that `saved` has since been restored or deleted
     /// again.
-    fn is_superseded(&self, kept: &Values, others: &BTreeMap<Values, usize>) -> bool {
-        let Some(identity) = self.identity_columns.and_then(|count| kept.get(..count)) else {
+    fn is_superseded(&self, saved: &Values, others: &BTreeMap<Values, usize>) -> bool {
+        let Some(identity) = self.identity_columns.and_then(|count| saved.get(..count)) else {
             return false;
         };
         let candidates = others.range(identity.to_vec()..).map(|(row, _)| row);
         candidates
             .take_while(|row| row.starts_with(identity))
-            .any(|row| row.last_chunk::<2>() != kept.last_chunk())
+            .any(|row| row.last_chunk::<2>() != saved.last_chunk())
     }
 }
 
@@ -273,7 +273,8 @@ pub(crate) async fn load(
     for table in TABLES {
         for (key, rows) in table.load(db, owners.iter()).await? {
             let rows = rows.into_iter();
-            let mut rows = Vec::from_iter(rows.filter_map(|(is_of, row)| is_of.then_some(row)));
+            let mut rows =
+                Vec::from_iter(rows.filter_map(|(is_saved, row)| is_saved.then_some(row)));
             rows.sort();
             if !rows.is_empty() {
                 let remains = all.entry(key).or_default();
@@ -284,19 +285,19 @@ pub(crate) async fn load(
     Ok(all)
 }
 
-/// Returns the saved soft-deleted rows (`kept`) that the database lacks, table by table. Skips an image that has no row
+/// Returns the `saved` soft-deleted rows that the database lacks, table by table. Skips an image that has no row
 /// at all, because the comparison of the records already reports it.
 pub(crate) async fn missing_rows<'r>(
     db: &mut Connection,
-    kept: &'r [(Key, SoftDeletedRows)],
+    saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let (mut kept, mut missing) = (Vec::from_iter(kept), Vec::new());
+    let (mut saved, mut missing) = (Vec::from_iter(saved), Vec::new());
     for table in TABLES {
-        let mut existing = table.load(db, kept.iter().map(|it| &it.0)).await?;
+        let mut existing = table.load(db, saved.iter().map(|it| &it.0)).await?;
         if table.name == IMAGES {
-            kept.retain(|(key, _)| matches!(key, Key::Task(_)) || existing.contains_key(key));
+            saved.retain(|(key, _)| matches!(key, Key::Task(_)) || existing.contains_key(key));
         }
-        for (owner, remains) in &kept {
+        for (owner, remains) in &saved {
             // Count duplicates, because two rows may differ only in their IDs.
             let mut others = BTreeMap::<Values, usize>::new();
             for (_, row) in existing.remove(owner).unwrap_or_default() {
@@ -310,7 +311,7 @@ pub(crate) async fn missing_rows<'r>(
                     Some(count) => *count -= 1,
                 }
             }
-            absent.retain(|kept| !table.is_superseded(kept, &others));
+            absent.retain(|saved| !table.is_superseded(saved, &others));
             missing.extend(absent.into_iter().map(|values| MissingRow {
                 owner,
                 table,

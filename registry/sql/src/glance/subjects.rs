@@ -52,12 +52,12 @@ impl Subjects {
 
     /// Returns the images, tasks and metadata definitions whose rows must be checked before `changes` are stored.
     ///
-    /// New records are included only if `thorough` is set. They have no rows unless another writer created them first,
+    /// New records are included only with `include_new`. They have no rows unless another writer created them first,
     /// and the database then reports a duplicate key.
-    pub(crate) fn from_changes(changes: &[RecordChange], thorough: bool) -> Self {
+    pub(crate) fn from_changes(changes: &[RecordChange], include_new: bool) -> Self {
         let mut subjects = Self::default();
         for change in changes {
-            let is_known = thorough || change.before.is_some();
+            let is_known = include_new || change.before.is_some();
             match &change.key {
                 Key::Image(id) if is_known && change.affects_image_rows() => {
                     subjects.images.push(id.to_string());

@@ -133,13 +133,13 @@ fn a_snapshot_carries_everything_and_a_damaged_one_changes_nothing() {
     let snapshot = state(&mut node.store);
 
     let mut other = Node::new();
-    let stranger = other.create(9, attributes());
+    let other_image = other.create(9, attributes());
     let mut flipped = snapshot.clone();
     flipped[100] ^= 1;
     let cut = snapshot[..snapshot.len() - 1].to_vec();
     for bad in [cut, flipped, b"glimpseS".to_vec(), Vec::new()] {
         other.store.restore(node.index, &bad).unwrap_err();
-        assert_eq!(other.image(9), stranger);
+        assert_eq!(other.image(9), other_image);
     }
     other.store.restore(node.index - 1, &snapshot).unwrap_err();
 

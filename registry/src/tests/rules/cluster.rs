@@ -57,20 +57,20 @@ fn a_name_is_one_nodes_and_an_id_never_comes_back() {
 #[test]
 fn what_not_all_nodes_know_is_not_used_and_who_knows_less_is_not_let_in() {
     let mut node = Node::new();
-    let knowing = |raft_id: u64, features| Member {
+    let with_features = |raft_id: u64, features| Member {
         features,
         ..member(raft_id, &raft_id.to_string())
     };
     let level = |node: &Node| node.view().cluster().unwrap().features;
     for (raft_id, features, expected) in [(1, 1, 1), (2, 2, 1), (3, 1, 1), (1, 2, 1)] {
-        node.run(put(knowing(raft_id, features), false));
+        node.run(put(with_features(raft_id, features), false));
         assert_eq!(level(&node), expected);
     }
     // Remove the last node that held the feature level back.
     node.run(Command::Cluster(ClusterCommand::RemoveNode { raft_id: 3 }));
     assert_eq!(level(&node), 2);
     for raft_id in [1, 4] {
-        let refused = rejection(node.run(put(knowing(raft_id, 1), false)));
+        let refused = rejection(node.run(put(with_features(raft_id, 1), false)));
         assert_eq!(refused, Rejection::NodeTooOld);
     }
 }

@@ -262,11 +262,11 @@ fn a_deletion_that_is_delayed_can_be_undone_until_it_is_carried_out() {
     // The final deletion queues the image's data for the reaper.
     assert_eq!(node.run(delay), Outcome::Done);
     let version = node.view().image(image_id(1)).unwrap().unwrap().version;
-    let carry_out = Command::DeleteImage {
+    let final_delete = Command::DeleteImage {
         id: image_id(1),
         expected: Some(version),
     };
-    assert_eq!(node.run(carry_out), Outcome::Done);
+    assert_eq!(node.run(final_delete), Outcome::Done);
     assert_eq!(node.view().image(image_id(1)).unwrap(), None);
     assert_eq!(node.view().pending_deletes(0, 9).unwrap().len(), 1);
 }

@@ -192,11 +192,11 @@ fn staged_data_waits_in_uploading_and_counts_as_reserved_until_the_image_is_dele
 #[test]
 fn a_staging_that_is_given_up_leaves_the_image_queued() {
     let mut node = Node::new();
-    let formless = crate::image::Attributes {
+    let without_formats = crate::image::Attributes {
         disk_format: None,
         ..attributes()
     };
-    node.create(1, formless);
+    node.create(1, without_formats);
     let lease_until = Timestamp(node.clock + 60 * SECOND);
     let begun = image(node.run(Command::BeginUpload {
         id: image_id(1),

@@ -46,11 +46,11 @@ fn an_upload_goes_from_queued_over_saving_to_active() {
 #[test]
 fn an_upload_needs_both_formats() {
     let mut node = Node::new();
-    let formless = Attributes {
+    let without_formats = Attributes {
         container_format: None,
         ..attributes()
     };
-    node.create(1, formless);
+    node.create(1, without_formats);
     assert_eq!(rejection(node.begin(1, 1, 0)), Rejection::FormatsUnset);
 }
 
@@ -285,13 +285,13 @@ fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
     assert_eq!(node.run_with_limits(delete(1), none), Outcome::Done);
     assert_eq!(counts(&node, "p"), (1, 0));
     // A transferred image counts against its new owner, and an image without an owner is exempt from the limits.
-    let give = update(&node, 2, |new| new.owner = Some("q".to_owned()));
+    let change_owner = update(&node, 2, |new| new.owner = Some("q".to_owned()));
     assert!(matches!(
-        rejection(node.run_with_limits(give, none)),
+        rejection(node.run_with_limits(change_owner, none)),
         Rejection::CountQuota { attempted: 1, .. }
     ));
-    let give = update(&node, 2, |new| new.owner = Some("q".to_owned()));
-    image(node.run_with_limits(give, bounds(Some(1), None)));
+    let change_owner = update(&node, 2, |new| new.owner = Some("q".to_owned()));
+    image(node.run_with_limits(change_owner, bounds(Some(1), None)));
     assert_eq!(counts(&node, "p"), (0, 0));
     assert_eq!(counts(&node, "q"), (1, 0));
     let free = update(&node, 2, |new| new.owner = None);

@@ -21,18 +21,18 @@ fn query_results(storage: &impl Storage, before: u64, after: u64) -> Vec<String>
         storage.last_index().unwrap(),
     );
     let state = storage.initial_state().unwrap();
-    let mut said = vec![format!("{first} {last} {:?}", state.hard_state)];
+    let mut results = vec![format!("{first} {last} {:?}", state.hard_state)];
     // Querying beyond the end is a caller error, on which raft-rs's storage panics.
     for index in first.saturating_sub(before)..=last + after.min(1) {
-        said.push(format!("term {index}: {:?}", storage.term(index)));
+        results.push(format!("term {index}: {:?}", storage.term(index)));
     }
     for low in first.saturating_sub(before).max(1)..=last {
         let high = last + 1;
-        said.push(format!("{:?}", storage.entries(low, high, None, context())));
+        results.push(format!("{:?}", storage.entries(low, high, None, context())));
         let limited = storage.entries(low, high, 0, context());
-        said.push(format!("{limited:?}"));
+        results.push(format!("{limited:?}"));
     }
-    said
+    results
 }
 
 fn snapshot(index: u64, term: u64) -> Snapshot {

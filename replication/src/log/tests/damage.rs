@@ -355,7 +355,7 @@ fn frames_are_read_back_however_they_lie_in_the_pieces_read() {
 
 #[test]
 fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
-    const FAR: usize = 5 << 19;
+    const GAP_BYTES: usize = 5 << 19;
     let disk = SimDisk::default();
     let mut log = open_large(&disk).unwrap();
     append(&mut log, [entry(2, 1, 400)]);
@@ -363,7 +363,7 @@ fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
     let image = disk.image();
     let segment = name(&image, 0);
     let before = frames(&image[&segment]);
-    let end = before.last().unwrap().next_multiple_of(format::SECTOR) + FAR;
+    let end = before.last().unwrap().next_multiple_of(format::SECTOR) + GAP_BYTES;
 
     let mut torn = image.clone();
     torn.get_mut(&segment).unwrap()[end + 9..end + 90].fill(0xAB);

@@ -68,10 +68,10 @@ impl Invariants {
         let raft = &core.raw.raft;
         let log = core.raw.store();
         let run = log.run_id();
-        let upto = self.committed.entry((raft.id, run)).or_default();
-        let news =
-            (*upto + 1..=raft.raft_log.committed).map(|index| (index, log.state().term(index)));
-        let committed = news.filter_map(|(index, term)| Some((index, term?)));
+        let checked_index = self.committed.entry((raft.id, run)).or_default();
+        let new_entries = (*checked_index + 1..=raft.raft_log.committed)
+            .map(|index| (index, log.state().term(index)));
+        let committed = new_entries.filter_map(|(index, term)| Some((index, term?)));
         let node = NodeState {
             id: raft.id,
             run,
@@ -90,7 +90,7 @@ impl Invariants {
             // The term of the entry before the log's first one may be unknown, which shows as 0.
             committed: committed.filter(|(_, term)| *term > 0).collect(),
         };
-        *upto = raft.raft_log.committed;
+        *checked_index = raft.raft_log.committed;
         self.pre_vote.check(&node);
         self.election_safety.check(&node);
         self.leader_append_only.check(&node);

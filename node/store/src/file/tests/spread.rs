@@ -85,19 +85,16 @@ async fn while_a_directory_is_away_the_others_go_on() {
     let data = Bytes::from_static(b"data");
     let first = put(&store, "a", None, &data, 4).await.unwrap().url;
     assert!(first.ends_with("/first/a") && store.problem().is_none());
-    let away = root.path().join("away");
-    fs::rename(root.path().join("first"), &away).unwrap();
+    let moved_path = root.path().join("away");
+    fs::rename(root.path().join("first"), &moved_path).unwrap();
     assert!(store.problem().unwrap().contains("first"));
     let second = put(&store, "b", None, &data, 4).await.unwrap().url;
     assert!(second.ends_with("/second/b"), "{second}");
     assert_eq!(collect(&store, &second, 0..4).await.unwrap(), data);
     // Objects in the missing directory are reported as unavailable, not as missing.
-    let asked = store.stat(&first).await;
-    assert!(
-        matches!(asked, Err(StoreError::Unavailable(_))),
-        "{asked:?}"
-    );
+    let stat = store.stat(&first).await;
+    assert!(matches!(stat, Err(StoreError::Unavailable(_))), "{stat:?}");
     assert!(store.list().await.is_err());
-    fs::rename(&away, root.path().join("first")).unwrap();
+    fs::rename(&moved_path, root.path().join("first")).unwrap();
     assert_eq!(store.stat(&first).await.unwrap().size, 4);
 }

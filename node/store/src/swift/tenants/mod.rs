@@ -64,8 +64,9 @@ impl AccountUrls {
     fn parse<'a>(&self, config: &Config, url: &'a str) -> Option<(&'a str, &'a str)> {
         let path = url.strip_prefix("swift+")?.strip_prefix(&self.prefix)?;
         let (project, key) = (path.split_once('/')?.0, path.rsplit_once('/')?.1);
-        let fits = is_project_id(project) && is_key(key) && self.url(config, project, key) == url;
-        fits.then_some((project, key))
+        let is_valid =
+            is_project_id(project) && is_key(key) && self.url(config, project, key) == url;
+        is_valid.then_some((project, key))
     }
 }
 
@@ -164,9 +165,9 @@ impl Store for TenantStore {
         store.get(&url, range).await
     }
 
-    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
+    async fn get_part(&self, url: &str, range: Range<u64>, version: &str) -> Result<Pieces> {
         let (store, url) = self.store_for_url(url).await?;
-        store.get_part(&url, range, data).await
+        store.get_part(&url, range, version).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {

@@ -56,9 +56,9 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustee_user_id", trustee);
     let response = client.send(Some(client.config.auth_url()), &request).await;
     // Never return `NotFound` here, because callers would take it to mean that an object is missing.
-    let unlisted =
+    let list_error =
         |error| StoreError::unavailable(format!("cannot list its Keystone trusts: {error}"));
-    let parsing = parse_trusts(response.map_err(unlisted)?);
+    let parsing = parse_trusts(response.map_err(list_error)?);
     let mut all = timeout(client.http_client.timeout, parsing)
         .await
         .map_err(|_| StoreError::unavailable("listing its Keystone trusts timed out"))??;
@@ -72,10 +72,10 @@ pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<T
     let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
     let TrustList { trusts } = send_as(client, user, request).await?;
-    let fits = |trust: &TrustRecord| {
+    let is_match = |trust: &TrustRecord| {
         trust.is_usable_by(trustee) && trust.project_id.as_deref() == Some(user.project)
     };
-    if let Some(trust) = trusts.into_iter().find(fits) {
+    if let Some(trust) = trusts.into_iter().find(is_match) {
         return Ok(trust);
     }
     let roles = client.config.trust_roles.iter();

@@ -144,19 +144,19 @@ impl Trusts {
     /// Creates a trust from `user`, unless one exists or the user lacks the required roles.
     pub(super) async fn ensure_trust(&self, user: &User<'_>) -> Result<()> {
         let config = &self.service_client.config;
-        let has = |role: &String| user.roles.contains(&role.to_lowercase());
-        let is_given = || self.for_project(user.project).contains_key(user.id);
-        if !config.use_trusts || !config.trust_roles.iter().all(has) || is_given() {
+        let has_role = |role: &String| user.roles.contains(&role.to_lowercase());
+        let has_trust = || self.for_project(user.project).contains_key(user.id);
+        if !config.use_trusts || !config.trust_roles.iter().all(has_role) || has_trust() {
             return Ok(());
         }
-        let make = async {
-            let giving = self.creation_locks.get_or_default(user.project);
-            let _giving = giving.read().await;
+        let create = async {
+            let lock = self.creation_locks.get_or_default(user.project);
+            let _guard = lock.read().await;
             self.insert(keystone::find_or_create(&self.service_client, user).await?);
             Ok(())
         };
         let token = user.token.reveal();
-        cached_or_run(&self.recent_creations, token, make).await?;
+        cached_or_run(&self.recent_creations, token, create).await?;
         self.recent_creations.remove(token);
         Ok(())
     }

@@ -124,12 +124,12 @@ pub(super) async fn load(
     found.sort_by_key(|rows| rows.created_at);
     for rows in found {
         match all.entry(lookup_key(dialect, &rows.id)) {
-            Entry::Vacant(place) => drop(place.insert(rows)),
+            Entry::Vacant(slot) => drop(slot.insert(rows)),
             Entry::Occupied(older) => older.into_mut().colliding_id = Some(rows.id),
         }
     }
-    type Place = fn(&mut ImageRows) -> &mut Vec<ChildRow>;
-    let children: [(&str, &str, Place); 4] = [
+    type Accessor = fn(&mut ImageRows) -> &mut Vec<ChildRow>;
+    let children: [(&str, &str, Accessor); 4] = [
         (PROPERTIES, "name, value", |it| &mut it.properties),
         (TAGS, "value", |it| &mut it.tags),
         (MEMBERS, &format!("`member`, NULL, status, {TIMES}"), |it| {
@@ -139,22 +139,22 @@ pub(super) async fn load(
             &mut it.locations
         }),
     ];
-    for (table, columns, place) in children {
+    for (table, columns, children_mut) in children {
         let sql =
             format!("SELECT image_id, id, {DELETED}, {columns} FROM {table} WHERE image_id {list}");
         let found = db.query(&sql, &values).await?.into_iter();
         let mut found = found.map(|mut row| (row.text_or_empty(), row)).peekable();
         while let Some((id, first)) = found.next() {
-            let is_its = |rows: &&mut ImageRows| dialect == Dialect::MySql || rows.id == id;
-            if let Some(rows) = all.get_mut(&lookup_key(dialect, &id)).filter(is_its) {
+            let has_same_id = |rows: &&mut ImageRows| dialect == Dialect::MySql || rows.id == id;
+            if let Some(rows) = all.get_mut(&lookup_key(dialect, &id)).filter(has_same_id) {
                 // The rows of an image normally arrive together, so one lookup serves them all.
                 let more = std::iter::from_fn(|| found.next_if(|(next, _)| *next == id));
                 let children = std::iter::once(first).chain(more.map(|(_, row)| row));
-                place(rows).extend(children.map(parse_child_row));
+                children_mut(rows).extend(children.map(parse_child_row));
             }
         }
         // Sort in Rust, because with ORDER BY the server might scan the whole table.
-        (all.values_mut()).for_each(|rows| place(rows).sort_by_key(|child| child.id));
+        (all.values_mut()).for_each(|rows| children_mut(rows).sort_by_key(|child| child.id));
     }
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
         if let Some(url) = db.cipher().and_then(|it| it.decrypt_url(&location.name)) {
@@ -205,8 +205,8 @@ fn parse_child_row(mut row: Row) -> ChildRow {
 
 /// Finds a member in the member list of a record, which is ordered by member ID.
 fn find_member<'m>(members: &'m [Member], id: &str) -> Option<&'m Member> {
-    let place = members.binary_search_by(|member| member.member_id.as_str().cmp(id));
-    members.get(place.ok()?)
+    let index = members.binary_search_by(|member| member.member_id.as_str().cmp(id));
+    members.get(index.ok()?)
 }
 
 /// Returns true if a node has staged data for the image that awaits an import. Glance's rows then need a property that
@@ -218,10 +218,10 @@ fn is_staged(image: &Image) -> bool {
 /// Returns the metadata to store in a location's `meta_data` column. Internal keys are omitted, because Glance would
 /// show them to its clients.
 fn public_metadata(location: &Location) -> BTreeMap<String, String> {
-    let mut shown = location.metadata.clone();
-    shown.retain(|key, _| !is_internal(key));
+    let mut metadata = location.metadata.clone();
+    metadata.retain(|key, _| !is_internal(key));
     if !location.store.is_empty() {
-        shown.insert("store".to_owned(), location.store.clone());
+        metadata.insert("store".to_owned(), location.store.clone());
     }
-    shown
+    metadata
 }

@@ -40,8 +40,10 @@ pub(in crate::glance) fn record(
     let Some((rows, Ok(id))) = rows.map(|rows| (rows, rows.id.parse())) else {
         return record;
     };
-    if let Some(twin) = &rows.colliding_id {
-        flaws.push(format!("a newer row with the id {twin:?} is not served"));
+    if let Some(other_id) = &rows.colliding_id {
+        flaws.push(format!(
+            "a newer row with the id {other_id:?} is not served"
+        ));
     }
     let known = before.and_then(|before| before.image.as_ref());
     let status = Status::parse(&rows.status);
@@ -82,10 +84,10 @@ impl ImageRows {
     /// that were soft-deleted together with the image.
     fn live_children<'r>(&self, children: &'r [ChildRow]) -> impl Iterator<Item = &'r ChildRow> {
         let since = self.deleted_at.filter(|_| self.deleted);
-        let went_with_it = move |child: &ChildRow| since.is_some() && child.deleted_at >= since;
+        let shares_deletion = move |child: &ChildRow| since.is_some() && child.deleted_at >= since;
         children
             .iter()
-            .filter(move |it| !it.deleted || went_with_it(it))
+            .filter(move |it| !it.deleted || shares_deletion(it))
     }
 
     /// Returns the location rows that are active, or that are pending deletion together with the image.
@@ -275,8 +277,8 @@ fn locations(
             ));
             BTreeMap::new()
         });
-        if let Some(place) = known.iter().position(|known| known.url == row.name) {
-            let known = known.remove(place);
+        if let Some(index) = known.iter().position(|known| known.url == row.name) {
+            let known = known.remove(index);
             if public_metadata(known) == metadata {
                 return known.clone();
             }
@@ -303,7 +305,7 @@ impl ChildRow {
             Some(text) => text.to_owned(),
             None => value.to_string(),
         };
-        let shown = members.filter(|(key, _)| !is_internal(key));
-        Some(shown.map(|(key, value)| (key, text(value))).collect())
+        let public = members.filter(|(key, _)| !is_internal(key));
+        Some(public.map(|(key, value)| (key, text(value))).collect())
     }
 }

@@ -50,18 +50,18 @@ const COLUMNS: [&str; 15] = [
 
 /// Returns the image's values for [`COLUMNS`], in the same order.
 fn values(image: &Image) -> Vec<Cell> {
-    let it = &image.attributes;
+    let attributes = &image.attributes;
     cells![
         image.status.as_str(),
-        it.name.clone(),
-        it.visibility.as_str(),
-        it.protected,
-        it.os_hidden,
-        it.owner.clone(),
-        it.disk_format.clone(),
-        it.container_format.clone(),
-        it.min_disk,
-        it.min_ram,
+        attributes.name.clone(),
+        attributes.visibility.as_str(),
+        attributes.protected,
+        attributes.os_hidden,
+        attributes.owner.clone(),
+        attributes.disk_format.clone(),
+        attributes.container_format.clone(),
+        attributes.min_disk,
+        attributes.min_ram,
         image.size,
         image.virtual_size,
         image.checksum.clone(),
@@ -145,12 +145,12 @@ impl<'c> Writer<'c> {
         self.store_image(rows, known.filter(|_| !is_new), image)
             .await?;
         // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
-        let living = known.filter(|known| !known.is_deleted());
-        let members = before.filter(|_| living.is_some()).map(|it| &*it.members);
-        self.store_properties(rows, living, image).await?;
-        self.store_tags(rows, living, image).await?;
+        let live = known.filter(|known| !known.is_deleted());
+        let members = before.filter(|_| live.is_some()).map(|it| &*it.members);
+        self.store_properties(rows, live, image).await?;
+        self.store_tags(rows, live, image).await?;
         (self.store_members(rows, members.unwrap_or_default(), &after.members)).await?;
-        if living.is_none_or(|living| living.locations != image.locations) {
+        if live.is_none_or(|live| live.locations != image.locations) {
             self.store_locations(rows, &image.locations).await?;
         }
         if image.is_deleted() {
@@ -177,11 +177,11 @@ impl<'c> Writer<'c> {
 
     /// Buffers a new row for `table`. `times` are its `created_at` and `updated_at`.
     fn add(&mut self, table: &str, rows: &ImageRows, times: [Cell; 2], values: Vec<Cell>) {
-        let place = CHILD_INSERT_COLUMNS
+        let index = CHILD_INSERT_COLUMNS
             .iter()
             .position(|(name, _)| *name == table);
         let row = [cells![rows.id.as_str(), false], times.into(), values].concat();
-        if let Some(new) = self.new.get_mut(place.map_or(0, |place| place + 1)) {
+        if let Some(new) = self.new.get_mut(index.map_or(0, |index| index + 1)) {
             new.push(row);
         }
     }
@@ -259,16 +259,17 @@ impl<'c> Writer<'c> {
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
             all.extend(host.clone().filter(|_| staged).map(|url| (STAGE_HOST, url)));
         }
-        let is_gone = |name: &str| before.contains_key(name) && !after.contains_key(name);
-        let gone = rows.properties.iter().filter(|row| is_gone(&row.name));
-        let (lock, gone): (Vec<&ChildRow>, Vec<_>) =
-            gone.partition(|row| row.name == LOCK_PROPERTY);
+        let is_removed = |name: &str| before.contains_key(name) && !after.contains_key(name);
+        let removed = rows.properties.iter().filter(|row| is_removed(&row.name));
+        let (lock, removed): (Vec<&ChildRow>, Vec<_>) =
+            removed.partition(|row| row.name == LOCK_PROPERTY);
         for row in lock {
             let sql = "DELETE FROM image_properties WHERE id = ?";
             self.db.execute(sql, &cells![row.id]).await?;
         }
-        let has_deleted = !gone.is_empty() || rows.properties.iter().any(|row| row.deleted);
-        self.soft_delete_rows(PROPERTIES, gone.into_iter()).await?;
+        let has_deleted = !removed.is_empty() || rows.properties.iter().any(|row| row.deleted);
+        self.soft_delete_rows(PROPERTIES, removed.into_iter())
+            .await?;
         after.retain(|name, value| before.get(name) != Some(&*value));
         for (name, value) in &after {
             let (now, value) = (self.now.clone(), Cell::from(value.clone()));
@@ -304,11 +305,11 @@ impl<'c> Writer<'c> {
     ) -> Result<()> {
         let (none, after) = (BTreeSet::new(), &after.attributes.tags);
         let before = before.map_or(&none, |before| &before.attributes.tags);
-        let living = || rows.tags.iter().filter(|row| !row.deleted);
-        let gone = living().filter(|row| before.contains(&row.name) && !after.contains(&row.name));
-        self.soft_delete_rows(TAGS, gone).await?;
+        let live = || rows.tags.iter().filter(|row| !row.deleted);
+        let removed = live().filter(|row| before.contains(&row.name) && !after.contains(&row.name));
+        self.soft_delete_rows(TAGS, removed).await?;
         for tag in after.difference(before) {
-            if living().all(|row| row.name != *tag) {
+            if live().all(|row| row.name != *tag) {
                 self.add(TAGS, rows, self.current_times(), cells![tag.as_str()]);
             }
         }
@@ -322,9 +323,9 @@ impl<'c> Writer<'c> {
         before: &[Member],
         after: &[Member],
     ) -> Result<()> {
-        let living = rows.members.iter().filter(|row| !row.deleted);
-        let gone = living.filter(|row| find_member(after, &row.name).is_none());
-        self.soft_delete_rows(MEMBERS, gone).await?;
+        let live = rows.members.iter().filter(|row| !row.deleted);
+        let removed = live.filter(|row| find_member(after, &row.name).is_none());
+        self.soft_delete_rows(MEMBERS, removed).await?;
         for member in after {
             let known = find_member(before, &member.member_id);
             if known == Some(member) {
@@ -360,9 +361,9 @@ impl<'c> Writer<'c> {
     async fn reject_colliding_member(&mut self, rows: &ImageRows, name: &str) -> Result<()> {
         self.flush().await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
-        let twins = self.db.query_texts(sql, &cells![&*rows.id, name]).await?;
-        match twins.into_iter().next().filter(|twin| twin != name) {
-            Some(twin) => Err(Error::Duplicate(format!("members {name:?} and {twin:?}"))),
+        let matches = self.db.query_texts(sql, &cells![&*rows.id, name]).await?;
+        match matches.into_iter().next().filter(|other| other != name) {
+            Some(other) => Err(Error::Duplicate(format!("members {name:?} and {other:?}"))),
             None => Ok(()),
         }
     }
@@ -370,12 +371,12 @@ impl<'c> Writer<'c> {
     /// Updates the location rows to match `after`. Row IDs define the order of locations, so the first location that is
     /// out of order, and every later one, gets a new row.
     async fn store_locations(&mut self, rows: &ImageRows, after: &[Location]) -> Result<()> {
-        let (mut left, mut gone) = (rows.live_locations(), Vec::new());
+        let (mut left, mut removed) = (rows.live_locations(), Vec::new());
         for location in after {
             let metadata = public_metadata(location);
             let json = escape_non_ascii(&serde_json::json!(metadata).to_string());
             let found = left.find(|row| {
-                gone.extend((row.name != location.url).then_some(*row));
+                removed.extend((row.name != location.url).then_some(*row));
                 row.name == location.url
             });
             let Some(row) = found else {
@@ -396,7 +397,7 @@ impl<'c> Writer<'c> {
                     .await?;
             }
         }
-        self.soft_delete_rows(LOCATIONS, gone.into_iter().chain(left))
+        self.soft_delete_rows(LOCATIONS, removed.into_iter().chain(left))
             .await
     }
 
