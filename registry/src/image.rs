@@ -283,24 +283,16 @@ pub struct Image {
 impl Image {
     /// Returns a copy of the image with different attributes.
     pub(crate) fn with_attributes(&self, attributes: Attributes) -> Self {
-        // Fields are copied one by one, to avoid cloning the old attributes, the most expensive field.
+        // Avoid `self.clone()`, which would clone the old attributes, the most expensive field.
         Self {
-            id: self.id,
-            row: self.row,
-            version: self.version,
-            status: self.status,
             attributes,
-            size: self.size,
-            virtual_size: self.virtual_size,
             checksum: self.checksum.clone(),
             os_hash_algo: self.os_hash_algo.clone(),
             os_hash_value: self.os_hash_value.clone(),
-            created_at: self.created_at,
-            updated_at: self.updated_at,
             locations: self.locations.clone(),
-            manifest: self.manifest,
             upload: self.upload.clone(),
             import: self.import.clone(),
+            ..*self
         }
     }
 
@@ -309,12 +301,12 @@ impl Image {
         let Attributes {
             owner, visibility, ..
         } = &self.attributes;
-        let to_all =
+        let is_public =
             owner.is_none() || matches!(visibility, Visibility::Public | Visibility::Community);
         match scope {
             Scope::Admin { .. } => true,
-            Scope::Anonymous => to_all,
-            Scope::Project(project) => to_all || owner.as_ref() == Some(project),
+            Scope::Anonymous => is_public,
+            Scope::Project(project) => is_public || owner.as_ref() == Some(project),
         }
     }
 
@@ -336,12 +328,13 @@ impl Image {
     /// Returns the record's approximate size in memory, in bytes. Used to limit the size of a listing page.
     pub fn weight(&self) -> usize {
         /// Allowance in bytes for the fields whose size is already limited.
-        const REST: usize = 512;
+        const FIXED_BYTES: usize = 512;
         let attributes = &self.attributes;
         let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
         let properties = attributes.properties.iter();
         let tags = attributes.tags.iter();
-        REST + length(&attributes.name)
+        FIXED_BYTES
+            + length(&attributes.name)
             + self.locations.iter().map(Location::weight).sum::<usize>()
             + tags.map(String::len).sum::<usize>()
             + properties

@@ -175,8 +175,8 @@ impl Posting {
     /// Appends a value and a terminator. Zero bytes in the value are escaped, so that no encoded value is a prefix of
     /// another and byte order matches value order.
     fn append_part(mut self, value: &[u8]) -> Self {
-        for (place, part) in value.split(|byte| *byte == 0).enumerate() {
-            if place > 0 {
+        for (index, part) in value.split(|byte| *byte == 0).enumerate() {
+            if index > 0 {
                 self.0.extend_from_slice(&[0, 0xff]);
             }
             self.0.extend_from_slice(part);
@@ -207,13 +207,13 @@ pub(crate) const fn text_kind(column: TextColumn) -> Kind {
     }
 }
 
-/// Returns the kind under which a numeric column is indexed, and whether the column can be null.
-pub(crate) const fn number_kind(column: NumberColumn) -> (Kind, bool) {
+/// Returns the kind under which a numeric column is indexed.
+pub(crate) const fn number_kind(column: NumberColumn) -> Kind {
     match column {
-        NumberColumn::Size => (Kind::SizeBits, true),
-        NumberColumn::VirtualSize => (Kind::VirtualSizeBits, true),
-        NumberColumn::MinDisk => (Kind::MinDiskBits, false),
-        NumberColumn::MinRam => (Kind::MinRamBits, false),
+        NumberColumn::Size => Kind::SizeBits,
+        NumberColumn::VirtualSize => Kind::VirtualSizeBits,
+        NumberColumn::MinDisk => Kind::MinDiskBits,
+        NumberColumn::MinRam => Kind::MinRamBits,
     }
 }
 

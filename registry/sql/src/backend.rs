@@ -29,7 +29,7 @@ use tokio::{
 
 use crate::{
     Config,
-    error::{Error, Result, fault},
+    error::{Error, Result},
     reads::{self, PendingRead},
     session::Session,
     writes::{self, PendingWrite, SessionRequest},
@@ -55,35 +55,37 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Updates the database's health from the result of a read (`of_reads`) or a write, and passes the result through.
+    /// Updates the database's health from the result of a read (`is_read`) or a write, and passes the result through.
     /// The outer error is fatal for the node.
     pub(crate) fn record_health<T>(
         &self,
         result: Result<T>,
-        of_reads: bool,
+        is_read: bool,
     ) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
                 self.mark_healthy();
-                if !of_reads {
+                if !is_read {
                     self.last_logged.lock().clear();
                 }
                 return Ok(result);
             }
             Err(Error::Fault(fault)) => return Err(fault.clone()),
-            Err(error @ Error::Forgotten) => return Err(fault("following the database", error)),
-            Err(error) if error.is_caused_by_values() && !of_reads => return Ok(result),
+            Err(error @ Error::Forgotten) => {
+                return Err(Fault::new("following the database", error));
+            }
+            Err(error) if error.is_caused_by_values() && !is_read => return Ok(result),
             Err(error) => error,
         };
         let cause = error.to_string();
         // If only writes fail, the node stays ready, because it can still serve reads.
-        let is_wrong = matches!(error, Error::WentBack { .. } | Error::Schema(_));
-        if of_reads || is_wrong {
+        let is_invalid = matches!(error, Error::WentBack { .. } | Error::Schema(_));
+        if is_read || is_invalid {
             let mut reason = self.unavailable_reason.lock();
             if reason.replace(cause.as_str().into()).is_none() {
                 *self.last_outage_start.lock() = Some(Instant::now());
             }
-            self.is_invalid.fetch_or(is_wrong, Ordering::Relaxed);
+            self.is_invalid.fetch_or(is_invalid, Ordering::Relaxed);
         }
         if std::mem::replace(&mut *self.last_logged.lock(), cause.clone()) != cause {
             tracing::error!(cause, "the database is unavailable");
@@ -137,17 +139,10 @@ pub fn open(
     let (config, cluster_id, own_clock) =
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
-        let (path, memory) = (settings.dir.join(MIRROR), settings.table_cache_bytes);
-        let mut session = match open_session(
-            &config,
-            &cluster_id,
-            &path,
-            memory,
-            own_clock,
-            Checkpoints::Paced,
-        )
-        .await
-        {
+        let path = settings.dir.join(MIRROR);
+        let mirror = (path.as_path(), settings.table_cache_bytes);
+        let opening = open_session(&config, &cluster_id, mirror, own_clock, Checkpoints::Paced);
+        let mut session = match opening.await {
             Ok(session) => session,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
         };
@@ -163,25 +158,33 @@ pub fn open(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let runtime = runtime.map_err(|cause| fault("starting a thread", cause))?;
+    let runtime = runtime.map_err(|cause| Fault::new("starting a thread", cause))?;
     let thread = std::thread::Builder::new()
         .name("database".to_owned())
         .spawn(move || {
             let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work(&thread_shared))));
             let ended = ended.unwrap_or_else(|_| {
-                Err(fault("using the database", "the database thread panicked"))
+                Err(Fault::new(
+                    "using the database",
+                    "the database thread panicked",
+                ))
             });
             thread_shared.ended.send_replace(Some(ended));
         });
-    thread.map_err(|cause| fault("starting a thread", cause))?;
+    thread.map_err(|cause| Fault::new("starting a thread", cause))?;
     let reader = is_open
         .recv()
-        .map_err(|cause| fault("opening the database", cause))??;
-    let home = SqlBackend {
+        .map_err(|cause| Fault::new("opening the database", cause))??;
+    let backend = SqlBackend {
         shared,
         reader: reader.clone(),
     };
-    Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
+    Ok(Registry::at_home(
+        Arc::new(backend),
+        reader,
+        registry,
+        clock,
+    ))
 }
 
 /// How fast a mirror writes its checkpoints.
@@ -197,8 +200,7 @@ pub(crate) enum Checkpoints {
 pub(crate) async fn open_session(
     config: &Config,
     cluster_id: &str,
-    path: &Path,
-    memory: usize,
+    (path, memory): (&Path, usize),
     clock: Arc<dyn Clock>,
     checkpoints: Checkpoints,
 ) -> Result<Session> {
@@ -227,9 +229,9 @@ pub(crate) fn recreate_mirror(path: &Path, memory: usize) -> Result<Mirror, Faul
     const WHAT: &str = "creating the local mirror of the database";
     if path.exists() {
         fs::remove_file(path)
-            .map_err(|cause| fault(WHAT, format!("{}: {cause}", path.display())))?;
+            .map_err(|cause| Fault::new(WHAT, format!("{}: {cause}", path.display())))?;
     }
-    Mirror::open(path, memory).map_err(|cause| fault(WHAT, cause))
+    Mirror::open(path, memory).map_err(|cause| Fault::new(WHAT, cause))
 }
 
 struct SqlBackend {
@@ -238,23 +240,23 @@ struct SqlBackend {
 }
 
 impl SqlBackend {
-    /// Queues a request and waits for its response. `question` builds the request from its deadline and the response
+    /// Queues a request and waits for its response. `build` builds the request from its deadline and the response
     /// channel.
     async fn send_request<Q, A>(
         &self,
         queue: &mpsc::Sender<Q>,
-        question: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
+        build: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
     ) -> Result<A, Unavailable> {
-        let (timeout, (answer, answered)) = (self.shared.limits.timeout, oneshot::channel());
+        let (timeout, (sender, response)) = (self.shared.limits.timeout, oneshot::channel());
         let stopped = || Unavailable::Stopped("the database is closed".into());
         // Give the request three quarters of the timeout, so that the caller gets the database's error, not a timeout.
-        match queue.try_send(question(Instant::now() + timeout * 3 / 4, answer)) {
+        match queue.try_send(build(Instant::now() + timeout * 3 / 4, sender)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return Err(Unavailable::Overloaded),
             Err(TrySendError::Closed(_)) => return Err(stopped()),
         }
-        let answered = tokio::time::timeout(timeout, answered).await;
-        answered
+        let response = tokio::time::timeout(timeout, response).await;
+        response
             .map_err(|_| Unavailable::Timeout)?
             .map_err(|_| stopped())
     }
@@ -299,18 +301,18 @@ impl glimpse_registry::home::Home for SqlBackend {
         self.send_request(&self.shared.reads, read).await?
     }
 
-    /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
-    /// leader.
     fn last_outage_start(&self) -> Option<Instant> {
         *self.shared.last_outage_start.lock()
     }
 
+    /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
+    /// leader.
     fn status(&self) -> Status {
         let (shared, view) = (&self.shared, self.reader.view());
-        let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
-        let mut members: Vec<u64> = known.live().map(|node| node.raft_id).collect();
-        if known.nodes.iter().all(|node| node.raft_id != own) {
-            members.push(own);
+        let (own_id, cluster) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
+        let mut members: Vec<u64> = cluster.live().map(|node| node.raft_id).collect();
+        if cluster.nodes.iter().all(|node| node.raft_id != own_id) {
+            members.push(own_id);
         }
         let peer = |raft_id| Peer {
             raft_id,
@@ -321,7 +323,7 @@ impl glimpse_registry::home::Home for SqlBackend {
         let waiting = |free| shared.limits.queue - free;
         let ended = shared.ended.borrow().clone();
         Status {
-            leader: own,
+            leader: own_id,
             leads: true,
             members: members.into_iter().map(peer).collect(),
             committed: view.applied_index(),
@@ -329,8 +331,8 @@ impl glimpse_registry::home::Home for SqlBackend {
             durable: shared.durable.load(Ordering::Relaxed),
             waiting: waiting(shared.requests.capacity()) + waiting(shared.reads.capacity()),
             away: shared.unavailable_reason.lock().clone(),
-            stopped: ended.map(|it| {
-                it.map_or_else(
+            stopped: ended.map(|result| {
+                result.map_or_else(
                     |fault| fault.to_string(),
                     |()| "a shutdown was requested".to_owned(),
                 )

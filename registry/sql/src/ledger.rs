@@ -45,13 +45,6 @@ pub(crate) struct InboxEntry {
     pub(crate) subject: String,
 }
 
-/// A row of `glimpse_records`.
-struct RecordRow {
-    key: Key,
-    version: u64,
-    record: Option<Record>,
-}
-
 async fn query_head(db: &mut Connection, sql: &str) -> Result<Row> {
     let cause = "glimpse_head is empty: run `glimpse registry migrate`";
     let row = db.query_row(sql, &[]).await?;
@@ -174,13 +167,13 @@ pub(crate) async fn delete_inbox_entries(
 ) -> Result<()> {
     if !entries.is_empty() {
         let ids: Vec<Cell> = entries.iter().map(|entry| entry.id.into()).collect();
-        let (by_key, marks) = (db.primary_key_hint(), sql_placeholders(ids.len()));
+        let (hint, placeholders) = (db.primary_key_hint(), sql_placeholders(ids.len()));
         // MySQL accepts an index hint only in the multi-table form of DELETE.
-        let which = match by_key {
+        let table = match hint {
             "" => "",
             _ => "glimpse_inbox",
         };
-        let sql = format!("DELETE {which} FROM glimpse_inbox{by_key} WHERE id IN ({marks})");
+        let sql = format!("DELETE {table} FROM glimpse_inbox{hint} WHERE id IN ({placeholders})");
         db.execute(&sql, &ids).await?;
     }
     Ok(())
@@ -208,34 +201,34 @@ pub(crate) async fn delete_own_inbox_entries(db: &mut Connection, last: Option<i
 /// A cursor into `glimpse_records`: a record's version and name, which is the order in which records are read.
 pub(crate) type RecordCursor = (u64, String);
 
-/// Puts up to `limit` records after the cursor `place` into `draft`, and advances the cursor. Returns true if there may
+/// Puts up to `limit` records after `cursor` into `draft`, and advances the cursor. Returns true if there may
 /// be more.
 pub(crate) async fn read_page(
     db: &mut Connection,
     draft: &mut Draft,
-    place: &mut RecordCursor,
+    cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<bool> {
-    let rows = rows_after(db, "name, version, record", place, limit).await?;
+    let rows = rows_after(db, "name, version, record", cursor, limit).await?;
     let is_full = rows.len() == limit;
     for row in rows {
-        let entry = parse_record_row(row, db.cipher())?;
-        *place = (entry.version, entry.key.to_string());
-        draft.put(&entry.key, entry.record, entry.version)?;
+        let (key, version, record) = parse_record_row(row, db.cipher())?;
+        *cursor = (version, key.to_string());
+        draft.put(&key, record, version)?;
     }
     Ok(is_full)
 }
 
-/// Returns the keys of up to `limit` records after the cursor `place`, and advances the cursor.
+/// Returns the keys of up to `limit` records after `cursor`, and advances the cursor.
 pub(crate) async fn changed_keys(
     db: &mut Connection,
-    place: &mut RecordCursor,
+    cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<Vec<Key>> {
     let mut keys = Vec::new();
-    for mut row in rows_after(db, "version, name", place, limit).await? {
-        *place = (row.number(), row.text_or_empty());
-        keys.push(place.1.parse()?);
+    for mut row in rows_after(db, "version, name", cursor, limit).await? {
+        *cursor = (row.number(), row.text_or_empty());
+        keys.push(cursor.1.parse()?);
     }
     Ok(keys)
 }
@@ -259,24 +252,22 @@ pub(crate) async fn read_note(db: &mut Connection, key: &str) -> Result<Option<S
     let name = cells![Key::Note(key.to_owned()).to_string()];
     let row = db.query_row(sql, &name).await?;
     let found = row.map(|row| parse_record_row(row, db.cipher()));
-    let Some(Record::Note(note)) = found.transpose()?.and_then(|entry| entry.record) else {
+    let Some((_, _, Some(Record::Note(note)))) = found.transpose()? else {
         return Ok(None);
     };
     Ok(Some(note))
 }
 
-fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> {
+/// Returns the key, version and record in a row of `glimpse_records`.
+fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<(Key, u64, Option<Record>)> {
     let (name, version) = (row.text_or_empty(), row.number());
     let damaged = |cause| Error::Schema(format!("glimpse_records, name {name:?}: {cause}"));
     let record = row.bytes().map(|bytes| match cipher {
         Some(cipher) => Record::decode(&cipher.decrypt_bytes(&bytes).unwrap_or_default()),
         None => Record::decode(&bytes),
     });
-    Ok(RecordRow {
-        key: name.parse().map_err(damaged)?,
-        version,
-        record: record.transpose().map_err(damaged)?,
-    })
+    let key: Key = name.parse().map_err(damaged)?;
+    Ok((key, version, record.transpose().map_err(damaged)?))
 }
 
 /// Changed records by key, each encoded by [`Record::encode`]. `None` stands for a removed record.

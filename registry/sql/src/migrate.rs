@@ -42,10 +42,8 @@ pub struct Migrated {
 
 /// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
 pub async fn identify(config: &Config) -> Result<String> {
-    let mut db = connect(config).await?;
-    let head = retry_on_conflict(&mut db, config, async |db| verify(db, config).await).await;
-    db.close().await;
-    Ok(head?.cluster_id)
+    let head = with_connection(config, async |db| verify(db, config).await).await?;
+    Ok(head.cluster_id)
 }
 
 /// Verifies that the database has Glance's schema, with or without Glimpse's tables.
@@ -61,18 +59,26 @@ pub async fn require_glance(config: &Config) -> Result<()> {
 /// Verifies that the database user may create and drop triggers, which a migration and a cut-over require. Changes
 /// nothing.
 pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
-    let mut db = connect(config).await?;
-    let probed = retry_on_conflict(&mut db, config, fence::probe).await;
-    db.close().await;
-    probed
+    with_connection(config, fence::probe).await
 }
 
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
 pub async fn closed(config: &Config) -> Result<Option<String>> {
     let mut db = connect(config).await?;
-    let why = ledger::read_note(&mut db, CLOSED).await;
+    let reason = ledger::read_note(&mut db, CLOSED).await;
     db.close().await;
-    why
+    reason
+}
+
+/// Runs [`retry_on_conflict`] on a new connection, and closes that.
+pub(crate) async fn with_connection<T>(
+    config: &Config,
+    work: impl AsyncFnMut(&mut Connection) -> Result<T>,
+) -> Result<T> {
+    let mut db = connect(config).await?;
+    let result = retry_on_conflict(&mut db, config, work).await;
+    db.close().await;
+    result
 }
 
 /// Runs a schema operation and retries it after a conflict. Each attempt waits only briefly for a table lock, so other
@@ -154,8 +160,8 @@ fn check_compatible(head: &Head, config: &Config) -> Result<()> {
 }
 
 pub(crate) fn key_fingerprint(config: &Config, cluster_id: &str) -> String {
-    let print = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
-    print.unwrap_or_default()
+    let fingerprint = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
+    fingerprint.unwrap_or_default()
 }
 
 pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
@@ -214,22 +220,16 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
     if let Address::File(path) = &config.target.0 {
         // Restrict the file's mode, because locations may contain secrets. Never open an existing file here: closing
         // it would release this process's locks on it.
-        let made = OpenOptions::new()
+        let created = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o640)
             .open(path);
-        if let Some(cause) = made.err().filter(|_| !path.exists()) {
+        if let Some(cause) = created.err().filter(|_| !path.exists()) {
             return Err(Error::Refused(cause.to_string()));
         }
     }
-    let mut db = connect(config).await?;
-    let done = retry_on_conflict(&mut db, config, async |db| {
-        migrate_on(db, config, all).await
-    })
-    .await;
-    db.close().await;
-    done
+    with_connection(config, async |db| migrate_on(db, config, all).await).await
 }
 
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
@@ -321,8 +321,8 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     let last = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
     let mut id = last.unwrap_or(INITIAL_INBOX_ID) + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
-    let (mut walk, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
-    while let Some((kind, subjects)) = walk.next(db).await? {
+    let (mut scan, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
+    while let Some((kind, subjects)) = scan.next(db).await? {
         count += subjects.len() as u64;
         let entry = |subject: String| {
             id += 1;

@@ -14,20 +14,21 @@ use crate::{
 const MISSING_ENTRY: &str = "it is not in the index that it is looked up by";
 
 pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
-    let (table, key) = (table.number(), key.to_vec());
+    let (table, key) = (table.number, key.to_vec());
     Remedy::Command(UpkeepCommand::Mend { table, key })
 }
 
 impl Audit {
-    /// Returns true if `index` provably has no extra entries. Each row of `table` needs `each` index entries, and
+    /// Returns true if `index` provably has no extra entries. Each row of `table` needs `per_row` index entries, and
     /// earlier stages have looked them all up. If none was missing and the totals match, there can be no others.
     pub(super) fn has_no_surplus(
         &self,
         index: TableSpec,
         table: TableSpec,
-        each: u64,
+        per_row: u64,
     ) -> Result<bool, Fault> {
-        Ok(self.findings.is_empty() && self.state.count(index)? == self.state.count(table)? * each)
+        Ok(self.findings.is_empty()
+            && self.state.count(index)? == self.state.count(table)? * per_row)
     }
 
     pub(super) fn lacks_entry(
@@ -40,7 +41,7 @@ impl Audit {
     }
 
     pub(super) fn check_id_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context()))?);
+        let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context))?);
         let record = recount::record(&self.state, tables::decode_id_entry(value)?)?;
         if record.is_none_or(|image| image.id != id)
             && !self.report_if_orphaned(tables::IDS, key, value)?
@@ -67,15 +68,15 @@ impl Audit {
         key: &[u8],
         value: &[u8],
     ) -> Result<bool, Fault> {
-        let is_dead = repair::is_orphaned(&self.state, index, key, value)?;
-        if is_dead {
+        let is_orphaned = repair::is_orphaned(&self.state, index, key, value)?;
+        if is_orphaned {
             let (subject, wrong) = (
-                format!("table {}", index.name()),
+                format!("table {}", index.name),
                 "an entry refers to a record that does not exist",
             );
             self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;
         }
-        Ok(is_dead)
+        Ok(is_orphaned)
     }
 
     /// Reports a wrong lookup index, with `repair` as the remedy only if this is the sole node. In a cluster, the wrong

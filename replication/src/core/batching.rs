@@ -64,28 +64,24 @@ impl<M: StateMachine> Core<M> {
         // Raise the message size limit for new entries, so that an up-to-date follower gets the whole batch in one
         // round.
         self.raw.raft.max_msg_size = self.config.max_batch_bytes as u64;
-        self.submit_all();
-        self.raw.raft.max_msg_size = MAX_APPEND_BYTES;
-    }
-
-    fn submit_all(&mut self) {
         for message in std::mem::take(&mut self.forwarded) {
             if let Err(error) = self.raw.step(message) {
                 tracing::debug!(%error, "dropped commands forwarded by a peer");
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;
-        if let Some(room) = self.room_for_commands() {
-            let room = usize::try_from(room).unwrap_or(usize::MAX);
-            if room <= self.config.max_command_bytes {
+        if let Some(capacity) = self.room_for_commands() {
+            let capacity = usize::try_from(capacity).unwrap_or(usize::MAX);
+            if capacity <= self.config.max_command_bytes {
                 self.proposals.fail_queued(&Unavailable::Full);
             }
-            max_bytes = max_bytes.min(room);
+            max_bytes = max_bytes.min(capacity);
         }
         let entries = self.proposals.take_batch(self.config.max_batch, max_bytes);
         if !entries.is_empty() {
             self.submit_entries(entries);
         }
+        self.raw.raft.max_msg_size = MAX_APPEND_BYTES;
     }
 
     fn submit_entries(&mut self, entries: Vec<Entry>) {
