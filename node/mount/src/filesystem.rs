@@ -53,7 +53,7 @@ thread_local! {
 }
 
 pub(crate) struct ImageFilesystem<S: Source> {
-    source: Arc<S>,
+    pub(crate) source: Arc<S>,
     runtime: Handle,
     inodes: Mutex<Inodes<S::Node>>,
     files: Arc<Handles<OpenFile<S::Image>>>,
@@ -96,10 +96,6 @@ impl<S: Source> ImageFilesystem<S> {
         }
     }
 
-    pub(crate) fn source(&self) -> &S {
-        &self.source
-    }
-
     /// Adds a file that was opened while an earlier process served the connection.
     pub(crate) fn restore(
         &self,
@@ -119,11 +115,7 @@ impl<S: Source> ImageFilesystem<S> {
 
     fn find(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
         let name = name.to_str().ok_or(rustix::io::Errno::NOENT)?;
-        let node = self.source.lookup(&self.node(parent)?, name)?;
-        if self.source.is_hidden(&node) {
-            return Err(rustix::io::Errno::NOENT.into());
-        }
-        let attributes = self.source.attributes(&node)?;
+        let (node, attributes) = self.source.lookup(&self.node(parent)?, name)?;
         Ok(file_attr(self.inodes.lock().remember(node), &attributes))
     }
 
@@ -181,11 +173,8 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self
-            .node(inode)
-            .and_then(|node| self.source.attributes(&node))
-        {
-            Ok(attributes) => reply.attr(&TTL, &file_attr(inode, &attributes)),
+        match self.node(inode) {
+            Ok(node) => reply.attr(&TTL, &file_attr(inode, &self.source.attributes(&node))),
             Err(error) => reply.error(error.into()),
         }
     }

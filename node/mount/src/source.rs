@@ -28,21 +28,16 @@ pub(crate) trait Source: Send + Sync + 'static {
 
     const ROOT: Self::Node;
 
-    fn lookup(&self, parent: &Self::Node, name: &str) -> io::Result<Self::Node>;
+    fn lookup(&self, parent: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)>;
 
     /// Returns a node's attributes. This also works after the image was removed, because it may still be open.
-    fn attributes(&self, node: &Self::Node) -> io::Result<Attributes>;
+    fn attributes(&self, node: &Self::Node) -> Attributes;
 
     /// Stores a node's modification time, if the source can.
     fn set_modified(&self, _node: &Self::Node, _time: SystemTime) {}
 
     /// Starts fetching an image that a program has touched.
     fn prefetch(&self, _node: &Self::Node) {}
-
-    /// Returns true if a lookup must not find the node for now.
-    fn is_hidden(&self, _node: &Self::Node) -> bool {
-        false
-    }
 
     /// Returns true if another process would take over the open files.
     fn has_standby(&self) -> bool {

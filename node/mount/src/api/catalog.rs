@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    io,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -59,16 +60,11 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    pub(super) async fn fetch(client: &Client) -> Result<Self, String> {
+    pub(super) async fn fetch(client: &Client) -> io::Result<Self> {
         let mut catalog = Self::with_names(&list(client, "", MAX_IMAGES).await?);
         for filter in UNNAMED_FILTERS {
-            for record in list(
-                client,
-                filter,
-                MAX_IMAGES.saturating_sub(catalog.by_id.len()),
-            )
-            .await?
-            {
+            let limit = MAX_IMAGES.saturating_sub(catalog.by_id.len());
+            for record in list(client, filter, limit).await? {
                 catalog.add(&record);
             }
         }
@@ -104,10 +100,11 @@ impl Catalog {
     }
 }
 
-async fn list(client: &Client, filter: &str, limit: usize) -> Result<Vec<Record>, String> {
+async fn list(client: &Client, filter: &str, limit: usize) -> io::Result<Vec<Record>> {
     let path = format!("/v2/images?status=active&limit=1000{filter}");
-    let images = client.list(&path, "images", limit).await?;
+    let images = client.list(&path, "images", limit).await;
     Ok(images
+        .map_err(io::Error::other)?
         .into_iter()
         .filter_map(|image| Record::new(image).ok())
         .collect())

@@ -50,17 +50,12 @@ impl RemoteImage {
     }
 
     async fn attempt(&self, range: &Range<u64>) -> Result<Vec<u8>, TransferError> {
-        let open = || {
-            RangedImage::open(
-                Arc::clone(&self.endpoint),
-                self.version.id,
-                self.version.size,
-            )
-        };
+        let ImageVersion { id, size, .. } = *self.version;
+        let open = || RangedImage::open(Arc::clone(&self.endpoint), id, size);
         let response = self.ranged.get_or_init(open).await.read(range).await?;
         let is_known = response.validator.is_some() && response.validator == *self.validator.lock();
         if !is_known {
-            let record = self.endpoint.show(self.version.id).await?;
+            let record = self.endpoint.show(id).await?;
             let current = record.as_ref().and_then(ImageVersion::from_record);
             if !current.is_some_and(|current| self.version.is_same_data(&current)) {
                 return Err(TransferError::Refused(
@@ -111,12 +106,7 @@ impl OpenImage for RemoteImage {
                 }
             })
             .await;
-        match result {
-            Ok(data) => Ok(data),
-            Err(TransferError::Refused(cause) | TransferError::Cut(cause)) => {
-                Err(io::Error::other(cause))
-            }
-        }
+        result.map_err(|error| io::Error::other(error.cause()))
     }
 
     fn find_chunk(&self, from: u32, zero: bool) -> io::Result<Option<u32>> {

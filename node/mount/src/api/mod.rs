@@ -50,14 +50,11 @@ pub async fn mount_api(
         catalog,
         mounted_at: SystemTime::now(),
     };
-    Mount::new(
-        view,
-        directory,
-        MountOptions {
-            allow_other,
-            read_only: true,
-        },
-    )
+    let options = MountOptions {
+        allow_other,
+        read_only: true,
+    };
+    Mount::new(view, directory, options)
 }
 
 /// Replaces the catalog periodically, as long as the file system has it.
@@ -101,42 +98,33 @@ impl Source for ApiView {
 
     const ROOT: Node = Node::Root;
 
-    fn lookup(&self, parent: &Node, name: &str) -> io::Result<Node> {
+    fn lookup(&self, parent: &Node, name: &str) -> io::Result<(Node, Attributes)> {
+        let catalog = self.catalog.read();
         let found = match (parent, name) {
             (Node::Root, BY_ID) => Some(Node::ById),
             (Node::Root, BY_NAME) => Some(Node::ByName),
-            (Node::ById, _) => self
-                .catalog
-                .read()
-                .by_id
-                .get(name)
-                .cloned()
-                .map(Node::Image),
-            (Node::ByName, _) => self
-                .catalog
-                .read()
-                .by_name
-                .get(name)
-                .cloned()
-                .map(Node::Image),
+            (Node::ById, _) => catalog.by_id.get(name).cloned().map(Node::Image),
+            (Node::ByName, _) => catalog.by_name.get(name).cloned().map(Node::Image),
             _ => None,
         };
-        found.ok_or(Errno::NOENT.into())
+        let node = found.ok_or(Errno::NOENT)?;
+        let attributes = self.attributes(&node);
+        Ok((node, attributes))
     }
 
-    fn attributes(&self, node: &Node) -> io::Result<Attributes> {
+    fn attributes(&self, node: &Node) -> Attributes {
         let (kind, size, modified) = match node {
             Node::Image(image) => (FileType::RegularFile, image.size, image.created),
             Node::Root | Node::ById | Node::ByName => (FileType::Directory, 0, self.mounted_at),
         };
-        Ok(Attributes {
+        Attributes {
             kind,
             size,
             blocks: size.div_ceil(512),
             modified,
             uid: process::getuid().as_raw(),
             gid: process::getgid().as_raw(),
-        })
+        }
     }
 
     fn list(&self, directory: &Node) -> io::Result<Listing> {

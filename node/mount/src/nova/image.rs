@@ -25,6 +25,7 @@ use tokio::{
 };
 
 use super::{
+    NovaView,
     connection::{Connection, Subject},
     is_unused,
 };
@@ -57,7 +58,7 @@ impl OpenTimeouts {
 }
 
 pub(super) struct LazyImage {
-    name: ImageName,
+    pub(super) name: ImageName,
     file: File,
     map: ChunkMap,
     connection: Connection,
@@ -67,13 +68,7 @@ pub(super) struct LazyImage {
 }
 
 impl LazyImage {
-    pub(super) fn new(
-        name: ImageName,
-        file: File,
-        map: ChunkMap,
-        connection: Connection,
-        timeouts: Arc<OpenTimeouts>,
-    ) -> Self {
+    pub(super) fn new(view: &NovaView, name: ImageName, file: File, map: ChunkMap) -> Self {
         let reported = (0..map.chunk_count())
             .map(|_| AtomicBool::new(false))
             .collect();
@@ -81,14 +76,10 @@ impl LazyImage {
             name,
             file,
             map,
-            connection,
-            timeouts,
+            connection: Connection::start(&view.runtime, view.layout.clone(), name),
+            timeouts: Arc::clone(&view.timeouts),
             reported,
         }
-    }
-
-    pub(super) fn name(&self) -> ImageName {
-        self.name
     }
 
     /// Returns the descriptors of the backing file and of the map.

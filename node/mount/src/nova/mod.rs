@@ -27,7 +27,6 @@ use tokio::runtime::Handle;
 
 pub use self::start::{mount_nova, mount_nova_with_standby, run_standby};
 use self::{
-    connection::Connection,
     image::{LazyImage, OpenTimeouts},
     standby::{InheritedFile, Standby},
 };
@@ -118,7 +117,7 @@ impl NovaView {
         }
     }
 
-    fn open_image(&self, backing: &BackingFile) -> io::Result<LazyImage> {
+    fn open_files(&self, backing: &BackingFile) -> io::Result<(File, ChunkMap)> {
         // The map comes first, because its lock keeps the edge from removing the files.
         let map = ChunkMap::open_shared(&self.layout, backing.name)?;
         let file = self.open_backing(backing)?;
@@ -127,33 +126,66 @@ impl NovaView {
                 "the backing file and its chunk map differ in size",
             ));
         }
-        Ok(self.connect(backing.name, file, map))
+        Ok((file, map))
     }
 
-    fn connect(&self, name: ImageName, file: File, map: ChunkMap) -> LazyImage {
-        let connection = Connection::start(&self.runtime, self.layout.clone(), name);
-        LazyImage::new(name, file, map, connection, Arc::clone(&self.timeouts))
+    /// Returns the image if it is open. Otherwise opens it with `open_files`, and connects it to the edge.
+    fn get_or_open(
+        &self,
+        backing: BackingFile,
+        open_files: impl FnOnce() -> io::Result<(File, ChunkMap)>,
+    ) -> io::Result<Arc<LazyImage>> {
+        let mut open = self.open.lock();
+        open.retain(|_, image| image.strong_count() > 0);
+        if let Some(image) = open.get(&backing).and_then(Weak::upgrade) {
+            return Ok(image);
+        }
+        let (file, map) = open_files()?;
+        let image = Arc::new(LazyImage::new(self, backing.name, file, map));
+        open.insert(backing, Arc::downgrade(&image));
+        Ok(image)
     }
 
     /// Continues with a file that a dead mount had open.
     fn inherit(&self, inherited: InheritedFile) -> io::Result<(BackingFile, Arc<LazyImage>)> {
-        let InheritedFile {
-            name, file, map, ..
-        } = inherited;
-        let backing = BackingFile::new(name, &file.metadata()?).ok_or(Errno::ACCESS)?;
-        let mut open = self.open.lock();
-        let image = match open.get(&backing).and_then(Weak::upgrade) {
-            Some(image) => image,
-            None => Arc::new(self.connect(name, file, ChunkMap::load(map)?)),
-        };
-        open.insert(backing, Arc::downgrade(&image));
+        let file = inherited.file;
+        let backing = BackingFile::new(inherited.name, &file.metadata()?).ok_or(Errno::ACCESS)?;
+        let image = self.get_or_open(backing, || Ok((file, ChunkMap::load(inherited.map)?)))?;
         Ok((backing, image))
     }
 
-    /// Returns true for an image of which the edge has fetched nothing.
-    fn is_unused(&self, backing: &BackingFile) -> bool {
-        self.metadata(&self.layout.backing_file(backing.name))
-            .is_ok_and(|metadata| is_unused(&metadata))
+    fn find_file(&self, name: &str) -> io::Result<(BackingFile, Metadata)> {
+        let name = name.parse().map_err(|_| Errno::NOENT)?;
+        let metadata = self.metadata(&self.layout.backing_file(name))?;
+        let backing = BackingFile::new(name, &metadata).ok_or(Errno::NOENT)?;
+        Ok((backing, metadata))
+    }
+
+    /// Returns the metadata of a node, unless its file has been removed or replaced.
+    fn node_metadata(&self, node: Option<BackingFile>) -> Option<Metadata> {
+        let Some(backing) = node else {
+            return self.metadata(&self.layout.images()).ok();
+        };
+        let metadata = self.metadata(&self.layout.backing_file(backing.name)).ok();
+        metadata.filter(|found| backing.matches(found))
+    }
+
+    fn build_attributes(
+        &self,
+        node: Option<BackingFile>,
+        metadata: Option<Metadata>,
+    ) -> Attributes {
+        Attributes {
+            kind: node.map_or(FileType::Directory, |_| FileType::RegularFile),
+            size: node.map_or(0, |backing| backing.size),
+            // Nova adds up the blocks to find the size of its cache. tar would take a file without blocks for one hole.
+            blocks: metadata.as_ref().map_or(0, Metadata::blocks).max(1),
+            modified: metadata
+                .and_then(|found| found.modified().ok())
+                .unwrap_or(SystemTime::UNIX_EPOCH),
+            uid: self.owner.0,
+            gid: self.owner.1,
+        }
     }
 }
 
@@ -164,39 +196,20 @@ impl Source for NovaView {
 
     const ROOT: Self::Node = None;
 
-    fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<Self::Node> {
-        let name = name.parse().map_err(|_| Errno::NOENT)?;
-        let metadata = self.metadata(&self.layout.backing_file(name))?;
-        Ok(Some(BackingFile::new(name, &metadata).ok_or(Errno::NOENT)?))
+    /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
+    fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)> {
+        let (backing, metadata) = self.find_file(name)?;
+        if is_unused(&metadata)
+            && (self.timeouts.has_recent() || !connection::is_listening(&self.layout))
+        {
+            return Err(Errno::NOENT.into());
+        }
+        let node = Some(backing);
+        Ok((node, self.build_attributes(node, Some(metadata))))
     }
 
-    fn attributes(&self, node: &Self::Node) -> io::Result<Attributes> {
-        let (kind, size, metadata) = match node {
-            None => (
-                FileType::Directory,
-                0,
-                self.metadata(&self.layout.images()).ok(),
-            ),
-            Some(backing) => {
-                let metadata = self.metadata(&self.layout.backing_file(backing.name)).ok();
-                (
-                    FileType::RegularFile,
-                    backing.size,
-                    metadata.filter(|found| backing.matches(found)),
-                )
-            }
-        };
-        Ok(Attributes {
-            kind,
-            size,
-            // Nova adds up the blocks to find the size of its cache. tar would take a file without blocks for one hole.
-            blocks: metadata.as_ref().map_or(0, Metadata::blocks).max(1),
-            modified: metadata
-                .and_then(|found| found.modified().ok())
-                .unwrap_or(SystemTime::UNIX_EPOCH),
-            uid: self.owner.0,
-            gid: self.owner.1,
-        })
+    fn attributes(&self, node: &Self::Node) -> Attributes {
+        self.build_attributes(*node, self.node_metadata(*node))
     }
 
     fn set_modified(&self, node: &Self::Node, time: SystemTime) {
@@ -210,17 +223,11 @@ impl Source for NovaView {
     /// Nova touches an image that an instance uses, or that `openstack aggregate cache image` names. Both should be
     /// complete, and an open makes the edge fetch them.
     fn prefetch(&self, node: &Self::Node) {
-        if node.is_some_and(|backing| self.is_unused(&backing))
+        if self.node_metadata(*node).as_ref().is_some_and(is_unused)
             && let Ok(image) = self.open(node)
         {
             self.runtime.spawn(image.confirm());
         }
-    }
-
-    /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
-    fn is_hidden(&self, node: &Self::Node) -> bool {
-        node.is_some_and(|backing| self.is_unused(&backing))
-            && (self.timeouts.has_recent() || !connection::is_listening(&self.layout))
     }
 
     fn has_standby(&self) -> bool {
@@ -241,29 +248,20 @@ impl Source for NovaView {
             entries => entries?,
         };
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let images = names.filter(|name| self.lookup(&None, name).is_ok());
+        let images = names.filter(|name| self.find_file(name).is_ok());
         Ok(images.map(|name| (name, FileType::RegularFile)).collect())
     }
 
     fn open(&self, node: &Self::Node) -> io::Result<Arc<LazyImage>> {
         let backing = node.ok_or(Errno::ISDIR)?;
-        let mut open = self.open.lock();
-        open.retain(|_, image| image.strong_count() > 0);
-        if let Some(image) = open.get(&backing).and_then(Weak::upgrade) {
-            return Ok(image);
-        }
-        let image = match self.open_image(&backing) {
-            Ok(image) => Arc::new(image),
-            // With this error the kernel resolves the path again, and finds the file that has replaced Nova's link.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(Errno::STALE.into());
+        let opened = self.get_or_open(backing, || self.open_files(&backing));
+        opened.map_err(|cause| {
+            if cause.kind() == io::ErrorKind::NotFound {
+                // With this error the kernel resolves the path again, and finds the file that has replaced Nova's link.
+                return Errno::STALE.into();
             }
-            Err(cause) => {
-                tracing::warn!(image = %backing.name.id, %cause, "cannot open the image");
-                return Err(cause);
-            }
-        };
-        open.insert(backing, Arc::downgrade(&image));
-        Ok(image)
+            tracing::warn!(image = %backing.name.id, %cause, "cannot open the image");
+            cause
+        })
     }
 }

@@ -45,14 +45,16 @@ enum Message {
     /// The first message. It carries the descriptor of the FUSE connection.
     Mounted(MountPoint),
     /// Carries the descriptors of the backing file and of the chunk map, with the map's lock.
-    Opened {
-        handle: u64,
-        inode: u64,
-        name: String,
-    },
-    Closed {
-        handle: u64,
-    },
+    Opened(OpenedFile),
+    /// Names the handle of a closed file.
+    Closed(u64),
+}
+
+#[derive(Serialize, Deserialize)]
+struct OpenedFile {
+    handle: u64,
+    inode: u64,
+    name: String,
 }
 
 /// The mount's side: the open files, and the child that has a copy of them.
@@ -119,7 +121,7 @@ impl Standby {
     pub(super) fn remove(&self, handle: u64) {
         let mut state = self.0.lock();
         state.files.remove(&handle);
-        state.update_child(|process| process.send(&Message::Closed { handle }, &[]));
+        state.update_child(|process| process.send(&Message::Closed(handle), &[]));
     }
 }
 
@@ -182,15 +184,12 @@ impl Process {
     }
 
     fn send_file(&self, handle: u64, inode: u64, image: &LazyImage) -> io::Result<()> {
-        let name = image.name().to_string();
-        self.send(
-            &Message::Opened {
-                handle,
-                inode,
-                name,
-            },
-            &image.descriptors(),
-        )
+        let opened = OpenedFile {
+            handle,
+            inode,
+            name: image.name.to_string(),
+        };
+        self.send(&Message::Opened(opened), &image.descriptors())
     }
 
     fn send(&self, message: &Message, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
@@ -237,20 +236,16 @@ pub(super) fn wait_for_mount_exit() -> io::Result<Inherited> {
         let mut next = || descriptors.next().ok_or_else(incomplete);
         match message {
             Message::Mounted(point) => mounted = Some((point, next()?)),
-            Message::Opened {
-                handle,
-                inode,
-                name,
-            } => {
+            Message::Opened(opened) => {
                 let file = InheritedFile {
-                    inode,
-                    name: name.parse().map_err(io::Error::other)?,
+                    inode: opened.inode,
+                    name: opened.name.parse().map_err(io::Error::other)?,
                     file: next()?.into(),
                     map: next()?.into(),
                 };
-                files.insert(handle, file);
+                files.insert(opened.handle, file);
             }
-            Message::Closed { handle } => drop(files.remove(&handle)),
+            Message::Closed(handle) => drop(files.remove(&handle)),
         }
     }
     let (point, connection) = mounted.ok_or_else(incomplete)?;

@@ -13,7 +13,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use super::{LazyImage, NovaView};
+use super::{BackingFile, LazyImage, NovaView};
 use crate::{
     chunk_map::{self, ChunkMap, ChunkState},
     layout::{ImageName, Layout},
@@ -52,10 +52,12 @@ impl Host {
         }
     }
 
+    fn lookup(&self, name: &str) -> std::io::Result<Option<BackingFile>> {
+        self.view.find_file(name).map(|(backing, _)| Some(backing))
+    }
+
     fn open(&self) -> Arc<LazyImage> {
-        self.view
-            .open(&self.view.lookup(&None, NAME).unwrap())
-            .unwrap()
+        self.view.open(&self.lookup(NAME).unwrap()).unwrap()
     }
 
     fn fill(&self, index: u32) {
@@ -88,7 +90,7 @@ async fn next_request(stream: &mut UnixStream) -> Request {
 async fn listed_chunks_are_served_without_the_edge_and_after_their_files_are_removed() {
     let host = Host::new();
     host.fill(0);
-    let (node, image) = (host.view.lookup(&None, NAME).unwrap(), host.open());
+    let (node, image) = (host.lookup(NAME).unwrap(), host.open());
     Arc::clone(&image).confirm().await.unwrap();
     assert!(chunk_map::is_open(&host.view.layout, host.name).unwrap());
     fs::remove_dir_all(host.view.layout.images()).unwrap();
@@ -96,7 +98,7 @@ async fn listed_chunks_are_served_without_the_edge_and_after_their_files_are_rem
     assert!(image.try_read(&(0..4), &mut buffer).unwrap());
     assert_eq!(&buffer, b"data");
     assert!(!image.try_read(&(MIB - 2..MIB + 2), &mut buffer).unwrap());
-    assert_eq!(host.view.attributes(&node).unwrap().size, 3 * MIB);
+    assert_eq!(host.view.attributes(&node).size, 3 * MIB);
     let mut edge = host.accept(Answer::Opened).await;
     assert_eq!(next_request(&mut edge).await, Request::WasRead(0));
 }
@@ -158,20 +160,17 @@ async fn only_chunks_that_are_known_to_be_zeros_are_holes() {
 async fn maps_and_symbolic_links_are_not_shown() {
     let host = Host::new();
     assert_eq!(host.view.list(&None).unwrap().len(), 1);
-    assert!(host.view.lookup(&None, &format!("{NAME}.map")).is_err());
+    assert!(host.lookup(&format!("{NAME}.map")).is_err());
     let path = host.view.layout.backing_file(host.name);
     fs::remove_file(&path).unwrap();
     symlink(host.view.layout.chunk_map(host.name), path).unwrap();
-    assert!(host.view.lookup(&None, NAME).is_err());
+    assert!(host.lookup(NAME).is_err());
 }
 
 #[tokio::test]
 async fn a_linked_directory_is_not_followed() {
     let host = Host::new();
-    let (node, images) = (
-        host.view.lookup(&None, NAME).unwrap(),
-        host.view.layout.images(),
-    );
+    let (node, images) = (host.lookup(NAME).unwrap(), host.view.layout.images());
     fs::rename(&images, images.with_file_name("other")).unwrap();
     symlink("other", images).unwrap();
     assert!(host.view.list(&None).unwrap().is_empty());
@@ -182,7 +181,7 @@ async fn a_linked_directory_is_not_followed() {
 async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
     let host = Host::new();
     let (node, map) = (
-        host.view.lookup(&None, NAME).unwrap(),
+        host.lookup(NAME).unwrap(),
         host.view.layout.chunk_map(host.name),
     );
     fs::rename(&map, map.with_file_name("other")).unwrap();
@@ -197,7 +196,7 @@ async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
 async fn a_hard_link_is_not_touched_and_a_private_file_is_not_shown() {
     let host = Host::new();
     let (node, path) = (
-        host.view.lookup(&None, NAME).unwrap(),
+        host.lookup(NAME).unwrap(),
         host.view.layout.backing_file(host.name),
     );
     let is_touched = || {
@@ -211,7 +210,7 @@ async fn a_hard_link_is_not_touched_and_a_private_file_is_not_shown() {
     host.file
         .set_permissions(Permissions::from_mode(0o640))
         .unwrap();
-    assert!(host.view.lookup(&None, NAME).is_err());
+    assert!(host.lookup(NAME).is_err());
     assert!(host.view.open(&node).is_err());
 }
 
