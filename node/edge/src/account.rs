@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::{caller::Caller, data::DataPlane, error::EdgeError};
 
-type ReadCredentials = Arc<dyn Fn() -> Result<Cloud, String> + Send + Sync>;
+type ReadCredentials = Arc<dyn Fn() -> anyhow::Result<Cloud> + Send + Sync>;
 
 /// The credentials with which one part of the edge reads images.
 pub(crate) struct Account {
@@ -20,7 +20,7 @@ pub(crate) struct Account {
     user: &'static str,
     credentials: ReadCredentials,
     /// The time and result of the latest login.
-    latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, String>)>>,
+    latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, AccountError>)>>,
 }
 
 /// The token from one of an account's logins, and the time of that login.
@@ -46,7 +46,7 @@ impl Account {
     pub(crate) fn new(
         plane: &Arc<DataPlane>,
         user: &'static str,
-        credentials: impl Fn() -> Result<Cloud, String> + Send + Sync + 'static,
+        credentials: impl Fn() -> anyhow::Result<Cloud> + Send + Sync + 'static,
     ) -> Self {
         Self {
             plane: Arc::clone(plane),
@@ -75,24 +75,23 @@ impl Account {
                 if let Some((at, _)) = before {
                     sleep_until(at + self.plane.config.edge.nbd_limits.login_pause).await;
                 }
-                let headers = self.log_in().await;
-                if let Err(cause) = &headers {
-                    tracing::warn!(cause, "{} cannot log in", self.user);
-                }
+                let headers = self.log_in().await.map_err(|cause| {
+                    tracing::warn!(cause = cause.to_string(), "{} cannot log in", self.user);
+                    AccountError::Login
+                });
                 latest.insert((Instant::now(), headers)).clone()
             }
         };
-        let headers = headers.or(Err(AccountError::Login))?;
-        let caller = self.plane.caller(&headers, client);
+        let caller = self.plane.caller(&headers?, client);
         Ok(Session { logged_in, caller })
     }
 
-    async fn log_in(&self) -> Result<HeaderMap, String> {
+    async fn log_in(&self) -> anyhow::Result<HeaderMap> {
         let credentials = Arc::clone(&self.credentials);
         let cloud = tokio::task::spawn_blocking(move || credentials()).await;
-        let login = Login::from_cloud(&cloud.map_err(|cause| cause.to_string())??)?;
+        let login = Login::from_cloud(&cloud??).map_err(anyhow::Error::msg)?;
         let mut headers = HeaderMap::new();
-        if let Some(token) = login.token().await? {
+        if let Some(token) = login.token().await.map_err(anyhow::Error::msg)? {
             headers.insert("x-auth-token", token);
         }
         Ok(headers)

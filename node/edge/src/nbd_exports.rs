@@ -36,7 +36,9 @@ pub(crate) async fn bind(
     let server = Server::<CachedDisk> {
         source: Arc::new(Exports {
             edge: Arc::clone(edge),
-            account: Account::new(&edge.plane, "an NBD listener", move || login.cloud()),
+            account: Account::new(&edge.plane, "an NBD listener", move || {
+                login.cloud().map_err(anyhow::Error::msg)
+            }),
         }),
         image: config.image.parse().ok(),
         limits: edge.config.edge.nbd_limits.clone(),

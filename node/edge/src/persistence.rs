@@ -10,6 +10,7 @@
 //! A lost or corrupt file only costs extra requests to the upstream.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -43,14 +44,13 @@ pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
         }
         drop(std::fs::remove_dir_all(&folder));
         for path in [&folder, &folder.join(IMAGES)] {
-            glimpse_store::file::disk::make_folder(path, 0o700)
-                .map_err(|cause| cause.to_string())?;
+            glimpse_store::file::disk::make_folder(path, 0o700)?;
         }
         write(&folder, UPSTREAM, &upstream)
     };
     if let Err(cause) = create() {
         tracing::error!(
-            cause,
+            cause = cause.to_string(),
             "cannot create the edge's state directory, so its state will not survive a restart; \
              check node.data_dir"
         );
@@ -97,13 +97,13 @@ impl StateSaver {
         let saved = authorizations.and(documents).and(plane.images.save());
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(
-                cause,
+                cause = cause.to_string(),
                 "cannot save the edge's state, so a restart would lose it; check node.data_dir"
             );
         }
     }
 
-    fn write_if_changed(&self, name: &str, changed: Option<impl Serialize>) -> Result<(), String> {
+    fn write_if_changed(&self, name: &str, changed: Option<impl Serialize>) -> io::Result<()> {
         changed.map_or(Ok(()), |value| write(&self.folder, name, &value))
     }
 }

@@ -228,7 +228,7 @@ fn build(
     };
     let plane = Arc::new(DataPlane {
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
-            .map_err(StartError::Settings)?,
+            .map_err(|cause| StartError::Settings(cause.to_string()))?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
         authorizations: AuthorizationCache::new(
             &config,

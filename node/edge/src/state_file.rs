@@ -1,6 +1,6 @@
 //! The format of an edge's state files: a line with a BLAKE3 hash, followed by the JSON that it covers.
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use glimpse_host::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
@@ -13,8 +13,8 @@ pub(crate) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> 
         .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
 }
 
-pub(crate) fn write(folder: &Path, name: &str, value: &impl Serialize) -> Result<(), String> {
-    let json = serde_json::to_string(value).map_err(|cause| cause.to_string())?;
+pub(crate) fn write(folder: &Path, name: &str, value: &impl Serialize) -> io::Result<()> {
+    let json = serde_json::to_string(value)?;
     let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
-    data_dir::replace(folder, name, &text).map_err(|cause| cause.to_string())
+    data_dir::replace(folder, name, &text).map_err(io::Error::other)
 }

@@ -81,7 +81,7 @@ impl ImageTable {
 
     /// Saves the images that have changed, and deletes the files of images that are no longer in the table. Blocks on
     /// disk I/O.
-    pub(crate) fn save(&self) -> Result<(), String> {
+    pub(crate) fn save(&self) -> std::io::Result<()> {
         let _saving = self.saving.lock();
         let is_known = |name: &str| {
             name.parse()
@@ -113,7 +113,7 @@ impl ImageTable {
 
     /// Returns how the image with this id was last fetched from the upstream.
     pub(crate) fn fetch_method(&self, id: ImageId) -> Option<FetchMethod> {
-        self.all.read().get(&id).map(|image| image.fetch_method())
+        self.get_by_id(id).map(|image| image.fetch_method())
     }
 
     /// Returns all images, most recently used first.

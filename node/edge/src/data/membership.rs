@@ -16,14 +16,11 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use http::{HeaderName, Method, StatusCode};
+use http::{HeaderName, Method};
 use tokio::time::timeout;
 
 use super::site::Site;
-use crate::{
-    caller,
-    upstream::{Endpoint, PoolKind},
-};
+use crate::{caller, upstream::Endpoint};
 
 pub(crate) const MEMBERS_PATH: &str = "/v1/members";
 
@@ -182,12 +179,8 @@ fn update_peers(site: &Site, change: impl FnOnce(&mut [Peer])) {
 
 async fn fetch_list(peer: &Arc<Endpoint>) -> Option<String> {
     let request = caller::anonymous(Method::GET, MEMBERS_PATH);
-    let response = peer.send(request, PoolKind::Health).await.ok()?;
-    if response.status() != StatusCode::OK {
-        return None;
-    }
-    let list = response.into_body().read_all(MAX_MEMBER_LIST_BYTES).await;
-    String::from_utf8(list.ok()?.into()).ok()
+    let list = peer.fetch_body(request, MAX_MEMBER_LIST_BYTES).await?;
+    String::from_utf8(list.into()).ok()
 }
 
 /// Applies another edge's member list to `peers`. The list does not change the state of those that this edge has

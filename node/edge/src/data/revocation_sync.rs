@@ -11,14 +11,14 @@ use std::{
 use axum::body::{Body, to_bytes};
 use futures_util::future::join_all;
 use glimpse_config::peer_tls::revocations::MAX_LIST_BYTES;
-use http::{Method, StatusCode};
+use http::Method;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     membership::{self, Peer},
     site::{REVOCATIONS_PATH, Site},
 };
-use crate::{caller, data::DataPlane, upstream::PoolKind};
+use crate::{caller, data::DataPlane};
 
 /// The state of the periodic exchange of revocations.
 #[derive(Default)]
@@ -115,10 +115,6 @@ pub(crate) async fn answer(plane: &DataPlane, site: &Site, body: Body) -> String
 /// Sends `peer` the revocations in `own`, and returns those that `peer` knows. An edge of an older version has none.
 async fn exchange_lists(peer: &Peer, own: String) -> Option<String> {
     let request = caller::anonymous(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
-    let response = peer.endpoint.send(request, PoolKind::Health).await.ok()?;
-    if response.status() != StatusCode::OK {
-        return None;
-    }
-    let list = response.into_body().read_all(MAX_LIST_BYTES).await.ok()?;
+    let list = peer.endpoint.fetch_body(request, MAX_LIST_BYTES).await?;
     Some(String::from_utf8_lossy(&list).into_owned())
 }

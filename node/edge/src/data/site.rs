@@ -214,9 +214,8 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
             if let Ok(at) = known.binary_search_by(|peer| peer.endpoint.url.cmp(url)) {
                 return Some(known[at].clone());
             }
-            let endpoint =
-                Endpoint::peer(url, ClientConfig::clone(&site.tls.client), config).ok()?;
-            Some(Peer::new(endpoint))
+            let tls = ClientConfig::clone(&site.tls.client);
+            Endpoint::new(url, tls, config, None).ok().map(Peer::new)
         });
         site.peers.store(Arc::new(peers.collect()));
         membership::check_peers(site, config.health_timeout).await;

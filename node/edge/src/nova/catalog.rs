@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::{Context as _, bail};
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
@@ -101,7 +102,7 @@ pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
         listings.send_replace(Listing {
             keeps_failing: failing_since
                 .is_some_and(|since| since.elapsed() >= nova.config.poll_interval),
-            failure: listed.as_ref().err().cloned(),
+            failure: listed.as_ref().err().map(ToString::to_string),
             catalog: listed.ok().map(Arc::new).or(before),
             has_fallback: fallback(&settings, &nova.config).is_some(),
         });
@@ -109,21 +110,15 @@ pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
     }
 }
 
-async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> Result<Catalog, String> {
+async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
     let (account, client) = (&nova.account, Ipv4Addr::LOCALHOST.into());
-    let old = account
-        .session(client, None)
-        .await
-        .map_err(|cause| cause.to_string())?;
-    account
-        .session(client, Some(&old))
-        .await
-        .map_err(|cause| cause.to_string())?;
+    let old = account.session(client, None).await?;
+    account.session(client, Some(&old)).await?;
     list(nova, settings).await
 }
 
 /// Lists the images of every visibility that the rules select.
-async fn list(nova: &Nova, settings: &NovaSettings) -> Result<Catalog, String> {
+async fn list(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
     let default = [NovaRule::default()];
     let rules = match nova.config.images.as_slice() {
         [] => default.as_slice(),
@@ -163,7 +158,7 @@ async fn list_visibility(
     rules: &[NovaRule],
     visibility: &str,
     found: &mut Records,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let (plane, mut marker) = (&nova.plane, String::new());
     for _ in 0..MAX_PAGES {
         let path = &format!("/v2/images?visibility={visibility}&limit={PAGE_SIZE}{marker}");
@@ -174,14 +169,11 @@ async fn list_visibility(
                 .get(request, plane.config.limits.page_bytes)
                 .await
         };
-        let page = nova
-            .with_login(fetch)
-            .await
-            .map_err(|cause| cause.to_string())?;
+        let page = nova.with_login(fetch).await?;
         let page: Value = serde_json::from_slice(&page).unwrap_or_default();
         let records = page["images"]
             .as_array()
-            .ok_or("the response is not a list of images")?;
+            .context("the response is not a list of images")?;
         for record in records {
             let Ok(id) = text(record, "id").parse::<ImageId>() else {
                 continue;
@@ -197,7 +189,7 @@ async fn list_visibility(
             }
         }
         if found.selected.len() > plane.config.edge.max_images {
-            return Err("the rules select more images than edge.max_images".to_owned());
+            bail!("the rules select more images than edge.max_images");
         }
         // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.
         let Some(next) = page["next"].as_str() else {
@@ -208,10 +200,10 @@ async fn list_visibility(
             .find_map(|pair| pair.strip_prefix("marker=")?.parse::<ImageId>().ok());
         marker = format!(
             "&marker={}",
-            last.ok_or("the link to the next page has no marker")?
+            last.context("the link to the next page has no marker")?
         );
     }
-    Err(format!("the list has more than {MAX_PAGES} pages"))
+    bail!("the list has more than {MAX_PAGES} pages")
 }
 
 fn text<'a>(record: &'a Value, key: &str) -> &'a str {

@@ -4,7 +4,7 @@
 //! format must therefore never get there, whatever `[image_format]` allows for uploads.
 
 use glimpse_config::Config;
-use glimpse_format::{InspectionRules, Inspector};
+use glimpse_format::{FormatError, InspectionRules, Inspector};
 use glimpse_mount::layout::ImageName;
 
 use super::catalog::Offer;
@@ -78,27 +78,28 @@ impl FormatCheck {
     }
 
     /// Feeds the next chunk. Fails as soon as the data is certain to be refused.
-    pub(super) fn update(&mut self, chunk: &[u8]) -> Result<(), String> {
+    pub(super) fn update(&mut self, chunk: &[u8]) -> Result<(), FormatError> {
         let is_first = std::mem::take(&mut self.is_at_start);
         if is_first
             && OTHER_QEMU_FORMATS
                 .iter()
                 .any(|magic| chunk.starts_with(magic))
         {
-            return Err("its data is in a format that Nova does not accept".to_owned());
+            let reason = "its data is in a format that Nova does not accept";
+            return Err(FormatError(reason.to_owned()));
         }
-        self.inspector.update(chunk).map_err(|refused| refused.0)
+        self.inspector.update(chunk)
     }
 
     /// Ends the stream. Fails unless the detected format is the declared one. A partition table counts as raw.
-    pub(super) fn finish(self) -> Result<(), String> {
-        let found = self.inspector.finish().map_err(|refused| refused.0)?.format;
+    pub(super) fn finish(self) -> Result<(), FormatError> {
+        let found = self.inspector.finish()?.format;
         let declared = self.disk_format;
         match found == declared || (declared == RAW && found == "gpt") {
             true => Ok(()),
-            false => Err(format!(
+            false => Err(FormatError(format!(
                 "its disk_format is {declared}, but its data is {found}"
-            )),
+            ))),
         }
     }
 }
@@ -108,7 +109,7 @@ pub(super) fn check_first_chunk(
     config: &Config,
     disk_format: &str,
     chunk: &[u8],
-) -> Result<(), String> {
+) -> Result<(), FormatError> {
     let mut check = FormatCheck::new(config, disk_format);
     check.update(chunk)?;
     check.finish()

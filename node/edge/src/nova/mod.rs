@@ -75,7 +75,9 @@ impl Nova {
         Some(Arc::new(Self {
             plane: Arc::clone(plane),
             authorizer: Arc::clone(authorizer),
-            account: Account::new(plane, "edge.nova", move || login.cloud()),
+            account: Account::new(plane, "edge.nova", move || {
+                login.cloud().map_err(anyhow::Error::msg)
+            }),
             layout: Layout::new(instances),
             base: BaseDirectory::new(instances, config),
             evictable: AtomicU64::new(0),

@@ -98,6 +98,10 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
     Ok(blocking(finish).await?)
 }
 
+fn refused(cause: impl ToString) -> SeedError {
+    SeedError::Refused(cause.to_string())
+}
+
 fn conversion_failed(cause: String) -> SeedError {
     SeedError::Refused(format!(
         "cannot convert it with import.conversion.program: {cause}"
@@ -146,12 +150,10 @@ async fn download(
                 chunks = ChunkStream::new(reader.clone(), next..image.chunk_count());
                 continue;
             }
-            Err(cause @ EdgeError::Mismatch(_)) => {
-                return Err(SeedError::Refused(cause.to_string()));
-            }
+            Err(cause @ EdgeError::Mismatch(_)) => return Err(refused(cause)),
             Err(failure) => return Err(failure.into()),
         };
-        check.update(&bytes).map_err(SeedError::Refused)?;
+        check.update(&bytes).map_err(refused)?;
         hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
         let (nova, file, offset) = (Arc::clone(nova), Arc::clone(file), chunk_offset(next));
         blocking(move || write_chunk(&nova, &file, offset, &bytes)).await?;
@@ -161,11 +163,9 @@ async fn download(
     if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
         // The edge's own verification evicts the chunks, so that no other client gets them.
         drop(reader.verify().await);
-        return Err(SeedError::Refused(
-            EdgeError::Mismatch(Duration::ZERO).to_string(),
-        ));
+        return Err(refused(EdgeError::Mismatch(Duration::ZERO)));
     }
-    check.finish().map_err(SeedError::Refused)
+    check.finish().map_err(refused)
 }
 
 /// Appends a chunk, leaving holes for its blocks of zeros.

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{anyhow, bail};
 use arc_swap::ArcSwap;
 use axum::body::Body;
 use bytes::Bytes;
@@ -126,52 +127,32 @@ impl Connections {
 }
 
 impl Endpoint {
-    /// Creates an endpoint for one address of the upstream.
-    pub(super) fn upstream(
+    /// Creates an endpoint for one address of the upstream, which has a `link`, or else for another edge of the site,
+    /// whose certificate must be issued for the site's name.
+    pub(crate) fn new(
         url: &str,
         tls: ClientConfig,
         config: &EdgeConfig,
-        link: &Arc<Link>,
-    ) -> Result<Arc<Self>, String> {
-        Ok(Arc::new(Self {
-            link: Some(Arc::clone(link)),
-            ..Self::new(url, tls, None, config)?
-        }))
-    }
-
-    /// Creates an endpoint for another edge of the site, whose certificate must be issued for the site's name.
-    pub(crate) fn peer(
-        url: &str,
-        tls: ClientConfig,
-        config: &EdgeConfig,
-    ) -> Result<Arc<Self>, String> {
-        let name = ServerName::try_from(config.site.name.clone()).map_err(|e| e.to_string())?;
-        Self::new(url, tls, Some(name), config).map(Arc::new)
-    }
-
-    fn new(
-        url: &str,
-        tls: ClientConfig,
-        name: Option<ServerName<'static>>,
-        config: &EdgeConfig,
-    ) -> Result<Self, String> {
-        let uri = Uri::try_from(url).map_err(|cause| format!("{url}: {cause}"))?;
+        link: Option<&Arc<Link>>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let uri = Uri::try_from(url).map_err(|cause| anyhow!("{url}: {cause}"))?;
         let (Some(scheme), Some(authority)) = (uri.scheme(), uri.authority()) else {
-            return Err(format!("{url} has no host"));
+            bail!("{url} has no host");
         };
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(config.health_timeout));
-        let http2_only = config.http2_only && name.is_none();
+        let http2_only = config.http2_only && link.is_some();
         let mut connector = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http();
-        if let Some(name) = name {
+        if link.is_none() {
+            let name = ServerName::try_from(config.site.name.clone())?;
             connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
         }
         let connector = connector.enable_all_versions().wrap_connector(tcp);
-        Ok(Self {
+        Ok(Arc::new(Self {
             url: url.trim_end_matches('/').to_owned(),
             prefix: uri.path().trim_end_matches('/').to_owned(),
             scheme: scheme.clone(),
@@ -181,11 +162,11 @@ impl Endpoint {
             http2_only,
             health_timeout: config.health_timeout,
             response_timeout: config.answer_timeout,
-            link: None,
+            link: link.cloned(),
             down_reason: Mutex::default(),
             last_response: Mutex::new(Instant::now()),
             last_check: tokio::sync::Mutex::default(),
-        })
+        }))
     }
 
     /// Returns true unless the endpoint is known to be down.
@@ -286,6 +267,19 @@ impl Endpoint {
         let is_probe = matches!(pool, PoolKind::Health);
         let link = self.link.clone().filter(|_| !is_probe);
         Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, aborted, span)))
+    }
+
+    /// Sends a request over the connections of the health checks, and returns the body if the status is 200.
+    pub(crate) async fn fetch_body(
+        self: &Arc<Self>,
+        request: Request<Body>,
+        max_bytes: usize,
+    ) -> Option<Bytes> {
+        let response = self.send(request, PoolKind::Health).await.ok()?;
+        if response.status() != StatusCode::OK {
+            return None;
+        }
+        response.into_body().read_all(max_bytes).await.ok()
     }
 
     fn absolute_uri(&self, uri: &Uri) -> Result<Uri, http::Error> {

@@ -45,15 +45,15 @@ impl Upstream {
         config: &EdgeConfig,
         pseudonym: &str,
         metrics: &Metrics,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let link = Link::new(&config.link, metrics.edge_link.clone());
-        let tls = upstream_tls_config(config)?;
+        let tls = upstream_tls_config(config).map_err(anyhow::Error::msg)?;
         let urls = std::iter::once(&config.upstream).chain(&config.fallbacks);
-        let endpoints = urls.map(|url| Endpoint::upstream(url, tls.clone(), config, &link));
+        let endpoints = urls.map(|url| Endpoint::new(url, tls.clone(), config, Some(&link)));
         Ok(Self {
             endpoints: endpoints.collect::<Result<_, _>>()?,
             link,
-            via: HeaderValue::try_from(format!("1.1 {pseudonym}")).map_err(|e| e.to_string())?,
+            via: HeaderValue::try_from(format!("1.1 {pseudonym}"))?,
             reachability: watch::Sender::default(),
         })
     }

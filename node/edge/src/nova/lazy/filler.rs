@@ -224,7 +224,7 @@ impl Filler {
         };
         match format::check_first_chunk(&self.nova.plane.config, disk_format, &chunk) {
             Ok(()) => Ok(chunk),
-            Err(reason) => Err(self.fail(LazyError::BadData(reason)).await),
+            Err(reason) => Err(self.fail(LazyError::BadData(reason.0)).await),
         }
     }
 

@@ -51,7 +51,8 @@ pub(super) async fn measure(nova: &Nova, offer: &Offer) -> Result<Measurement, O
 async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
     let fetch = |index: u32| fetch_source(reader, index);
     let start = fetch(0).await?;
-    check_first_chunk(&reader.plane.config, QCOW2, &start).map_err(OfferError::Unsuitable)?;
+    check_first_chunk(&reader.plane.config, QCOW2, &start)
+        .map_err(|cause| OfferError::Unsuitable(cause.0))?;
     let disk = Disk::load(reader.image.size(), &fetch).await?;
     let stored = disk.fetch_clusters(0, &fetch).await?;
     let image = Arc::clone(&reader.image);

@@ -155,7 +155,7 @@ impl LazyImage {
         let mut saved = self.saved.lock().clone();
         saved.stage = stage;
         let folder = self.shared.nova.layout.images();
-        state_file::write(&folder, &self.state_file_name(), &saved).map_err(io::Error::other)?;
+        state_file::write(&folder, &self.state_file_name(), &saved)?;
         *self.saved.lock() = saved;
         Ok(())
     }
